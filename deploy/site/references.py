@@ -90,8 +90,8 @@ def _operation(method: str, path: str, operation: Schema) -> Iterator[str]:
     if "101" in operation["responses"]:
         yield from ("**Answer:** the connection becomes a WebSocket.", "")
     for content in operation["responses"].get("200", {}).get("content", {}).values():
-        event = content.get("x-event-data")
-        answer = f"a stream of {_type(event)}" if event else _type(content["schema"])
+        events = content["schema"].get("anyOf")
+        answer = f"a stream of {_type(events[0])}" if events else _type(content["schema"])
         yield from (f"**Answer:** {answer}", "")
 
 

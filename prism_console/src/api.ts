@@ -62,7 +62,8 @@ export function link(path: string, query: Record<string, string> = {}, project =
 }
 
 /** Returns the name of a sandbox's project if it is not the one that an operator has chosen. */
-export function otherProject({ project = "default" }: { project?: string }): string {
+export function otherProject({ project: name }: { project?: string }): string {
+  const project = name || "default";
   return project === (chosenProject() || "default") ? "" : project;
 }
 
@@ -89,7 +90,8 @@ const unreachable = () => new ApiError(0, "UNREACHABLE", "The gateway does not a
 interface Failure {
   code?: number;
   message?: string;
-  details?: { reason?: string; fieldViolations?: { field: string }[] }[];
+  reason?: string;
+  details?: { fieldViolations?: { field: string }[] }[];
 }
 
 /** Returns a field of a request as the forms call it: `spec.limits.memoryBytes` is "Memory". */
@@ -100,8 +102,7 @@ function title(field: string): string {
   return words.charAt(0).toUpperCase() + words.slice(1);
 }
 
-function readFailure({ code = 500, message, details }: Failure = {}): ApiError {
-  const reason = details?.find((each) => each.reason)?.reason;
+function readFailure({ code = 500, reason, message, details }: Failure = {}): ApiError {
   const field = details?.find((each) => each.fieldViolations)?.fieldViolations?.[0]?.field;
   if (field && message?.startsWith(`${field}:`)) message = title(field) + message.slice(field.length);
   return new ApiError(code, reason ?? "", message ?? `The gateway answered with status ${code}.`);

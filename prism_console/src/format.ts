@@ -2,8 +2,8 @@
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
-export function bytes(value: string | number | undefined): string {
-  let amount = Number(value ?? 0);
+export function bytes(value: number | undefined): string {
+  let amount = value ?? 0;
   let unit = 0;
   while (amount >= 1024 && unit < UNITS.length - 1) {
     amount /= 1024;
@@ -13,8 +13,8 @@ export function bytes(value: string | number | undefined): string {
 }
 
 /** Writes a size for a text field, without rounding it. */
-export function exactBytes(value: string): string {
-  let amount = Number(value);
+export function exactBytes(value: number): string {
+  let amount = value;
   let unit = 0;
   while (amount && amount % 1024 === 0 && unit < UNITS.length - 1) {
     amount /= 1024;
@@ -37,17 +37,17 @@ export const visible = (text: string): string =>
   );
 
 /** Writes thousandths of a core. */
-export function cores(millicores: string | number | undefined): string {
-  const count = Number(millicores ?? 0) / 1000;
+export function cores(millicores: number | undefined): string {
+  const count = (millicores ?? 0) / 1000;
   return `${Number(count.toFixed(count < 10 ? 2 : 0))} ${count === 1 ? "core" : "cores"}`;
 }
 
-export const count = (value: string | number | undefined): string =>
-  Number(value ?? 0).toLocaleString("en-US");
+export const count = (value: number | undefined): string =>
+  (value ?? 0).toLocaleString("en-US");
 
 /** Writes a number with its noun: `plural(2, "node")` is "2 nodes". */
-export const plural = (value: string | number | undefined, noun: string): string =>
-  `${count(value)} ${noun}${Number(value ?? 0) === 1 ? "" : noun.endsWith("x") ? "es" : "s"}`;
+export const plural = (value: number | undefined, noun: string): string =>
+  `${count(value)} ${noun}${(value ?? 0) === 1 ? "" : noun.endsWith("x") ? "es" : "s"}`;
 
 export function duration(seconds: number): string {
   const total = Math.max(0, Math.round(seconds));
@@ -88,12 +88,12 @@ export function parsePairs(text: string): Record<string, string> {
 }
 
 /** "nvidia.com/gpu=2, …" → the number of each kind; without a number, 1. Throws an Error that names a wrong part. */
-export function parseDevices(text: string): Record<string, string> {
-  const devices: Record<string, string> = {};
+export function parseDevices(text: string): Record<string, number> {
+  const devices: Record<string, number> = {};
   for (const each of text.split(/[\s,]+/).filter(Boolean)) {
     const found = /^([^=]+)(?:=([0-9]+))?$/.exec(each);
     if (!found) throw new Error(`${each}: write KIND=NUMBER, such as nvidia.com/gpu=2`);
-    devices[found[1]] = found[2] ?? "1";
+    devices[found[1]] = Number(found[2] ?? 1);
   }
   return devices;
 }

@@ -1,15 +1,15 @@
-// The messages of the REST API, as far as the console uses them. Numbers of 64 bits are strings, and
-// fields with default values are missing.
+// The messages of the REST API, as far as the console uses them. Requests have the same types,
+// so most fields are optional.
 
 export type Labels = Record<string, string>;
 
 export interface Limits {
-  cpuMillicores?: string;
-  memoryBytes?: string;
-  diskBytes?: string;
-  processesMax?: string;
-  reservedCpuMillicores?: string;
-  reservedMemoryBytes?: string;
+  cpuMillicores?: number;
+  memoryBytes?: number;
+  diskBytes?: number;
+  processesMax?: number;
+  reservedCpuMillicores?: number;
+  reservedMemoryBytes?: number;
 }
 
 export interface SandboxSpec {
@@ -27,7 +27,7 @@ export interface SandboxSpec {
   /** How long the history stays after the sandbox is deleted. */
   history?: string;
   /** The number of devices of each kind. */
-  devices?: Labels;
+  devices?: Record<string, number>;
   network?: { mode?: string; allowDns?: { name: string }[]; private?: object };
   startCommand?: { args?: string[] };
   volumes?: { name: string; path: string; readOnly?: boolean }[];
@@ -36,13 +36,13 @@ export interface SandboxSpec {
 export interface Usage {
   measureTime?: string;
   cpuTime?: string;
-  memoryBytes?: string;
-  processes?: string;
-  diskBytes?: string;
-  oomKills?: string;
+  memoryBytes?: number;
+  processes?: number;
+  diskBytes?: number;
+  oomKills?: number;
   /** On which programs listen. */
   ports?: number[];
-  history?: { time?: string; cpuTime?: string; memoryBytes?: string; diskBytes?: string }[];
+  history?: { time?: string; cpuTime?: string; memoryBytes?: number; diskBytes?: number }[];
 }
 
 export interface Sandbox {
@@ -56,8 +56,8 @@ export interface Sandbox {
   nodeId?: string;
   nodeName?: string;
   runtime?: string;
-  generation?: string;
-  revision?: string;
+  generation?: number;
+  revision?: number;
   createTime?: string;
   scheduleTime?: string;
   readyTime?: string;
@@ -79,17 +79,17 @@ export interface Region {
   isHere?: boolean;
   lastContactTime?: string;
   roundTrip?: string;
-  nodes?: string;
-  sandboxes?: string;
+  nodes?: number;
+  sandboxes?: number;
   /** Why it does not answer. */
   problem?: string;
 }
 
 export interface Amounts {
-  cpuMillicores?: string;
-  memoryBytes?: string;
-  diskBytes?: string;
-  slots?: string;
+  cpuMillicores?: number;
+  memoryBytes?: number;
+  diskBytes?: number;
+  slots?: number;
 }
 
 export interface Node {
@@ -100,7 +100,7 @@ export interface Node {
   capacity?: Amounts;
   allocated?: Amounts;
   runtimes?: { name: string; ready?: boolean; message?: string }[];
-  sandboxes?: string;
+  sandboxes?: number;
   version?: string;
   lastSeenTime?: string;
   createTime?: string;
@@ -121,7 +121,7 @@ export interface ControlNode {
   name: string;
   apiAddress?: string;
   role?: string;
-  matchIndex?: string;
+  matchIndex?: number;
   lastContactTime?: string;
   reachable?: boolean;
 }
@@ -132,16 +132,16 @@ export interface Cluster {
   controlNodeName?: string;
   leaderId?: string;
   leaderTime?: string;
-  lastIndex?: string;
-  commitIndex?: string;
+  lastIndex?: number;
+  commitIndex?: number;
   controlNodes?: ControlNode[];
-  revision?: string;
-  sandboxes?: Record<string, string>;
-  nodes?: Record<string, string>;
+  revision?: number;
+  sandboxes?: Record<string, number>;
+  nodes?: Record<string, number>;
   version?: string;
   warnings?: string[];
   /** By the name of a list: a number that is different after each change. */
-  listChanges?: Record<string, string>;
+  listChanges?: Record<string, number>;
 }
 
 export interface Caller {
@@ -161,7 +161,7 @@ export interface Session {
 export interface FileInfo {
   path: string;
   type: string;
-  sizeBytes?: string;
+  sizeBytes?: number;
   mode?: number;
   modifyTime?: string;
   linkTarget?: string;
@@ -188,23 +188,23 @@ export interface Connection {
   allowOption?: string;
   detail?: string;
   url?: string;
-  count?: string;
-  failedCount?: string;
-  sentBytes?: string;
-  receivedBytes?: string;
-  cachedBytes?: string;
+  count?: number;
+  failedCount?: number;
+  sentBytes?: number;
+  receivedBytes?: number;
+  cachedBytes?: number;
   firstTime?: string;
   lastTime?: string;
 }
 
 export interface ConnectionLog {
   connections?: Connection[];
-  dropped?: { allowedCount?: string; refusedCount?: string; sentBytes?: string; receivedBytes?: string };
+  dropped?: { allowedCount?: number; refusedCount?: number; sentBytes?: number; receivedBytes?: number };
 }
 
 export interface Project {
   name: string;
-  quota?: Amounts & { sandboxes?: string; devices?: string; volumes?: string; createsPerSecond?: string };
-  usage?: Amounts & { sandboxes?: string; devices?: string; volumes?: string };
+  quota?: Amounts & { sandboxes?: number; devices?: number; volumes?: number; createsPerSecond?: number };
+  usage?: Amounts & { sandboxes?: number; devices?: number; volumes?: number };
   weight?: number;
 }

@@ -95,7 +95,7 @@ export function useWatch<T extends object>(key: string | undefined, watched: Wat
 
 interface Changes {
   sandboxes?: Sandbox[];
-  revision?: string;
+  revision?: number;
 }
 
 /**
@@ -104,14 +104,14 @@ interface Changes {
  * After an interruption, it continues after the last revision.
  */
 export function useChanges(
-  revision: string | undefined,
+  revision: number | undefined,
   query: Query,
   onChanges: (sandboxes: Sandbox[]) => void,
   onGap: () => void,
 ): ApiError | undefined {
   const position = useRef({ start: revision, now: revision });
   if (position.current.start !== revision) position.current = { start: revision, now: revision };
-  const error = useWatch<Changes>(revision && JSON.stringify([revision, query]), {
+  const error = useWatch<Changes>(revision ? JSON.stringify([revision, query]) : undefined, {
     path: "/v1/sandboxes:watch",
     query: () => ({ ...query, revision: position.current.now }),
     onMessages: (messages) => {

@@ -119,7 +119,7 @@ class Call:
                     raise
                 await events.send(to_text(describe_error(error)[1]), kind="error", is_last=True)
             else:
-                await events.send("{}", kind="end", is_last=True)
+                await events.send('{"end": true}', kind="end", is_last=True)
 
         await run_until_first_ends(send_all(), wait_for_disconnect(receive), events.fill_pauses())
 

@@ -38,6 +38,7 @@ def describe_error(error: PrismError) -> tuple[int, dict[str, Any]]:
     body = {
         "code": http_status,
         "status": code,
+        "reason": next((each["reason"] for each in details if "reason" in each), code),
         # The client library explains errors of the connection, which have no message of Prism.
         "message": _name_field(error.message, error.field),
         "details": details,

@@ -1,7 +1,11 @@
 """Converts between JSON or query parameters and protobuf messages."""
 
 import asyncio
+import base64
+import contextlib
+import functools
 import json
+import math
 import re
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -17,6 +21,7 @@ from prism_contract.limits import BATCH_ITEMS_MAX, KIB
 from prism_contract.names import shorten
 from prism_gateway.json_limits import check_json
 from prism_gateway.rest.routes import Route
+from prism_gateway.rest.shapes import TEXT_MESSAGES, check_shape, is_map
 
 Result = TypeVar("Result")
 
@@ -24,8 +29,6 @@ Result = TypeVar("Result")
 LARGE_BYTES: Final = 16 * KIB
 #: Converts large messages. It is only one thread, so that they leave time for all other requests.
 _converter: Final = ThreadPoolExecutor(1, "json")
-#: Protobuf's own messages that are a single value in JSON.
-_TEXT_MESSAGES: Final = frozenset({"google.protobuf.Timestamp", "google.protobuf.Duration"})
 _INTEGERS: Final = frozenset(
     {
         FieldDescriptor.CPPTYPE_INT32,
@@ -36,15 +39,58 @@ _INTEGERS: Final = frozenset(
 )
 _INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
 _BOOLEANS: Final = {"true": True, "false": False}
-#: What protobuf says of a field that it does not know.
-_UNKNOWN_FIELD: Final = re.compile(r'has no field named "([^"]*)"(?: at "([^"]*)")?')
 #: Levels of nested messages. The deepest request has 6.
 _DEPTH_MAX: Final = 20
 
 
 def to_json(message: Message) -> bytes:
-    """Return a message as JSON. Fields with default values, such as 0, are missing."""
-    return json_format.MessageToJson(message, indent=None, ensure_ascii=False).encode()
+    """Return a message as JSON.
+
+    Unlike protobuf's own writer, this one keeps fields with default values, such as the exit code
+    0, and writes integers of 64 bits as numbers. Every parser of protobuf's JSON accepts both.
+    """
+    return json.dumps(_to_object(message), ensure_ascii=False).encode()
+
+
+def _to_object(message: Any) -> dict[str, Any]:
+    values = dict(_defaults(message.DESCRIPTOR))
+    for field, value in message.ListFields():
+        if not field.is_repeated:
+            values[field.json_name] = _to_value(field, value)
+        elif is_map(field):
+            entry = field.message_type.fields_by_name["value"]
+            values[field.json_name] = {key: _to_value(entry, value[key]) for key in value}
+        else:
+            values[field.json_name] = [_to_value(field, each) for each in value]
+    return values
+
+
+@functools.cache
+def _defaults(descriptor: Any) -> dict[str, Any]:
+    """Return the JSON of a message in which no field is set."""
+    values: dict[str, Any] = {}
+    for field in descriptor.fields:
+        if field.is_repeated:
+            values[field.json_name] = {} if is_map(field) else []
+        elif not field.has_presence:
+            values[field.json_name] = _to_value(field, field.default_value)
+    return values
+
+
+def _to_value(field: Any, value: Any) -> Any:
+    match field.type:
+        case FieldDescriptor.TYPE_MESSAGE:
+            is_text = field.message_type.full_name in TEXT_MESSAGES
+            return value.ToJsonString() if is_text else _to_object(value)
+        case FieldDescriptor.TYPE_ENUM:
+            # A newer control node can send a value that has no name here.
+            known = field.enum_type.values_by_number.get(value)
+            return known.name if known else value
+        case FieldDescriptor.TYPE_BYTES:
+            return base64.b64encode(value).decode()
+        case FieldDescriptor.TYPE_DOUBLE if not math.isfinite(value):
+            return json.dumps(value)  # "NaN" or "Infinity", as a string
+    return value
 
 
 async def write_json(message: Message) -> bytes:
@@ -78,7 +124,11 @@ def read_json(body: bytes | str, message: Message) -> None:
     try:
         json_format.Parse(body, message, max_recursion_depth=_DEPTH_MAX)
     except json_format.ParseError as error:
-        raise _explain(error) from None
+        # Protobuf's error often names neither the field nor what it expects.
+        with contextlib.suppress(ValueError, RecursionError):  # it is not JSON at all
+            check_shape(json.loads(body), message.DESCRIPTOR)
+        text = shorten(str(error).partition("\n")[0], 300)
+        raise InvalidArgumentError(f"the body is not valid: {text}") from None
     except UnicodeDecodeError:
         raise InvalidArgumentError("the body is not JSON in UTF-8") from None
     except RecursionError:
@@ -106,22 +156,13 @@ def read_requests(route: Route, body: bytes) -> Sequence[Message]:
     if len(parts) > BATCH_ITEMS_MAX:
         raise InvalidArgumentError(f"the body has more than {BATCH_ITEMS_MAX} messages")
     requests = []
-    for part in parts:
+    for number, part in enumerate(parts):
+        if not isinstance(part, dict):
+            raise InvalidArgumentError(f"item {number} of the body must be a JSON object")
         message = route.new_request()
         read_json(json.dumps(part), message)
         requests.append(message)
     return requests or [request]
-
-
-def _explain(error: json_format.ParseError) -> InvalidArgumentError:
-    text = str(error)
-    if found := _UNKNOWN_FIELD.search(text):
-        # The path begins with the name of the message.
-        parents = (found[2] or "").split(".")[1:]
-        field = ".".join([*parents, found[1][:100]])
-        return InvalidArgumentError(f"{field}: there is no such field", field=field)
-    text = text.partition("\n")[0]
-    return InvalidArgumentError(f"the body is not valid: {shorten(text, 300)}")
 
 
 def set_field(message: Message, name: str, value: bytes) -> None:
@@ -145,9 +186,9 @@ def set_field(message: Message, name: str, value: bytes) -> None:
         field = fields.fields_by_camelcase_name.get(first) or fields.fields_by_name.get(first)
         if field is None:
             raise InvalidArgumentError(f"{shorten(name)}: there is no such field", field=name[:100])
-        if field.message_type is None or field.message_type.full_name in _TEXT_MESSAGES:
+        if field.message_type is None or field.message_type.full_name in TEXT_MESSAGES:
             break
-        if field.message_type.GetOptions().map_entry:
+        if is_map(field):
             if not rest:
                 raise InvalidArgumentError(f"{name}: write {name}.KEY=VALUE", field=name)
             _set_entry(getattr(target, field.name), field, rest, _to_text(name, value))

@@ -12,13 +12,15 @@ from google.protobuf.descriptor import Descriptor, EnumDescriptor, FieldDescript
 
 from prism_contract import __version__
 from prism_gateway.rest.routes import VARIABLE, Route, read_routes
+from prism_gateway.rest.shapes import is_map
 
 Schema = dict[str, Any]
 
 _JSON: Final = "application/json"
 _BYTES: Final = "application/octet-stream"
 _EVENTS: Final = "text/event-stream"
-_INT64: Final = {"type": "string", "format": "int64", "pattern": "^-?[0-9]+$"}
+#: Generators make a Blob or a stream of it.
+_RAW: Final = {"type": "string", "format": "binary", "contentMediaType": _BYTES}
 #: Protobuf's own messages, as its JSON mapping has them.
 _WELL_KNOWN: Final[dict[str, Schema]] = {
     "google.protobuf.Timestamp": {"type": "string", "format": "date-time"},
@@ -35,8 +37,24 @@ _SCALARS: Final[dict[int, Schema]] = {
     FieldDescriptor.TYPE_BOOL: {"type": "boolean"},
     FieldDescriptor.TYPE_INT32: {"type": "integer", "format": "int32"},
     FieldDescriptor.TYPE_UINT32: {"type": "integer", "format": "int64", "minimum": 0},
-    FieldDescriptor.TYPE_INT64: _INT64,
+    FieldDescriptor.TYPE_INT64: {"type": "integer", "format": "int64"},
     FieldDescriptor.TYPE_DOUBLE: {"type": "number", "format": "double"},
+}
+_TEXT: Final = {"type": "string"}
+_DETAIL: Final[Schema] = {
+    "type": "object",
+    "required": ["@type"],
+    "properties": {
+        "@type": _TEXT,
+        "reason": _TEXT,
+        "domain": _TEXT,
+        "metadata": {"type": "object", "additionalProperties": _TEXT},
+        "retryDelay": _WELL_KNOWN["google.protobuf.Duration"],
+        "fieldViolations": {
+            "type": "array",
+            "items": {"type": "object", "properties": {"field": _TEXT, "description": _TEXT}},
+        },
+    },
 }
 _ERROR: Final[Schema] = {
     "description": "An error, as google.aip.dev/193 describes it.",
@@ -45,19 +63,29 @@ _ERROR: Final[Schema] = {
     "properties": {
         "error": {
             "type": "object",
-            "required": ["code", "status", "message"],
+            "required": ["code", "status", "reason", "message", "details"],
             "properties": {
                 "code": {"type": "integer", "description": "The HTTP status."},
                 "status": {"type": "string", "description": "Name of a google.rpc.Code."},
+                "reason": {
+                    "type": "string",
+                    "description": "Stable code for programs, such as FILE_NOT_FOUND.",
+                },
                 "message": {"type": "string", "description": "Explanation for people."},
                 "details": {
                     "type": "array",
-                    "description": "The ErrorInfo among them has a stable `reason`.",
-                    "items": {"type": "object"},
+                    "description": "ErrorInfo, BadRequest and RetryInfo of google.rpc.",
+                    "items": _DETAIL,
                 },
             },
         }
     },
+}
+_END: Final[Schema] = {
+    "description": "The last event of a stream that is complete.",
+    "type": "object",
+    "required": ["end"],
+    "properties": {"end": {"type": "boolean", "description": "Always true."}},
 }
 _PARAMETERS: Final[dict[str, Schema]] = {
     "Project": {
@@ -86,17 +114,17 @@ _PARAMETERS: Final[dict[str, Schema]] = {
     },
 }
 _ABOUT: Final = """\
-The same API as over gRPC. Fields with default values, such as 0 or an empty text, are missing in \
-answers. Streams are server-sent events: `data` is the JSON of one message, and the last event is \
-`end` or `error`."""
+The same API as over gRPC. Streams are server-sent events: `data` is the JSON of one message, and \
+the last event is `end` or `error`."""
 
 
 @functools.cache
 def describe_api() -> bytes:
     """Return the description as JSON."""
-    writer = _Writer()
+    routes = list(read_routes())
+    writer = _Writer(routes)
     paths: dict[str, Schema] = {}
-    for route in read_routes():
+    for route in routes:
         path = VARIABLE.sub(lambda found: f"{{{_last(found[1])}}}", route.template)
         paths.setdefault(path, {})[route.http_method.lower()] = writer.describe_route(route)
     document: Schema = {
@@ -111,13 +139,17 @@ def describe_api() -> bytes:
             "responses": {
                 "Error": {
                     "description": "The call has failed.",
-                    "content": {_JSON: {"schema": {"$ref": "#/components/schemas/Error"}}},
+                    "content": {_JSON: {"schema": _reference("ErrorResponse")}},
                 }
             },
-            "schemas": {"Error": _ERROR, **dict(sorted(writer.schemas.items()))},
+            "schemas": dict(sorted(writer.schemas.items())),
         },
     }
     return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def _reference(name: str) -> Schema:
+    return {"$ref": f"#/components/schemas/{name}"}
 
 
 def _last(name: str) -> str:
@@ -128,12 +160,18 @@ def _last(name: str) -> str:
 class _Writer:
     """Writes the parts of the description.
 
+    A request can leave out any field, while an answer has all fields without presence. So a message
+    that occurs in both has two schemas, such as `Limits` and `LimitsInput`.
+
     Attributes:
         schemas: The schemas of all messages and enums that the parts mention, by their names.
     """
 
-    def __init__(self) -> None:
-        self.schemas: dict[str, Schema] = {}
+    def __init__(self, routes: list[Route]) -> None:
+        self.schemas: dict[str, Schema] = {"ErrorResponse": _ERROR, "StreamEnd": _END}
+        self._in_answers: set[str] = set()
+        for route in routes:
+            _collect(route.rpc.output_type, self._in_answers)
         text = resources.files(prism).joinpath("comments.json").read_text("utf-8")
         self._comments: dict[str, str] = json.loads(text)
 
@@ -166,16 +204,14 @@ class _Writer:
             if has_start and not name.startswith("start."):
                 continue  # it belongs to later messages
             if name in in_path:
-                schema = self._type_of(field)
+                schema = self._type_of(field, is_input=True)
                 yield self._parameter(_last(name), "path", field, {**schema, "minLength": 1})
             elif route.body not in ("*", name.partition(".")[0]):
                 parts = name.split(".")
                 json_name = ".".join([*parts[:-1], field.json_name])
-                is_map = (
-                    field.message_type is not None and field.message_type.GetOptions().map_entry
-                )
-                parameter = self._parameter(json_name, "query", field, self._schema_of(field))
-                yield {**parameter, "style": "deepObject", "explode": True} if is_map else parameter
+                schema = self._schema_of(field, is_input=True)
+                style = {"style": "deepObject", "explode": True} if is_map(field) else {}
+                yield self._parameter(json_name, "query", field, schema) | style
         yield {"$ref": "#/components/parameters/Project"}
         yield {"$ref": "#/components/parameters/Region"}
         if not route.rpc.server_streaming and not route.rpc.client_streaming:
@@ -195,35 +231,38 @@ class _Writer:
 
     def _body(self, route: Route, in_path: set[str]) -> Schema:
         if route.is_upload:
-            data = {"type": "string", "contentMediaType": _BYTES}
-            return {"required": True, "content": {_BYTES: {"schema": data}}}
+            return {"required": True, "content": {_BYTES: {"schema": _RAW}}}
         message: Any = route.rpc.input_type
         if route.body != "*":
             message = message.fields_by_name[route.body].message_type
-        schema = self._object(message, {_last(name) for name in in_path})
+        schema = self._object(message, {_last(name) for name in in_path}, is_input=True)
         if route.rpc.client_streaming:
-            several = {"type": "array", "minItems": 1, "items": self._refer(route.rpc.input_type)}
-            schema = {"oneOf": [schema, several]}
+            each = self._refer(route.rpc.input_type, is_input=True)
+            schema = {"oneOf": [schema, {"type": "array", "minItems": 1, "items": each}]}
         return {"content": {_JSON: {"schema": schema}}}
 
     def _answer(self, route: Route) -> Schema:
         if route.is_download:
-            return {_BYTES: {"schema": {"type": "string", "contentMediaType": _BYTES}}}
-        message = self._refer(route.rpc.output_type)
+            return {_BYTES: {"schema": _RAW}}
+        message = self._refer(route.rpc.output_type, is_input=False)
         if not route.rpc.server_streaming:
             return {_JSON: {"schema": message}}
-        # OpenAPI 3.1 has no keyword for the messages of a stream.
-        return {_EVENTS: {"schema": {"type": "string"}, "x-event-data": message}}
+        # OpenAPI 3.1 has no keyword for events. Generators take this schema for the data of each.
+        events = [message, _reference("ErrorResponse"), _reference("StreamEnd")]
+        return {_EVENTS: {"schema": {"anyOf": events}}}
 
-    def _refer(self, kind: Any) -> Schema:
+    def _refer(self, kind: Any, *, is_input: bool) -> Schema:
         """Return a reference to the schema of a message or an enum."""
         if kind.full_name in _WELL_KNOWN:
             return _WELL_KNOWN[kind.full_name]
-        if kind.name not in self.schemas:
-            self.schemas[kind.name] = {}  # a message can contain itself
-            is_enum = isinstance(kind, EnumDescriptor)
-            self.schemas[kind.name] = self._enum(kind) if is_enum else self._object(kind, set())
-        return {"$ref": f"#/components/schemas/{kind.name}"}
+        if isinstance(kind, EnumDescriptor):
+            self.schemas[kind.name] = self._enum(kind)
+            return _reference(kind.name)
+        name = f"{kind.name}Input" if is_input and kind.name in self._in_answers else kind.name
+        if name not in self.schemas:
+            self.schemas[name] = {}  # a message can contain itself
+            self.schemas[name] = self._object(kind, set(), is_input=is_input)
+        return _reference(name)
 
     def _enum(self, enum: EnumDescriptor) -> Schema:
         values = [
@@ -237,30 +276,47 @@ class _Writer:
             "enum": [each.name for each in enum.values],
         }
 
-    def _object(self, message: Descriptor, without: set[str]) -> Schema:
+    def _object(self, message: Descriptor, without: set[str], *, is_input: bool) -> Schema:
         properties = {
             field.json_name: {
-                **self._schema_of(field),
+                **self._schema_of(field, is_input=is_input),
                 "description": self._comments.get(field.full_name, ""),
             }
             for field in message.fields
             if field.name not in without
         }
         comment = self._comments.get(message.full_name, "")
-        return {"type": "object", "description": comment, "properties": properties}
+        schema: Schema = {"type": "object", "description": comment, "properties": properties}
+        if not is_input:
+            schema["required"] = [
+                each.json_name for each in message.fields if not each.has_presence
+            ]
+        return schema
 
-    def _schema_of(self, field: Any) -> Schema:
-        if field.message_type is not None and field.message_type.GetOptions().map_entry:
+    def _schema_of(self, field: Any, *, is_input: bool) -> Schema:
+        if is_map(field):
             value = field.message_type.fields_by_name["value"]
-            return {"type": "object", "additionalProperties": self._type_of(value)}
+            return {
+                "type": "object",
+                "additionalProperties": self._type_of(value, is_input=is_input),
+            }
         if field.is_repeated:
-            return {"type": "array", "items": self._type_of(field)}
-        return self._type_of(field)
+            return {"type": "array", "items": self._type_of(field, is_input=is_input)}
+        return self._type_of(field, is_input=is_input)
 
-    def _type_of(self, field: Any) -> Schema:
+    def _type_of(self, field: Any, *, is_input: bool) -> Schema:
         if kind := field.message_type or field.enum_type:
-            return self._refer(kind)
+            return self._refer(kind, is_input=is_input)
         return _SCALARS[field.type]
+
+
+def _collect(message: Any, names: set[str]) -> None:
+    """Add the name of a message to `names`, and those of all messages in it."""
+    if message.name not in names:
+        names.add(message.name)
+        for field in message.fields:
+            if field.message_type is not None:
+                _collect(field.message_type, names)
 
 
 def _flatten(message: Any, prefix: str) -> Iterator[tuple[str, Any]]:

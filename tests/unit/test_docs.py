@@ -69,8 +69,10 @@ def test_links_and_file_names_on_a_page_exist(page: Path) -> None:
 
 @pytest.mark.parametrize("page", sorted(ROOT.glob("docs/guides/*.md")), ids=lambda page: page.name)
 def test_the_programs_of_a_guide_are_examples_that_tests_run(page: Path) -> None:
-    examples = [file.read_text(encoding="utf-8") for file in ROOT.glob("docs/examples/*.py")]
-    for program in re.findall(r"^```python\n(.*?)^```$", page.read_text("utf-8"), re.M | re.S):
+    files = [*ROOT.glob("docs/examples/*.py"), *ROOT.glob("docs/examples/typescript/*.ts")]
+    examples = [file.read_text(encoding="utf-8") for file in files]
+    text = page.read_text("utf-8")
+    for program in re.findall(r"^```(?:python|typescript)\n(.*?)^```$", text, re.M | re.S):
         assert any(program in example for example in examples)
 
 

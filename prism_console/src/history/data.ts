@@ -12,34 +12,34 @@ export interface History {
   updateTime?: string;
   /** Not set while the sandbox exists. */
   expireTime?: string;
-  lastStep?: string;
-  commands?: string;
-  failedCommands?: string;
-  gaps?: string;
+  lastStep?: number;
+  commands?: number;
+  failedCommands?: number;
+  gaps?: number;
   lastExitCode?: number;
-  dataBytes?: string;
+  dataBytes?: number;
 }
 
 /** Programs in a sandbox decide about all texts of a step. */
 export interface Step {
-  number?: string;
+  number?: number;
   kind?: string;
   argv?: string[];
   message?: string;
   startTime?: string;
   endTime?: string;
-  exit?: ExecInfo["exit"] & { step?: string; usage?: Usage };
+  exit?: ExecInfo["exit"] & { step?: number; usage?: Usage };
   execId?: string;
   /** In base64. */
   output?: string;
-  outputBytes?: string;
+  outputBytes?: number;
   snapshot?: string;
   previousSnapshot?: string;
   gap?: string;
   overlaps?: boolean;
   changedPaths?: string[];
-  changedCount?: string;
-  addedBytes?: string;
+  changedCount?: number;
+  addedBytes?: number;
 }
 
 export interface StepPage {
@@ -59,7 +59,7 @@ const PAGE_SIZE = 1000;
 /** A browser has six connections to the gateway, and the rest of the page needs some. */
 const READERS = 4;
 
-export const numberOf = (step: Step): number => Number(step.number ?? 0);
+export const numberOf = (step: Step): number => step.number ?? 0;
 
 export const secondsOf = ({ startTime = "", endTime = "" }: Step): number =>
   Math.max(0, Date.parse(endTime) - Date.parse(startTime)) / 1000 || 0;
@@ -105,8 +105,8 @@ export async function visitAll(
 /** What a sandbox has used during a command. */
 interface Usage {
   cpuTime?: string;
-  peakMemoryBytes?: string;
-  writtenBytes?: string;
-  oomKills?: string;
+  peakMemoryBytes?: number;
+  writtenBytes?: number;
+  oomKills?: number;
   overlaps?: boolean;
 }

@@ -30,13 +30,13 @@ function record(history: History, step: Step): object {
         exit_code: exit.exitCode ?? 0,
         signal: exit.signal ?? 0,
         reason: exit.reason ?? "",
-        step: Number(exit.step ?? 0),
+        step: exit.step ?? 0,
         usage: usage
           ? {
             cpu_time: usage.cpuTime ?? null,
-            peak_memory_bytes: Number(usage.peakMemoryBytes ?? 0),
-            written_bytes: Number(usage.writtenBytes ?? 0),
-            oom_kills: Number(usage.oomKills ?? 0),
+            peak_memory_bytes: usage.peakMemoryBytes ?? 0,
+            written_bytes: usage.writtenBytes ?? 0,
+            oom_kills: usage.oomKills ?? 0,
             overlaps: usage.overlaps ?? false,
           }
           : null,
@@ -44,14 +44,14 @@ function record(history: History, step: Step): object {
       : null,
     exec_id: step.execId ?? "",
     output: decodeOutput(step),
-    output_bytes: Number(step.outputBytes ?? 0),
+    output_bytes: step.outputBytes ?? 0,
     snapshot: step.snapshot ?? "",
     previous_snapshot: step.previousSnapshot ?? "",
     gap: step.gap ?? "",
     overlaps: step.overlaps ?? false,
     changed_paths: step.changedPaths ?? [],
-    changed_count: Number(step.changedCount ?? 0),
-    added_bytes: Number(step.addedBytes ?? 0),
+    changed_count: step.changedCount ?? 0,
+    added_bytes: step.addedBytes ?? 0,
   };
 }
 

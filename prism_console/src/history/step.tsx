@@ -56,7 +56,7 @@ export function StepRow({ history, step, search, request, onOpen }: StepProps) {
   const [result, colour] = resultOf(step);
   const command = commandOf(step);
   const path = step.changedPaths?.[0] ?? "";
-  const others = Number(step.changedCount ?? 0) - 1;
+  const others = (step.changedCount ?? 0) - 1;
   return (
     <>
       <tr ref={element} class={isOpen ? "step open" : "step"} onClick={toggle}>
@@ -74,7 +74,7 @@ export function StepRow({ history, step, search, request, onOpen }: StepProps) {
           {others > 0 && <small> +{count(others)}</small>}
         </td>
         <td class="wide end">{command && elapsed(secondsOf(step))}</td>
-        <td class="wide end">{step.exit?.usage?.peakMemoryBytes && bytes(step.exit.usage.peakMemoryBytes)}</td>
+        <td class="wide end">{!!step.exit?.usage?.peakMemoryBytes && bytes(step.exit.usage.peakMemoryBytes)}</td>
       </tr>
       {isOpen && <FullRow kind="details"><Details history={history} brief={step} search={search} onLoad={onLoad} /></FullRow>}
     </>
@@ -96,7 +96,7 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
   const usage = exit?.usage;
   const facts = [
     dateTime(brief.startTime),
-    brief.argv && `took ${elapsed(secondsOf(brief))}`,
+    brief.argv?.length && `took ${elapsed(secondsOf(brief))}`,
     usage?.cpuTime && `CPU ${elapsed(parseFloat(usage.cpuTime))}`,
     usage?.peakMemoryBytes && `memory ${bytes(usage.peakMemoryBytes)}`,
     usage?.writtenBytes && `wrote ${bytes(usage.writtenBytes)}`,
@@ -120,8 +120,8 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
           <small>In a copy, which is deleted after an hour.</small>
         </div>
       )}
-      {notes.map((each) => each && <p class="note">{visible(each)}</p>)}
-      {brief.argv && <pre class="text" tabIndex={0}>{commandOf(step ?? brief)}</pre>}
+      {notes.map((each) => !!each && <p class="note">{visible(each)}</p>)}
+      {!!brief.argv?.length && <pre class="text" tabIndex={0}>{commandOf(step ?? brief)}</pre>}
       <p class="machine">{facts.filter(Boolean).join(" · ")}</p>
       {error && <Problem error={error} retry={reload} />}
       {!step && !error && <Loading />}
@@ -139,7 +139,7 @@ function Output({ step }: { step: Step }) {
   // Programs say at the end what has gone wrong.
   useEffect(() => element.current?.scrollTo(0, element.current.scrollHeight), []);
   const kept = atob(step.output ?? "").length;
-  const isCut = kept < Number(step.outputBytes ?? 0);
+  const isCut = kept < (step.outputBytes ?? 0);
   return (
     <>
       <h2>Output {isCut && <small>{bytes(kept)} at the end of {bytes(step.outputBytes)}</small>}</h2>

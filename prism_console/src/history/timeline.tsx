@@ -72,7 +72,7 @@ export function Timeline({ place }: { place: Place }) {
       {!search && steps.length > 1 && (
         <section class="graphs">
           <Bars title="Time" steps={steps} value={secondsOf} write={elapsed} address={address} />
-          <Bars title="Memory" steps={steps} value={(it) => Number(it.exit?.usage?.peakMemoryBytes ?? 0)} write={bytes} address={address} />
+          <Bars title="Memory" steps={steps} value={(it) => it.exit?.usage?.peakMemoryBytes ?? 0} write={bytes} address={address} />
         </section>
       )}
       <search class="filters">

@@ -89,14 +89,14 @@ function Health({ cluster, nodes }: Overview) {
   );
 }
 
-function Sandboxes({ counts }: { counts: Record<string, string> }) {
+function Sandboxes({ counts }: { counts: Record<string, number> }) {
   const total = Object.values(counts).reduce((sum, each) => sum + Number(each), 0);
   const isOperator = useRole("OPERATOR");
   // Others see only the sandboxes of their project, which these numbers do not tell.
   const listOf = (state: string) =>
     isOperator ? link("sandboxes", { ...(state && { state }), projects: "all" }) : undefined;
   // The queue is shown even if it is empty.
-  const shown = STATES.filter((state) => ["READY", "PENDING"].includes(state) || Number(counts[state] ?? 0) > 0);
+  const shown = STATES.filter((state) => ["READY", "PENDING"].includes(state) || (counts[state] ?? 0) > 0);
   return (
     <section class="tiles" aria-label="Sandboxes by state">
       <a class="tile" href={listOf("")}><b>{count(total)}</b><span>{isOperator ? "Sandboxes" : "In all projects"}</span></a>
@@ -116,7 +116,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
   return (
     <div class="cards">
       {nodes.map((node) => {
-        const broken = node.runtimes?.length && !node.runtimes.some((each) => each.ready);
+        const broken = !!node.runtimes?.length && !node.runtimes.some((each) => each.ready);
         return (
           <article class="card" key={node.id}>
             <header>
@@ -175,12 +175,12 @@ function Resources({ node }: { node: Node }) {
     <>
       {RESOURCES.map(([label, kind]) => (
         <Meter
-          key={kind} label={label} used={Number(used?.[kind] ?? 0)} total={Number(total[kind] ?? 0)}
+          key={kind} label={label} used={used?.[kind] ?? 0} total={total[kind] ?? 0}
           text={used ? text(kind, used, total) : "unknown"}
         />
       ))}
       <Meter
-        label="Sandboxes" used={Number(node.sandboxes ?? 0)} total={Number(capacity.slots ?? 0)}
+        label="Sandboxes" used={node.sandboxes ?? 0} total={capacity.slots ?? 0}
         text={`${count(node.sandboxes)} of ${count(capacity.slots)}`}
       />
       <p class="machine">
@@ -188,7 +188,7 @@ function Resources({ node }: { node: Node }) {
         {RESOURCES.map(([label, kind], index) => (
           <span key={kind} title={`${text(kind, allocated, capacity)} that the node offers`}>
             {index > 0 && " · "}
-            {label} {Math.round((100 * Number(allocated[kind] ?? 0)) / (Number(capacity[kind] ?? 0) || 1))}%
+            {label} {Math.round((100 * (allocated[kind] ?? 0)) / (capacity[kind] || 1))}%
           </span>
         ))}
       </p>
@@ -219,7 +219,7 @@ function OnlyCopies({ node }: { node: Node }) {
 /** Shows how far a drain is, and says when it has ended. */
 function Drain({ node, until: end }: { node: Node; until: string }) {
   useClock();
-  const left = Number(node.sandboxes ?? 0);
+  const left = node.sandboxes ?? 0;
   // The cluster does not know how many there were. The bar begins with what this page has seen.
   const most = useRef(left);
   const before = useRef(left);
@@ -243,9 +243,9 @@ function Drain({ node, until: end }: { node: Node; until: string }) {
 /** Says how many changes a control node has not stored yet. Without a leader, nobody knows it. */
 function lag(each: ControlNode, controlNodes: ControlNode[]): string {
   if (!each.reachable) return `Last heard ${ago(each.lastContactTime)}`;
-  const stored = Number(each.matchIndex ?? 0);
+  const stored = each.matchIndex ?? 0;
   if (!stored) return "Answers";
-  const behind = Math.max(...controlNodes.map((each) => Number(each.matchIndex ?? 0))) - stored;
+  const behind = Math.max(...controlNodes.map((each) => each.matchIndex ?? 0)) - stored;
   return behind > 0 ? `${plural(behind, "change")} behind` : "Up to date";
 }
 

@@ -81,7 +81,7 @@ function useFailures({ sandboxes: counts = {} }: Cluster, allProjects: boolean):
 export function Events({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }) {
   useClock();
   const allProjects = useRole("OPERATOR");
-  const [start, setStart] = useState(String(Math.max(1, Number(cluster.revision ?? 0) - HISTORY)));
+  const [start, setStart] = useState(Math.max(1, (cluster.revision ?? 0) - HISTORY));
   const [changes, setChanges] = useState<Sandbox[]>([]);
   useChanges(
     start, { allProjects },
@@ -89,7 +89,7 @@ export function Events({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }) 
       const ids = new Set(boxes.map((each) => each.id));
       return [...old.filter((each) => !ids.has(each.id)), ...boxes].slice(-CHANGES_KEPT);
     }),
-    () => setStart(cluster.revision ?? "1"),
+    () => setStart(cluster.revision || 1),
   );
   const sandboxes = new Map([...useFailures(cluster, allProjects), ...changes].map((each) => [each.id, each]));
   const events = choose([

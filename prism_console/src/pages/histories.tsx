@@ -17,8 +17,8 @@ const RUNS_SHOWN = 8;
 interface LabelCount {
   key: string;
   value?: string;
-  histories?: string;
-  failed?: string;
+  histories?: number;
+  failed?: number;
   updateTime?: string;
 }
 
@@ -34,14 +34,14 @@ function Overview({ place }: { place: Place }) {
     replacePlace(link("histories", Object.fromEntries(pairs)));
   };
   const { data, error, reload } = useData(
-    async (signal) => get<{ labels?: LabelCount[]; totalSize?: string }>("/v1/histories:count", labelQuery(label), signal),
+    async (signal) => get<{ labels?: LabelCount[]; totalSize?: number }>("/v1/histories:count", labelQuery(label), signal),
     label,
   );
   const selection = { label, onlyFailed: Boolean(failed) };
   const key = JSON.stringify(selection);
   // All selected histories have the labels of the selector, so each of these counts all failures.
   const whole = label ? data?.labels?.find((each) => each.histories === data.totalSize) : undefined;
-  const total = Number(data?.totalSize ?? 0);
+  const total = data?.totalSize ?? 0;
   if (data && !total && !label) {
     return (
       <>
@@ -79,7 +79,7 @@ function Overview({ place }: { place: Place }) {
       {error ? <Problem error={error} retry={reload} /> : search ? (
         <Search
           key={JSON.stringify([key, search, paths, attempts])} selection={selection} search={search} onlyPaths={Boolean(paths)}
-          total={failed && whole ? Number(whole.failed ?? 0) : total} onRetry={() => setAttempts(attempts + 1)}
+          total={failed && whole ? whole.failed : total} onRetry={() => setAttempts(attempts + 1)}
         />
       ) : !label && !data ? <Loading /> : (
         <>
@@ -184,7 +184,7 @@ function Row({ history }: { history: History }) {
         <a href={link(`histories/${history.sandboxId}`)}>{history.sandboxName}</a>
         <span class="labels">
           {!history.expireTime && <span class="label live">not deleted</span>}
-          {history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
+          {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
           {ownLabels(history.labels).slice(0, 3).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
         </span>
       </td>

@@ -5,11 +5,11 @@ import { bytes, count } from "../format";
 import { useData } from "../state";
 
 interface NodeData {
-  storedBytes?: string;
-  limitBytes?: string;
-  receivedBytes?: Record<string, string>;
+  storedBytes?: number;
+  limitBytes?: number;
+  receivedBytes?: Record<string, number>;
   waitTime?: string;
-  failedReads?: string;
+  failedReads?: number;
 }
 
 /** Each node is asked by itself. Prometheus has the figures of larger clusters. */
@@ -51,7 +51,7 @@ export function ImageData() {
                   {sources.map((source) => <td key={source} class="wide">{bytes(data.receivedBytes?.[source])}</td>)}
                   <td>
                     {parseFloat(data.waitTime ?? "0").toFixed(1)} s
-                    {data.failedReads && <p class="note">Failed reads: {count(data.failedReads)}</p>}
+                    {!!data.failedReads && <p class="note">Failed reads: {count(data.failedReads)}</p>}
                   </td>
                 </>
               ) : <td colSpan={sources.length + 2}>It does not answer.</td>}

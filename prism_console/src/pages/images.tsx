@@ -13,7 +13,7 @@ interface Image {
   digest: string;
   references?: string[];
   sharedReferences?: string[];
-  sizeBytes?: string;
+  sizeBytes?: number;
   copies?: { nodeName: string; inUse?: boolean }[];
   redundancy?: Redundancy;
 }
@@ -53,7 +53,7 @@ export function ImagesPage() {
         <table class="list">
           <thead><tr><th>Image</th><th>Size</th><th class="wide">Nodes</th><th><span class="hidden">Actions</span></th></tr></thead>
           <tbody>
-            {data.images.flatMap((image) => (image.references ?? [image.digest]).map((name) => {
+            {data.images.flatMap((image) => (image.references?.length ? image.references : [image.digest]).map((name) => {
               const isShared = image.sharedReferences?.includes(name);
               return (
                 <tr key={name}>

@@ -14,8 +14,8 @@ export interface NodeFailure {
 
 interface Progress {
   nodeName?: string;
-  doneBytes?: string;
-  totalBytes?: string;
+  doneBytes?: number;
+  totalBytes?: number;
   image?: object;
   failure?: NodeFailure;
 }
@@ -38,7 +38,7 @@ function Shared() {
 function describeProgress({ doneBytes, totalBytes, image, failure }: Progress): string {
   if (failure) return "failed";
   if (image) return "done";
-  return Number(totalBytes ?? 0) ? `${bytes(doneBytes)} of ${bytes(totalBytes)}` : "begins";
+  return totalBytes ? `${bytes(doneBytes)} of ${bytes(totalBytes)}` : "begins";
 }
 
 export function PullImage({ onClose, onDone }: Props) {
@@ -52,7 +52,7 @@ export function PullImage({ onClose, onDone }: Props) {
         const failures: NodeFailure[] = [];
         setNodes({});
         await stream<Progress>("/v1/images:pull", body, (progress) => {
-          if (progress.failure) failures.push({ nodeName: progress.nodeName, ...progress.failure });
+          if (progress.failure) failures.push({ ...progress.failure, nodeName: progress.failure.nodeName || progress.nodeName });
           setNodes((old) => ({ ...old, [progress.nodeName ?? ""]: progress }));
         });
         onDone();
@@ -67,8 +67,8 @@ export function PullImage({ onClose, onDone }: Props) {
       <Shared />
       {Object.entries(nodes).map(([name, progress]) => (
         <Meter
-          key={name} label={name} used={progress.image ? 1 : Number(progress.doneBytes ?? 0)}
-          total={progress.image ? 1 : Number(progress.totalBytes ?? 0)} text={describeProgress(progress)}
+          key={name} label={name} used={progress.image ? 1 : progress.doneBytes ?? 0}
+          total={progress.image ? 1 : progress.totalBytes ?? 0} text={describeProgress(progress)}
         />
       ))}
     </Dialog>

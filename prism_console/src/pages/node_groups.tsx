@@ -9,7 +9,7 @@ interface Note {
   ready?: number;
   starting?: number;
   leaving?: number;
-  waiting?: string;
+  waiting?: number;
   decisions?: string[];
 }
 
@@ -66,7 +66,7 @@ function Group({ group }: { group: NodeGroup }) {
   const last = notes.at(-1);
   const ready = (note: Note) => note.ready ?? 0;
   const wanted = (note: Note) => ready(note) + (note.starting ?? 0);
-  const waiting = (note: Note) => Number(note.waiting ?? 0);
+  const waiting = (note: Note) => note.waiting ?? 0;
   const decisions = notes.filter((note) => note.decisions?.length).slice(-DECISIONS).reverse();
   return (
     <article class="node-group">

@@ -20,8 +20,8 @@ function readQuota(form: FormData): object {
   };
 }
 
-const share = (used: string, limit: string | undefined, write: (value: string) => string) =>
-  Number(limit ?? 0) ? `${used} of ${write(limit!)}` : used;
+const share = (used: string, limit: number | undefined, write: (value: number) => string) =>
+  limit ? `${used} of ${write(limit)}` : used;
 
 export function ProjectsPage() {
   const isOperator = useRole("OPERATOR");
@@ -100,8 +100,8 @@ export function ProjectsPage() {
 
 function Edit({ project, onClose, onDone }: { project?: Project; onClose: () => void; onDone: () => void }) {
   const { quota = {} } = project ?? {};
-  const number = (value?: string) => (Number(value ?? 0) ? value : "");
-  const size = (value?: string) => (Number(value ?? 0) ? exactBytes(value!) : "");
+  const number = (value?: number) => (value ? String(value) : "");
+  const size = (value?: number) => (value ? exactBytes(value) : "");
   return (
     <Dialog
       title={project ? `Limits of ${project.name}` : "New project"} action={project ? "Save" : "Create"} isWide onClose={onClose}
@@ -123,7 +123,7 @@ function Edit({ project, onClose, onDone }: { project?: Project; onClose: () => 
           {(id) => (
             <input
               id={id} name="cpu" type="number" min="0" step="any" placeholder="no limit"
-              defaultValue={Number(quota.cpuMillicores ?? 0) ? String(Number(quota.cpuMillicores) / 1000) : ""}
+              defaultValue={quota.cpuMillicores ? String(quota.cpuMillicores / 1000) : ""}
             />
           )}
         </Field>

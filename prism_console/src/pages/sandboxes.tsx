@@ -40,7 +40,7 @@ interface Filters {
 interface Rows {
   rows: Sandbox[];
   next: string;
-  revision?: string;
+  revision?: number;
   /** The search goes on. */
   isPartial?: boolean;
 }
@@ -59,7 +59,7 @@ async function loadRows(
 ): Promise<Rows> {
   const found: Rows = { rows: [], next: token };
   for (let turn = 0; turn < REQUESTS_MAX; turn += 1) {
-    const answer = await get<{ sandboxes?: Sandbox[]; nextPageToken?: string; revision?: string }>(
+    const answer = await get<{ sandboxes?: Sandbox[]; nextPageToken?: string; revision?: number }>(
       "/v1/sandboxes",
       {
         pageSize: PAGE_SIZE,
@@ -260,7 +260,7 @@ function DeleteSelected({ boxes, onClose }: { boxes: Sandbox[]; onClose: () => v
   );
 }
 
-function FilterBar({ filters, counts }: { filters: Filters; counts: Record<string, string> }) {
+function FilterBar({ filters, counts }: { filters: Filters; counts: Record<string, number> }) {
   const isOperator = useRole("OPERATOR");
   const hasProjects = useData(
     (signal) => get<{ projects?: object[] }>("/v1/projects", { pageSize: 2 }, signal), "projects",
@@ -282,7 +282,7 @@ function FilterBar({ filters, counts }: { filters: Filters; counts: Record<strin
         <option value="">All states</option>
         {STATES.map((state) => (
           <option key={state} value={state}>
-            {word(state, "")}{areCounted && Number(counts[state] ?? 0) ? ` (${count(counts[state])})` : ""}
+            {word(state, "")}{areCounted && counts[state] ? ` (${count(counts[state])})` : ""}
           </option>
         ))}
       </select>

@@ -14,7 +14,7 @@ interface Snapshot {
   id: string;
   name: string;
   image?: string;
-  dataBytes?: string;
+  dataBytes?: number;
   memoryFormat?: string;
   sandboxName?: string;
   createTime?: string;

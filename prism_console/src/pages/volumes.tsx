@@ -9,7 +9,7 @@ import { Dialog, Empty, Field, Heading, Incomplete, Loading, Menu, Problem } fro
 interface Volume {
   id: string;
   name: string;
-  sizeBytes?: string;
+  sizeBytes?: number;
   nodeName?: string;
   createTime?: string;
   sandboxes?: string[];

@@ -65,8 +65,8 @@ function Row({ of }: { of: Connection }) {
       </td>
       <td class="wide">{of.protocol.replace("CONNECTION_PROTOCOL_", "")}</td>
       <td class="wide">{count(of.count)}</td>
-      <td class="wide">{of.sentBytes && bytes(of.sentBytes)}</td>
-      <td class="wide">{of.receivedBytes && bytes(of.receivedBytes)}</td>
+      <td class="wide">{!!of.sentBytes && bytes(of.sentBytes)}</td>
+      <td class="wide">{!!of.receivedBytes && bytes(of.receivedBytes)}</td>
       <td class="wide" title={`First: ${dateTime(of.firstTime)}`}>{ago(of.lastTime)}</td>
       <td><span class={`state ${isRefused ? "bad" : "good"}`}>{isRefused ? "Refused" : "Allowed"}</span></td>
       <td class="long">

@@ -15,9 +15,9 @@ const text = (form: FormData, name: string): string => String(form.get(name) ?? 
 export function readSpec(form: FormData): SandboxSpec {
   const spec: SandboxSpec = { image: text(form, "image") || "host", limits: {} };
   const limits = spec.limits!;
-  if (text(form, "cpu")) limits.cpuMillicores = String(Math.round(Number(text(form, "cpu")) * 1000));
-  if (text(form, "memory")) limits.memoryBytes = String(parseBytes(text(form, "memory")));
-  if (text(form, "disk")) limits.diskBytes = String(parseBytes(text(form, "disk")));
+  if (text(form, "cpu")) limits.cpuMillicores = Math.round(Number(text(form, "cpu")) * 1000);
+  if (text(form, "memory")) limits.memoryBytes = parseBytes(text(form, "memory"));
+  if (text(form, "disk")) limits.diskBytes = parseBytes(text(form, "disk"));
   if (text(form, "ttl")) spec.ttl = `${parseDuration(text(form, "ttl"))}s`;
   if (text(form, "idle")) spec.idleTimeout = `${parseDuration(text(form, "idle"))}s`;
   spec.labels = { ...parsePairs(text(form, "labels")), ...parsePublicPorts(text(form, "ports")) };

@@ -60,7 +60,7 @@ function Directory({ box }: { box: Sandbox }) {
   useWatch<{ events?: object[] }>(directory, {
     path: `${base}:watch`,
     query: () => ({ path: directory }),
-    onMessages: (messages, isNew) => (isNew || messages.some((each) => each.events)) && reload(),
+    onMessages: (messages, isNew) => (isNew || messages.some((each) => each.events?.length)) && reload(),
   });
   const upload = (files: Iterable<File>) =>
     uploadAll([...files], (file) => address(base, { path: join(directory, file.name) }), setUploads, reload);
@@ -180,7 +180,7 @@ const isDirectory = (file: FileInfo): boolean => file.type === "FILE_TYPE_DIRECT
 function Row(props: { file: FileInfo; link: string; onOpen: () => void; onRename: () => void; onRemove: () => void }) {
   const { file, link } = props;
   const name = nameOf(file.path);
-  const size = Number(file.sizeBytes ?? 0);
+  const size = file.sizeBytes ?? 0;
   const isFile = file.type === "FILE_TYPE_REGULAR";
   const opens = isDirectory(file) || (isFile && size <= EDITABLE_BYTES_MAX);
   return (

@@ -13,8 +13,8 @@ function Waiting({ box }: { box: Sandbox }) {
   return (
     <section class="problem busy">
       <h2>Why it waits</h2>
-      {(box.explanation ?? [box.message]).map((each) => <p key={each}>{each}</p>)}
-      {box.placement && (
+      {(box.explanation?.length ? box.explanation : [box.message]).map((each) => <p key={each}>{each}</p>)}
+      {!!box.placement?.length && (
         <table>
           <thead><tr><th>Node</th><th>Reason</th></tr></thead>
           <tbody>
@@ -41,7 +41,7 @@ function Facts({ box }: { box: Sandbox }) {
   const [isComplete, setComplete] = useState(false);
   const { spec = {} } = box;
   const names = spec.network?.allowDns?.map((each) => each.name).join(", ");
-  const facts: [string, string | undefined, string?][] = [
+  const facts: [string, string | 0 | undefined, string?][] = [
     ["Image", shortImage(spec.image || "host"), spec.image],
     ["Node", box.nodeName],
     ["Created", ago(box.createTime), dateTime(box.createTime)],

@@ -44,9 +44,9 @@ export function SandboxPage({ place }: { place: Place }) {
     addSamples(samples.current, next);
     // What was loaded can be older than a change that has arrived meanwhile.
     setBox((old) => {
-      if (Number(old?.revision ?? 0) > Number(next.revision ?? 0)) return old;
-      const explanation = old?.state === next.state ? old.explanation : undefined;
-      return { usage: old?.usage, explanation, ...next };
+      if ((old?.revision ?? 0) > (next.revision ?? 0)) return old;
+      const explanation = old?.state === next.state && !next.explanation?.length ? old.explanation : next.explanation;
+      return { usage: old?.usage, ...next, explanation };
     });
   };
   useEffect(() => {

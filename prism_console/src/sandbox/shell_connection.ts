@@ -12,10 +12,10 @@ const RETRY_MS = [100, 300, 1000, 2000];
 const FINAL = new Set(["NOT_FOUND", "FAILED_PRECONDITION", "PERMISSION_DENIED", "INVALID_ARGUMENT"]);
 
 interface Response {
-  started?: { execId: string; stdinSequence?: string };
-  output?: { sequence?: string; data?: string };
+  started?: { execId: string; stdinSequence?: number };
+  output?: { sequence?: number; data?: string };
   exit?: { exitCode?: number; signal?: number; reason?: string };
-  error?: { status?: string; message?: string; details?: { reason?: string }[] };
+  error?: { status?: string; message?: string; reason?: string };
 }
 
 export interface ShellEvents {
@@ -126,11 +126,11 @@ export class ShellConnection {
       this.isStarted = true;
       this.events.onStatus("");
       this.resize();
-      this.sendMissingInput(started.stdinSequence === undefined ? undefined : Number(started.stdinSequence));
+      this.sendMissingInput(started.stdinSequence);
     } else if (output) {
       this.attempts = 0;
       const data = fromBase64(output.data ?? "");
-      this.kept.sequence = Number(output.sequence ?? this.kept.sequence + data.length);
+      this.kept.sequence = output.sequence || this.kept.sequence + data.length;
       const isReplay = this.kept.sequence <= this.replayedUntil;
       if (!isReplay) keepTerminal(this.sandbox, this.kept);
       this.events.onOutput(data, isReplay);
@@ -140,7 +140,7 @@ export class ShellConnection {
       // The shell keeps running, and is found again after signing in.
       this.close();
       endSession();
-    } else if (this.isStarted && error?.details?.some(({ reason }) => reason === "SANDBOX_GONE")) {
+    } else if (this.isStarted && error?.reason === "SANDBOX_GONE") {
       this.end("The shell has ended with the sandbox.");
     } else if (error && FINAL.has(error.status ?? "")) {
       this.end(error.message ?? "The shell cannot start.");

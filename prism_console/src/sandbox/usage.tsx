@@ -17,8 +17,8 @@ const SHOWN_S_MIN = 60;
 /** A graph needs no more than a measurement for so many seconds. */
 const STEP_S = 5;
 
-const readSample = (time = "", cpuTime = "0", memory = "0", disk = "0"): Sample => ({
-  time: Date.parse(time) / 1000, cpuTime: Number.parseFloat(cpuTime), memory: Number(memory), disk: Number(disk),
+const readSample = (time = "", cpuTime = "0", memory = 0, disk = 0): Sample => ({
+  time: Date.parse(time) / 1000, cpuTime: Number.parseFloat(cpuTime), memory, disk,
 });
 
 /** Adds what is new in the usage of a sandbox. */
@@ -45,14 +45,14 @@ export function Usage({ box, samples }: { box: Sandbox; samples: Sample[] }) {
   return (
     <section aria-label="Usage">
       <div class="graphs">
-        <Graph title="CPU" points={loads} start={start} limit={Number(cpuMillicores ?? 0)} write={cores} />
+        <Graph title="CPU" points={loads} start={start} limit={cpuMillicores ?? 0} write={cores} />
         <Graph
           title="Memory" points={samples.map((each) => [each.time, each.memory])} start={start}
-          limit={Number(memoryBytes ?? 0)} write={bytes}
+          limit={memoryBytes ?? 0} write={bytes}
         />
         <Graph
           title="Disk" points={samples.map((each) => [each.time, each.disk])} start={start}
-          limit={Number(diskBytes ?? 0)} write={bytes}
+          limit={diskBytes ?? 0} write={bytes}
         />
       </div>
       <small>The last {duration(end - start)}</small>

@@ -58,7 +58,7 @@ def test_sandboxes_are_created_listed_changed_and_deleted(gateway: GatewayClient
     assert gateway.request("DELETE", f"{path}?force=true&wait=true").status == 200
     gone = gateway.request("GET", path)
     assert (gone.status, gone.json["error"]["status"]) == (404, "NOT_FOUND")
-    assert gone.json["error"]["details"][0]["reason"] == "NOT_FOUND"
+    assert gone.json["error"]["reason"] == gone.json["error"]["details"][0]["reason"] == "NOT_FOUND"
 
 
 def test_a_sandbox_that_no_node_can_run_leaves_its_name_free(gateway: GatewayClient) -> None:
@@ -94,9 +94,9 @@ def test_command_sends_its_output_as_events(gateway: GatewayClient, sandbox: str
     requests = [{"start": start}, {"stdin": base64.b64encode(b"hi\n").decode()}, {"stdinEof": {}}]
     ended = list(events(gateway.request("POST", f"{sandbox}/execs", requests)))
     assert output([data for _, data in ended]) == b"hi\nerror\n"
-    assert int(ended[-2][1]["exit"].pop("usage")["peakMemoryBytes"]) > 0
-    assert ended[-2][1] == {"exit": {"exitCode": 3}}
-    assert ended[-1] == ({"event": "end", "data": "{}"}, {})
+    assert ended[-2][1]["exit"].pop("usage")["peakMemoryBytes"] > 0
+    assert ended[-2][1] == {"exit": {"exitCode": 3, "signal": 0, "reason": "", "step": 0}}
+    assert ended[-1] == ({"event": "end", "data": '{"end": true}'}, {"end": True})
     # A client that has seen the first line continues after it.
     attach = f"{sandbox}/execs/{ended[0][1]['started']['execId']}:attach"
     rest = events(gateway.request("GET", attach, None, {"Last-Event-ID": "3"}))
@@ -137,7 +137,7 @@ def test_watch_continues_after_the_last_event(gateway: GatewayClient, sandbox: s
 def test_files_and_archives_are_plain_bytes(gateway: GatewayClient, sandbox: str) -> None:
     content = bytes(range(256)) * 10_000
     written = gateway.request("PUT", f"{sandbox}/files?path=/tmp/a+%C3%BC&mode=384", content)
-    assert written.json["sizeBytes"] == str(len(content))
+    assert written.json["sizeBytes"] == len(content)
     read = gateway.request("GET", f"{sandbox}/files?path=/tmp/a+%C3%BC")
     assert read.body == content
     # A browser must not show it as a page of the gateway.
@@ -147,9 +147,9 @@ def test_files_and_archives_are_plain_bytes(gateway: GatewayClient, sandbox: str
     archive = gateway.request("GET", f"{sandbox}/archive?path=/tmp/a+%C3%BC&name=c").body
     with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
         assert tar.getnames() == ["c"]
-    assert gateway.request("PUT", f"{sandbox}/archive?path=/tmp/copy", archive).json["files"] == "1"
+    assert gateway.request("PUT", f"{sandbox}/archive?path=/tmp/copy", archive).json["files"] == 1
     copied = gateway.request("GET", f"{sandbox}/files:stat?path=/tmp/copy/c").json
-    assert (copied["sizeBytes"], copied["mode"]) == (str(len(content)), 0o600)
+    assert (copied["sizeBytes"], copied["mode"]) == (len(content), 0o600)
     missing = gateway.request("GET", f"{sandbox}/files?path=/tmp/none")
     assert (missing.status, b"FILE_NOT_FOUND" in missing.body) == (404, True)
 

@@ -64,7 +64,7 @@ def test_form_names_a_wrong_field_and_sends_the_priority_and_the_devices(
     page.get_by_text("2 test.local/gpu", exact=True).wait_for()
     page.get_by_text("batch", exact=True).wait_for()
     spec = served.call("GET", "sandboxes/wanting").json["spec"]
-    assert (spec["priority"], spec["devices"]) == (-100, {"test.local/gpu": "2"})
+    assert (spec["priority"], spec["devices"]) == (-100, {"test.local/gpu": 2})
     served.call("DELETE", "sandboxes/wanting?force=true")
 
 
@@ -252,7 +252,7 @@ def test_sandbox_can_be_forked_with_the_keyboard(
     page.keyboard.type("copied\n")
     page.get_by_role("heading", name="copied Ready").wait_for()
     # It has the files, but not the public ports.
-    assert "labels" not in served.call("GET", "sandboxes/copied").json["spec"]
+    assert not served.call("GET", "sandboxes/copied").json["spec"]["labels"]
     copied = served.call("GET", "sandboxes/copied/files?path=/workspace/hello.txt")
     assert copied.body == b"Hello\n"
     page.get_by_label("Actions for copied").click()

@@ -82,7 +82,7 @@ def test_step_that_broke_a_file_is_found_and_a_shell_opens_before_it(
     see(page, "kept-whole")
     copy = page.url.split("/")[-2]
     spec = served.call("GET", f"sandboxes/{copy}").json["spec"]
-    assert (spec["ttl"], spec.get("labels"), spec.get("history")) == ("3600s", None, None)
+    assert (spec["ttl"], spec["labels"], spec.get("history")) == ("3600s", {}, None)
     assert spec.get("onNodeLoss") != "ON_NODE_LOSS_RESTORE"
     expect(page.get_by_role("link", name="History", exact=True)).to_have_count(0)
     served.call("DELETE", f"sandboxes/{copy}?force=true")
@@ -113,7 +113,7 @@ class LargeRun:
     def __init__(self, page: Page) -> None:
         self.histories = [
             {
-                "sandboxId": f"sb-{number}", "sandboxName": f"rollout-{number}", "commands": "999",
+                "sandboxId": f"sb-{number}", "sandboxName": f"rollout-{number}", "commands": 999,
                 "labels": {"run": "big"}, "lastExitCode": int(number % 2500 == 2499),
                 "expireTime": "2100-01-01T00:00:00Z",
             }
@@ -121,8 +121,8 @@ class LargeRun:
         ]  # fmt: skip
         self.steps: dict[int, dict[str, Any]] = {
             number: {
-                "number": str(number), "kind": "STEP_KIND_COMMAND",
-                "exit": {"usage": {"peakMemoryBytes": str(number << 20)}},
+                "number": number, "kind": "STEP_KIND_COMMAND",
+                "exit": {"usage": {"peakMemoryBytes": number << 20}},
                 "argv": ["make", f"part-{number}"],
                 "startTime": "2030-01-01T00:00:00Z",
                 "endTime": f"2030-01-01T00:00:{number % 60:02}Z",
@@ -133,7 +133,7 @@ class LargeRun:
         }  # fmt: skip
         self.steps[2]["gap"], self.steps[3]["overlaps"] = "the quota is full", True
         back = "went back to step 4, because its node was lost"
-        self.steps[8] = {"number": "8", "kind": "STEP_KIND_START", "message": back}
+        self.steps[8] = {"number": 8, "kind": "STEP_KIND_START", "message": back}
         #: The number of histories and steps that the page has got.
         self.sent = 0
         #: Searches get no answer while this is a list.
@@ -146,8 +146,8 @@ class LargeRun:
         if "search" in query and self.held is not None:
             self.held.append(route)
         elif url.path.endswith(":count"):
-            label = {"key": "run", "value": "big", "histories": "10000", "failed": "4"}
-            route.fulfill(json={"labels": [label], "totalSize": "10000"})
+            label = {"key": "run", "value": "big", "histories": 10000, "failed": 4}
+            route.fulfill(json={"labels": [label], "totalSize": 10000})
         elif url.path == "/v1/histories":
             route.fulfill(json=self._page("histories", self.histories, query))
         elif url.path.endswith("/sb-2499/steps"):
@@ -223,6 +223,9 @@ def test_copy_for_a_shell_cannot_change_what_the_run_shares(page: Page, served: 
     path = f"sandboxes/{page.url.split('/')[-2]}"
     spec = served.call("GET", path).json["spec"]
     served.call("DELETE", f"{path}?force=true")
+    network = spec.pop("network")
+    assert (network["mode"], network.get("private")) == (rules["mode"], None)
+    assert [each["name"] for each in network["allowDns"]] == ["example.org"]
     assert {key: spec[key] for key in original if key in spec} == {
-        "network": rules, "nodeSelector": {"pool": "none"}, "downloads": "cache"
+        "volumes": [], "nodeSelector": {"pool": "none"}, "downloads": "cache"
     }  # fmt: skip

@@ -1,12 +1,18 @@
 """Reading messages from JSON and from the query."""
 
 import asyncio
+import json
+from typing import Any
 
 import pytest
+from google.protobuf import json_format
+from google.protobuf.message_factory import GetMessageClass
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
 from prism_gateway.rest.messages import read_json, set_field, to_json, write_json
+from prism_gateway.rest.openapi import describe_api
+from prism_gateway.rest.routes import read_routes
 
 
 def test_query_fills_all_kinds_of_fields() -> None:
@@ -65,6 +71,9 @@ def test_invalid_query_names_the_field(name: str, value: bytes) -> None:
         b'{"spec": {"limits": {"cpuMillicores": "' + b"9" * 5000 + b'"}}}',
         b'{"spec": {"ttl": "1 day"}}',
         b'{"spec": {"env": []}}',
+        b'{"spec": {"env": {"\\ud800": 1}}}',
+        b'{"\\ud800": 1}',
+        b'{"waitUntil": 1e999}',
         b'{"spec":' * 100_000,
         b"[" * 1_000_000,
     ],
@@ -72,6 +81,81 @@ def test_invalid_query_names_the_field(name: str, value: bytes) -> None:
 def test_hostile_json_is_refused(body: bytes) -> None:
     with pytest.raises(InvalidArgumentError):
         read_json(body, pb.CreateSandboxRequest())
+
+
+@pytest.mark.parametrize(
+    ("spec", "message"),
+    [
+        ({"mounts": ["a:/b"]}, "spec.mounts[0]: expected an object (fields: path, seal, noCopy, "),
+        ({"mounts": {}}, "spec.mounts: expected an array in which each item is an object"),
+        ({"mounts": [{"path": "/a"}, {"seal": 1}]}, "spec.mounts[1].seal: expected true or false"),
+        ({"mounts": [{"source": "a"}]}, "spec.mounts[0].source: there is no such field"),
+        ({"env": ["A=1"]}, "spec.env: expected an object in which each value is a string, but "),
+        ({"env": {"A": 1}}, "spec.env[A]: expected a string, but got a number"),
+        ({"ttl": 90}, 'spec.ttl: expected a string with seconds, such as "90s", but got a number'),
+        ({"limits": {"memoryBytes": "2G"}}, "spec.limits.memoryBytes: expected an integer of 64"),
+        ({"network": {"mode": "egress"}}, "spec.network.mode: expected one of NETWORK_MODE_NONE, "),
+        ({"startCommand": {"args": [None]}}, "spec.startCommand.args[0]: expected a string, but "),
+        ("python", "spec: expected an object (fields: image, "),
+    ],
+)
+def test_json_of_the_wrong_shape_names_the_field_and_the_shape(spec: Any, message: str) -> None:
+    with pytest.raises(InvalidArgumentError) as caught:
+        read_json(json.dumps({"spec": spec}), pb.CreateSandboxRequest())
+    assert caught.value.message.startswith(message)
+    assert caught.value.field == message.partition(":")[0]
+
+
+def test_answers_have_default_values_and_numbers() -> None:
+    written = json.loads(to_json(pb.ExecExit(step=1 << 40)))
+    assert written == {"exitCode": 0, "signal": 0, "reason": "", "step": 1 << 40}
+
+
+def _fill(message: Any, depth: int = 4) -> Any:
+    """Give each field of a message a value that is not its default."""
+    for field in message.DESCRIPTOR.fields:
+        target, kind = getattr(message, field.name), field.message_type
+        if kind is None:
+            value = {str: "ü", bytes: b"\xff", bool: True}.get(type(field.default_value), 1)
+            if field.is_repeated:
+                target.append(
+                    {field.TYPE_STRING: "ü", field.TYPE_BYTES: b"\xff"}.get(field.type, 1)
+                )
+            else:
+                setattr(message, field.name, value)
+        elif kind.GetOptions().map_entry:
+            target["key"] = _fill(GetMessageClass(kind)()).value
+        elif depth:
+            _fill(target.add() if field.is_repeated else target, depth - 1)
+    return message
+
+
+def test_each_answer_fits_its_schema_and_the_parser_of_protobuf() -> None:
+    schemas = json.loads(describe_api())["components"]["schemas"]
+    kinds = {"string": str, "integer": int, "number": float, "boolean": bool}
+
+    def check(value: Any, schema: Any) -> None:
+        if "$ref" in schema:
+            schema = schemas[schema["$ref"].rpartition("/")[2]]
+        if schema["type"] == "array":
+            for each in value:
+                check(each, schema["items"])
+        elif schema["type"] == "object":
+            assert set(schema.get("required", ())) <= set(value)
+            for name, each in value.items():
+                check(each, schema.get("additionalProperties") or schema["properties"][name])
+        else:
+            assert type(value) is kinds[schema["type"]]
+            assert value in schema.get("enum", [value])
+
+    for route in read_routes():
+        kind = GetMessageClass(route.rpc.output_type)
+        for answer in (kind(), _fill(kind())):
+            assert json_format.Parse(to_json(answer), kind()) == answer
+            if schema := schemas.get(route.rpc.output_type.name):
+                check(json.loads(to_json(answer)), schema)
+    assert "exitCode" in schemas["ExecExit"]["required"]
+    assert "required" not in schemas["SandboxSpecInput"]
 
 
 async def test_other_requests_are_served_while_a_long_list_is_written() -> None:
