@@ -32,7 +32,8 @@ console.log(await run("missing", ["true"], () => {}).catch(reason));
 const { data: { id } } = await createSandbox({ body: {} });
 // This command ends only if its first output arrives while it runs.
 const wait = "mkfifo go; echo ready; read line < go; exit 3";
-const { exitCode } = await run(id, ["sh", "-c", wait], () => void run(id, ["sh", "-c", "echo > go"], () => {}));
+const release = () => void run(id, ["sh", "-c", "echo > go"], () => {});
+const { exitCode } = await run(id, ["sh", "-c", wait], release);
 console.log(exitCode);
 await deleteSandbox({ path: { sandbox: id } });
 """
