@@ -150,7 +150,8 @@ def write_class(node: ast.ClassDef, async_classes: set[str]) -> str:
     init = next(each.node for each in methods if each.node.name in ("__init__", "__new__"))
     is_text = init.name == "__new__"
     is_made_by_users = node.name == "AsyncPrism"
-    lines = [f"class {name}{'(str)' * is_text}:", f'    """{_indent(docstring)}"""', ""]
+    bases = ", ".join(ast.unparse(each) for each in node.bases)
+    lines = [f"class {name}({bases}):", f'    """{_indent(docstring)}"""', ""]
     if is_made_by_users:
         arguments = ast.unparse(init.args)
         passed = Method(init, async_classes)._pass_arguments()

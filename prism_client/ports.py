@@ -12,7 +12,7 @@ from prism_contract.specs import PUBLIC_PORT_LABEL
 
 #: Length of one part of a host name.
 _LABEL_MAX: Final = 63
-#: With this label, a request to a port of a paused or stopped sandbox lets it run again.
+#: With this label, a request to a port, or ssh, lets a paused or stopped sandbox run again.
 WAKE: Final = {"prism/wake": "true"}
 
 

@@ -14,7 +14,8 @@ from prism_client import ExecTimeoutError, Sandbox
 def run_command(sandbox: Sandbox, command: str, timeout_s: float = 60) -> str:
     """Run a command of the model, and return the text that the model gets."""
     try:
-        result = sandbox.exec(f"exec 2>&1\n{command}", timeout=timeout_s, output_limit=16_000)
+        script = f"exec 2>&1\n{command}"
+        result = sandbox.exec(script, bash=True, timeout=timeout_s, output_limit=16_000)
     except ExecTimeoutError as error:
         return f"killed after {timeout_s} s\n{error.result.stdout}"
     return f"exit status {result.exit_code}\n{result.stdout}"
@@ -23,5 +24,5 @@ def run_command(sandbox: Sandbox, command: str, timeout_s: float = 60) -> str:
 # One sandbox for each conversation. The ttl removes it if this program crashes.
 with Sandbox.create(memory="1Gi", ttl="1h") as sandbox:
     print(run_command(sandbox, "echo 'print(6 * 7)' > answer.py"), end="")
-    print(run_command(sandbox, "python3 answer.py"), end="")
+    print(run_command(sandbox, "[[ -f answer.py ]] && python3 answer.py"), end="")
     print(run_command(sandbox, "echo thinking; sleep 600", timeout_s=1), end="")

@@ -35,7 +35,7 @@ PYTEST = "python3 -m pytest -q --junitxml=/tmp/report.xml tests"
 
 async def rollout(prism: AsyncPrism, commands: str) -> dict:
     async with prism.create(snapshot="task-1", mounts=[DATA], priority="batch") as sandbox:
-        await sandbox.exec(commands, cwd="/repo", timeout=60)  # your model works here
+        await sandbox.exec(commands, bash=True, cwd="/repo", timeout=60)  # your model works here
         usage = await sandbox.usage()
         submission = await sandbox.submission("task-1", ["/repo/idna"], exclude=["__pycache__"])
     async with prism.create_grader(submission, mounts=[HIDDEN_TESTS], priority="batch") as grader:

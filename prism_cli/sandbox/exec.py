@@ -30,6 +30,7 @@ from prism_cli.terminal.output import (
 )
 from prism_client.aio.models import Usage
 from prism_client.aio.options import new_request_id, to_duration
+from prism_client.shells import bash_or_sh
 from prism_client.sync.client import Client
 from prism_contract.limits import DISCONNECT_GRACE_S
 
@@ -169,7 +170,7 @@ def shell(settings: Settings, name: Name, cwd: Cwd = "", user: User = "") -> Non
             f"prismctl exec -i {name} sh"
         )
     terminal = local_terminal(True)
-    argv = ["sh", "-c", "command -v bash >/dev/null && exec bash || exec sh"]
+    argv = bash_or_sh()
     start = make_start(argv, stdin=True, tty=True, env=None, cwd=cwd, user=user, timeout=None)
     start.sandbox = name
     start.listed_argv.append("shell")

@@ -18,6 +18,7 @@ from prism_cli.terminal.hints import hint_of_state
 from prism_cli.terminal.output import write_each
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
+from prism_client.aio.waking import may_wake
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -38,7 +39,7 @@ def forward_ports(
         address: The local address to listen on; empty: 127.0.0.1 and, if there is IPv6, ::1.
 
     Raises:
-        CliError: The sandbox is not READY, or it is not possible to listen on a port.
+        CliError: The sandbox is not READY and does not wake, or a local port is not available.
         ClientError: The sandbox is gone.
         KeyboardInterrupt: SIGINT arrived.
         SignalExitError: SIGTERM or SIGHUP arrived.
@@ -81,7 +82,7 @@ def _get_ready_sandbox(client: Client, name: str) -> pb.Sandbox:
     sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
     if name not in (sandbox.name, sandbox.id):
         raise CliError(f"there is no sandbox {name!r}; did you mean {sandbox.name}?")
-    if sandbox.state != pb.SANDBOX_STATE_READY:
+    if sandbox.state != pb.SANDBOX_STATE_READY and not may_wake(sandbox):
         state = state_name(sandbox.state)
         message = f"sandbox {name} is {state}; its ports can be reached when it is READY"
         hint = hint_of_state(state, name)

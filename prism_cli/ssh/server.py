@@ -18,7 +18,6 @@ from prism_cli.terminal.errors import print_message
 from prism_client.aio.connection import Connection
 from prism_client.aio.forwarding import PortForwarder
 from prism_client.aio.lifecycle import find_sandbox
-from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.config import ClientConfig
 
 if TYPE_CHECKING:
@@ -37,7 +36,7 @@ class SandboxServer(asyncssh.SSHServer):
     def __init__(
         self, connection: Connection, sandbox: pb.Sandbox, group: asyncio.TaskGroup
     ) -> None:
-        self._sandbox = AsyncSandbox(connection, sandbox)
+        self._sandbox = sandbox
         self._connection = connection
         self._ports = PortForwarder(connection, sandbox)
         self._group = group
@@ -51,7 +50,7 @@ class SandboxServer(asyncssh.SSHServer):
     def session_requested(self) -> asyncssh.SSHServerSession[bytes]:
         """Return the handler of a shell, a command or a file transfer."""
         files = partial(open_files, self._connection, self._sandbox.id, self._user)
-        return CommandSession(self._sandbox, self._user, files, self._group)
+        return CommandSession(self._connection, self._sandbox, self._user, files, self._group)
 
     def connection_requested(
         self, dest_host: str, dest_port: int, orig_host: str, orig_port: int

@@ -8,12 +8,17 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 import asyncssh
+from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.attached_exec import EXPLANATIONS
 from prism_cli.signals import find_signal
-from prism_cli.terminal.errors import format_error, printable
+from prism_cli.terminal.errors import format_error, print_message, printable
+from prism_client.aio.connection import Connection
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.sandbox import AsyncSandbox
+from prism_client.aio.waking import ensure_running
+from prism_client.aio.watching import get_latest
+from prism_client.shells import bash_or_sh
 from prism_contract.errors import PrismError
 
 #: As with sshd, a shell runs the command, and knows the names of the user and of the user's shell.
@@ -25,10 +30,7 @@ _id=$(id -u) && while IFS=: read -r _name _x _user _x _x _x _shell; do
   export USER="$_name" LOGNAME="$_name" SHELL="$_shell"
   break
 done 2>/dev/null </etc/passwd
-command -v bash >/dev/null && exec bash "$@"
-exec sh "$@"
 """
-_SHELL: Final = ("/bin/sh", "-c", _START)
 _READ_BYTES: Final = 256 * 1024
 #: Output that waits for the client, while the next output is received.
 _WRITE_AHEAD_BYTES: Final = 1024 * 1024
@@ -44,6 +46,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
     """Runs a command or a shell in the sandbox, or serves its files.
 
     Args:
+        connection: The connection to the cluster.
         sandbox: The sandbox.
         user: User in the sandbox; empty: that of the image.
         files: Returns the SFTP server for the session's channel.
@@ -52,13 +55,19 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
 
     def __init__(
         self,
-        sandbox: AsyncSandbox,
+        connection: Connection,
+        sandbox: pb.Sandbox,
         user: str,
         files: Callable[[Any], Awaitable[asyncssh.SFTPServer]],
         group: asyncio.TaskGroup,
     ) -> None:
-        super().__init__(self._start, files, sftp_version=3, allow_scp=True)
-        self._sandbox = sandbox
+        super().__init__(self._start, self._serve_files, sftp_version=3, allow_scp=True)
+        self._connection = connection
+        self._found = sandbox
+        self._sandbox = AsyncSandbox(connection, sandbox)
+        self._files = files
+        #: Keeps the sandbox from being idle during a session for files.
+        self._keeping: asyncio.Task[None] | None = None
         self._user = user
         self._group = group
         self._signals: deque[int] = deque(maxlen=_SIGNALS_MAX)
@@ -88,7 +97,34 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
     def connection_lost(self, exc: Exception | None) -> None:
         """Record that the client has closed the session."""
         self._left.set()
+        if self._keeping is not None:
+            self._keeping.cancel()
         super().connection_lost(exc)
+
+    # ── The sandbox ──────────────────────────────────────────────────────────────────────────────
+
+    async def _wake(self) -> None:
+        """Wake the sandbox. Each session does this: a shared connection can outlive a pause."""
+        self._found = await get_latest(self._connection, self._found)
+        await ensure_running(self._connection, self._found)
+
+    async def _serve_files(self, channel: Any) -> asyncssh.SFTPServer:
+        """Return the SFTP server of this session."""
+        try:
+            await self._wake()
+        except PrismError as error:  # its files can still be read
+            print_message(format_error(error))
+        if self._found.spec.HasField("idle_timeout") and not self._left.is_set():
+            self._keeping = self._group.create_task(self._keep_in_use())
+        return await self._files(channel)
+
+    async def _keep_in_use(self) -> None:
+        """Run a command that only waits, so that an open sftp counts as use, as a shell does."""
+        with contextlib.suppress(PrismError):
+            async with self._sandbox.start_exec(
+                "read line", stdin=True, on_disconnect="kill", helper=True
+            ) as process:
+                await process.wait()
 
     # ── The command ──────────────────────────────────────────────────────────────────────────────
 
@@ -111,7 +147,8 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
 
     async def _open(self) -> AsyncExec:
         """Start the command."""
-        argv = [*_SHELL, "sh", *(("-c", self.command) if self.command is not None else ())]
+        await self._wake()
+        argv = bash_or_sh(*(() if self.command is None else ("-c", self.command)), before=_START)
         # Debian's ssh sends the language of this machine. Few images have it, and bash complains.
         env = {
             name: value

@@ -17,6 +17,7 @@ from prism_client.aio.options import check_text, encode_text
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError
 from prism_client.failures import Deadline
+from prism_client.hints import Hinted
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
@@ -25,7 +26,7 @@ from prism_contract.rpc.status import RemoteError
 _WRITE_ATTEMPTS: Final = 5
 
 
-class AsyncFiles:
+class AsyncFiles(Hinted):
     """The files of a sandbox. A relative path begins where commands do: `run("pwd")` shows it.
 
     Errors are `NotFoundError` if there is no such file, and `PrismError` with the reason of the

@@ -14,6 +14,8 @@ from prism.access.v1 import access_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.waking import may_wake, open_when_ready, wake
+from prism_client.aio.watching import get_latest
 from prism_client.compat import TaskGroup, wait_for
 from prism_client.errors import ClientError, UnreachableError
 from prism_client.failures import SANDBOX_ENDED_REASONS, Deadline, to_typed
@@ -180,12 +182,23 @@ class PortForwarder:
             writer.close()
 
     async def connect(self, port: int) -> PortStream:
-        """Connect to a port, through the first control node that can.
+        """Connect to a port. This wakes the sandbox, as a request to the gateway does.
 
         Raises:
             RemoteError: Nothing listens on the port, or the sandbox does not run.
             UnreachableError: No control node accepts a connection.
         """
+        try:
+            return await self._connect(port)
+        except RemoteError as error:
+            if error.reason != "WRONG_STATE" or not await wake(
+                self._connection, await get_latest(self._connection, self._sandbox)
+            ):
+                raise
+        return await open_when_ready(lambda: self._connect(port))
+
+    async def _connect(self, port: int) -> PortStream:
+        """Connect to a port, through the first control node that can."""
         start = pb.ForwardPortRequest(
             # By id: another sandbox can get the name later.
             start=pb.ForwardPortStart(sandbox=self._sandbox.id, port=port)
@@ -221,7 +234,7 @@ class PortForwarder:
             RemoteError: The sandbox does not run, or its node does not answer.
         """
         try:
-            stream = await self.connect(port)
+            stream = await self._connect(port)
         except RemoteError as error:
             if error.reason != "PORT_CLOSED":
                 raise
@@ -291,7 +304,11 @@ async def forward_port(
     check_port(port)
     with socket.create_server(("127.0.0.1", local_port)) as listener:
         forwarder = PortForwarder(connection, sandbox)
-        await forwarder.wait_for_program(port, wait_s)
+        try:
+            await forwarder.wait_for_program(port, wait_s)
+        except RemoteError as error:
+            if error.reason != "WRONG_STATE" or not may_wake(await get_latest(connection, sandbox)):
+                raise
         serving = asyncio.gather(forwarder.serve([(listener, port)]))
         try:
             yield "{}:{}".format(*listener.getsockname())

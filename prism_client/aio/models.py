@@ -3,12 +3,13 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.enums import enum_name, state_name
 from prism_client.errors import ClientError
+from prism_client.hints import Hinted
 from prism_contract.causes import DATA_UNAVAILABLE, unread
 from prism_contract.limits import MIB
 
@@ -88,8 +89,12 @@ class Usage:
         return cls(cpu_s, used.peak_memory_bytes, used.disk_bytes, used.oom_kills)
 
 
+#: How sh complains about the most common features of bash.
+_NEEDS_BASH: Final = (": source: not found", ": [[: not found", ": Illegal option -o pipefail")
+
+
 @dataclass(frozen=True)
-class Result:
+class Result(Hinted):
     """How a command ended, with its output.
 
     Attributes:
@@ -134,10 +139,11 @@ def describe_failure(result: Result) -> str:
         reason = " (a process was killed for lack of memory)"
     last_line = (result.stderr.strip() or result.stdout.strip()).rpartition("\n")[2]
     output = f": {last_line[:500]}" if last_line else ""
-    return f"the command ended with status {result.exit_code}{reason}{output}"
+    hint = "; for bash, use `bash=True`" if last_line.endswith(_NEEDS_BASH) else ""
+    return f"the command ended with status {result.exit_code}{reason}{output}{hint}"
 
 
-class ExecError(ClientError):
+class ExecError(ClientError, Hinted):
     """A command failed, and the caller wanted an error for that.
 
     Attributes:

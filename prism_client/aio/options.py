@@ -9,6 +9,7 @@ from typing import Final, Literal, TypedDict, TypeVar
 from google.protobuf.duration_pb2 import Duration
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client.hints import hint_for
 from prism_client.ports import WAKE, public_labels
 from prism_client.quantities import (
     DURATION_S_MAX,
@@ -154,7 +155,8 @@ class SandboxOptions(StageOptions, total=False):
             its arguments.
         public_ports: Ports that everybody can reach through the gateway. The others need a URL of
             `url`, or a token.
-        wake_on_request: A request for one of its ports lets a paused or stopped sandbox run again.
+        wake_on_request: A request for one of its ports, or ssh, lets a paused or stopped sandbox
+            run again.
     """
 
     secrets: Sequence[str]
@@ -315,7 +317,7 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
     """
     unknown = options.keys() - SandboxOptions.__annotations__.keys()
     if unknown:
-        hint = "; its time to live is `ttl`" if "timeout" in unknown else ""
+        hint = hint_for("SandboxOptions", unknown)
         raise TypeError(f"a sandbox has no option {', '.join(sorted(unknown))}{hint}")
     _check_types(options)
     allow, allow_dns = options.get("allow", ()), options.get("allow_dns", ())

@@ -36,11 +36,12 @@ from prism_client.aio.volumes import AsyncVolumes
 from prism_client.aio.watching import list_sandboxes
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config
+from prism_client.hints import Hinted
 
 logger = logging.getLogger(__name__)
 
 
-class AsyncPrism:
+class AsyncPrism(Hinted):
     """A connection to a cluster, for any number of sandboxes at the same time.
 
     Example:

@@ -58,6 +58,8 @@ from prism_client.aio.watching import (
     wait_for_start,
     wait_until,
 )
+from prism_client.hints import Hinted
+from prism_client.shells import bash_or_sh
 from prism_client.spec_texts import parse_network
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import step_name
@@ -66,7 +68,7 @@ OnDisconnect = Literal["keep", "kill"]
 _ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
 
 
-class AsyncSandbox:
+class AsyncSandbox(Hinted):
     """A sandbox: a Linux machine of its own, for code that you would not run on yours.
 
     `create` and `connect` return one. `async with` deletes it at the end of the block. Without
@@ -162,6 +164,7 @@ class AsyncSandbox:
         self,
         command: str | Sequence[str],
         *,
+        bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
         user: str = "",
@@ -180,6 +183,8 @@ class AsyncSandbox:
         Args:
             command: A text is run by `sh -c`. A sequence is a program with its arguments, which no
                 shell interprets.
+            bash: Run a text by bash if the sandbox has it. Use this for the commands of a model,
+                which expects that `source`, `[[` and `set -o pipefail` work.
             cwd: Working directory. Default: that of the image, where a relative path begins.
             env: Environment variables, which override those of the sandbox.
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
@@ -200,6 +205,7 @@ class AsyncSandbox:
         timeout_s = None if timeout is None else to_seconds("timeout", timeout)
         process = await self.start_exec(
             command,
+            bash=bash,
             cwd=cwd,
             env=env,
             user=user,
@@ -230,6 +236,7 @@ class AsyncSandbox:
         self,
         command: str | Sequence[str],
         *,
+        bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
         user: str = "",
@@ -244,6 +251,7 @@ class AsyncSandbox:
 
         Args:
             command: As for `exec`.
+            bash: As for `exec`.
             cwd: Working directory. Default: that of the image, where a relative path begins.
             env: Environment variables, which override those of the sandbox.
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
@@ -261,6 +269,11 @@ class AsyncSandbox:
         if on_disconnect not in _ON_DISCONNECT:
             text = f'on_disconnect must be "keep" or "kill", not {on_disconnect!r}'
             raise InvalidArgumentError(text, field="on_disconnect")
+        if bash:
+            if not isinstance(command, str):
+                raise TypeError("bash=True needs a text as command: no shell interprets a sequence")
+            listed_argv = listed_argv or to_argv(command)
+            command = bash_or_sh("-c", command)
         request = pb.ExecStart(
             sandbox=self.id,
             request_id=new_request_id(),

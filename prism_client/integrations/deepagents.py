@@ -24,11 +24,9 @@ from deepagents.backends.sandbox import BaseSandbox
 from prism_client import ExecTimeoutError, Result, Sandbox
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.results import memory_note, with_usage
+from prism_client.shells import bash_or_sh
 from prism_client.sync.event_loop import run, run_from_loop
 
-#: Runs a command by bash, which models expect, or by sh if the image has no bash. The output has
-#: both streams in the order in which they were written.
-_SHELL: Final = 'exec 2>&1; command -v bash >/dev/null && exec bash -c "$1"; exec sh -c "$1"'
 #: Writes standard input to a file, which keeps its permissions if it exists.
 _WRITE: Final = 'mkdir -p "${1%/*}/" && cat > "$1"'
 #: Messages of the kernel, and the codes of deepagents for errors that a model can correct.
@@ -111,7 +109,8 @@ class PrismSandbox(BaseSandbox):
         limit = self._command_timeout if timeout is None else timeout
         try:
             result = await self._async.exec(
-                ["sh", "-c", _SHELL, "sh", command],
+                # The output has both streams in the order in which they were written.
+                bash_or_sh("-c", command, before="exec 2>&1"),
                 user=self._user,
                 timeout=limit or None,
                 listed_argv=["sh", "-c", command],

@@ -40,6 +40,7 @@ from prism_client import ExecTimeoutError, PrismError, Sandbox
 from prism_client.integrations.durations import Seconds
 from prism_client.integrations.entrypoints import start_entrypoint
 from prism_client.integrations.results import memory_note
+from prism_client.shells import bash_or_sh
 
 #: Runs a program with its standard error in its standard output, in the order of the writes.
 _MERGE_OUTPUT: Final = ("/bin/sh", "-c", 'exec "$@" 2>&1', "sh")
@@ -113,7 +114,8 @@ class PrismEnvironment(DockerEnvironment):
         """Run the command of an action, and return its output and exit status.
 
         Args:
-            action: Its "command" is passed to the interpreter, by default `bash -lc`.
+            action: Its "command" is passed to the interpreter, by default `bash -lc`. If the image
+                has no bash, sh takes its place.
             cwd: Working directory. Default: that of the configuration.
             timeout: Seconds after which the command is killed. Default: that of the configuration.
 
@@ -127,7 +129,9 @@ class PrismEnvironment(DockerEnvironment):
         output: dict[str, Any]
         try:
             result = self._sandbox.exec(
-                [*_MERGE_OUTPUT, *argv],
+                bash_or_sh(*argv[1:], before="exec 2>&1")
+                if argv[0] == "bash"
+                else [*_MERGE_OUTPUT, *argv],
                 cwd=cwd or self.config.cwd,
                 env=forwarded | self.config.env,
                 timeout=timeout or self.config.timeout,

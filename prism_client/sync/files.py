@@ -8,11 +8,12 @@ import os
 from prism_client.aio.copying import CopyResult
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.models import FileInfo
+from prism_client.hints import Hinted
 from prism_client.sync.event_loop import run
 from prism_client.sync.file_watch import FileWatch
 
 
-class Files:
+class Files(Hinted):
     """The files of a sandbox. A relative path begins where commands do: `run("pwd")` shows it.
 
     Errors are `NotFoundError` if there is no such file, and `PrismError` with the reason of the

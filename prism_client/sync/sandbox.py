@@ -22,6 +22,7 @@ from prism_client.aio.options import (
     SandboxOptions,
 )
 from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
+from prism_client.hints import Hinted
 from prism_client.sync.event_loop import enter, run
 from prism_client.sync.exec import Exec
 from prism_client.sync.files import Files
@@ -29,7 +30,7 @@ from prism_client.sync.histories import Step
 from prism_client.sync.snapshot_files import Diff, Snapshot
 
 
-class Sandbox:
+class Sandbox(Hinted):
     """A sandbox: a Linux machine of its own, for code that you would not run on yours.
 
     `create` and `connect` return one. `with` deletes it at the end of the block. Without
@@ -109,6 +110,7 @@ class Sandbox:
         self,
         command: str | Sequence[str],
         *,
+        bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
         user: str = "",
@@ -127,6 +129,8 @@ class Sandbox:
         Args:
             command: A text is run by `sh -c`. A sequence is a program with its arguments, which no
                 shell interprets.
+            bash: Run a text by bash if the sandbox has it. Use this for the commands of a model,
+                which expects that `source`, `[[` and `set -o pipefail` work.
             cwd: Working directory. Default: that of the image, where a relative path begins.
             env: Environment variables, which override those of the sandbox.
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
@@ -147,6 +151,7 @@ class Sandbox:
         return run(
             self._async.exec(
                 command,
+                bash=bash,
                 cwd=cwd,
                 env=env,
                 user=user,
@@ -163,6 +168,7 @@ class Sandbox:
         self,
         command: str | Sequence[str],
         *,
+        bash: bool = False,
         cwd: str = "",
         env: Mapping[str, str] | None = None,
         user: str = "",
@@ -177,6 +183,7 @@ class Sandbox:
 
         Args:
             command: As for `exec`.
+            bash: As for `exec`.
             cwd: Working directory. Default: that of the image, where a relative path begins.
             env: Environment variables, which override those of the sandbox.
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
@@ -195,6 +202,7 @@ class Sandbox:
             run(
                 self._async.start_exec(
                     command,
+                    bash=bash,
                     cwd=cwd,
                     env=env,
                     user=user,

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Final
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.waking import open_when_ready, wake
 from prism_contract.causes import REQUESTED
 from prism_contract.errors import DeadlineError, PrismError, UnauthenticatedError
 from prism_gateway.answers import (
@@ -16,7 +17,7 @@ from prism_gateway.answers import (
     send_json,
     send_problem_page,
 )
-from prism_gateway.cluster import Cluster
+from prism_gateway.cluster import Cluster, get_sandbox
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.metrics import GatewayMetrics
 from prism_gateway.ports import paths
@@ -33,7 +34,6 @@ from prism_gateway.ports.entry import (
 from prism_gateway.ports.programs import Pool, Program
 from prism_gateway.ports.requests import forward_request, has_body
 from prism_gateway.ports.tunnel import Tunnel
-from prism_gateway.ports.waking import open_when_ready, wake
 from prism_gateway.ports.websocket import forward_websocket
 
 #: Returns how a request may reach a port.
@@ -219,8 +219,10 @@ class PortProxy:
             await tunnel.open()
         except PrismError as error:
             starter = self._starters.get(target.port)
-            if error.reason == "WRONG_STATE" and await wake(connection, target.sandbox):
-                await open_when_ready(tunnel)
+            if error.reason == "WRONG_STATE" and await wake(
+                connection, await get_sandbox(connection, target.sandbox)
+            ):
+                await open_when_ready(tunnel.open)
             elif error.reason == "PORT_CLOSED" and starter is not None:
                 await starter(connection, target.sandbox)
                 await tunnel.open()

@@ -86,6 +86,15 @@ def test_forwarding_survives_a_closed_port_and_ends_when_the_sandbox_is_gone(
     assert b"sandbox web is gone" in process.stderr.read()
 
 
+def test_a_connection_wakes_the_sandbox(spawn: Spawn, fake: PortPrism) -> None:
+    fake.put("web", pb.SANDBOX_STATE_STOPPED, spec=pb.SandboxSpec(labels=WAKE))
+    _, address = forward(spawn, "0:80")
+    assert not fake.requests("StartSandbox")
+    with socket.create_connection(address, timeout=60) as connection:
+        connection.shutdown(socket.SHUT_WR)
+        assert connection.recv(100) == b"80:"
+
+
 def test_a_port_that_does_not_work_comes_with_the_next_step(inline: Run, fake: PortPrism) -> None:
     fake.put("idle", pb.SANDBOX_STATE_STOPPED)
     fake.put("waking", pb.SANDBOX_STATE_STOPPED, spec=pb.SandboxSpec(labels=WAKE))

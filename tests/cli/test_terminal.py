@@ -56,7 +56,7 @@ def test_a_signal_to_a_shell_restores_the_terminal(
     session = start_terminal("shell", "web", "--user", "root")
     session.wait_for_output(b"ready")
     start = fake.requests("Exec")[0]
-    assert (start.argv[:2], start.user, start.listed_argv) == (["sh", "-c"], "root", ["shell"])
+    assert (start.argv[:2], start.user, start.listed_argv) == (["/bin/sh", "-c"], "root", ["shell"])
     assert termios.tcgetattr(session.terminal) != session.before
     session.process.terminate()
     assert session.wait_for_exit() == 128 + signal.SIGTERM

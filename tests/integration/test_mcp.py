@@ -54,6 +54,8 @@ async def work(client: Client) -> None:
     # Commands and their output.
     assert await model.use("run_code", code="print(6 * 7)") == "42\n[exit status 0]"
     assert await model.use("run_command", command="echo no >&2; exit 3") == "no\n[exit status 3]"
+    bash = "set -o pipefail; source /dev/null && [[ a ]] && (exit 4) | true"
+    assert (await model.use("run_command", command=bash)).endswith("[exit status 4]")
     long = await model.use("run_command", command="seq 1 20000")
     assert len(long) < 17_000
     assert long.startswith("1\n2\n")

@@ -4,6 +4,7 @@ import asyncio
 import os
 import pty
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -15,7 +16,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from prism_client import AsyncPrism, AsyncSandbox
+from prism_client import AsyncPrism, AsyncSandbox, WrongStateError
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
 
@@ -205,3 +206,96 @@ async def test_one_connection_serves_commands_and_ports(
         writer.write_eof()
         assert await reader.read() == b"HELLO"
         writer.close()
+
+
+#: Answers each connection to port 7000 with a word.
+_GREETER = (
+    "import socket\ns = socket.create_server(('127.0.0.1', 7000))\n"
+    "while True:\n with s.accept()[0] as c: c.sendall(b'hello')"
+)
+
+
+async def test_ssh_wakes_what_a_request_wakes(
+    ssh: Ssh, cluster: harness.Cluster, tmp_path: Path
+) -> None:
+    async with (
+        AsyncPrism(cluster.nodes[0].api) as prism,
+        prism.create(
+            name="waking", wake_on_request=True, start_command=["python3", "-c", _GREETER]
+        ) as box,
+    ):
+        await box.exec("git init -q repo && echo text > file", check=True)
+        await box.stop()
+        # This connection stays, as that of an editor does, and has the later sessions.
+        master = ("-oControlMaster=yes", "-oControlPersist=60", "root@waking.prism", "true")
+        first = await ssh.start("ssh", *ssh.shared, *master, stderr=subprocess.DEVNULL)
+        assert await first.wait() == 0
+        host, shell = "root@waking.prism", shlex.join(["ssh", "-F", str(ssh.config), *ssh.shared])
+
+        async def run(*argv: str) -> None:
+            process = await asyncio.create_subprocess_exec(*argv, env=ssh.environment)
+            assert await process.wait() == 0
+
+        for sleep in (box.pause, box.stop):
+            copy = tmp_path / sleep.__name__
+            for program, arguments, stdin, output in (
+                ("ssh", [host, "cat file"], b"", "text\n"),
+                ("scp", [f"{host}:file", str(copy)], b"", ""),
+                ("scp", ["-O", str(copy), f"{host}:back"], b"", ""),
+                ("sftp", ["-b-", host], b"@rm back\n", ""),
+                ("ssh", ["-W", "localhost:7000", host], b"", "hello"),  # the channel of -L
+            ):
+                await sleep()
+                assert await ssh.run(program, *arguments, stdin=stdin) == (0, output, ""), arguments
+                await harness.until(lambda: is_ready(box))
+        await box.pause()
+        await run("git", "-c", f"core.sshCommand={shell}", "ls-remote", f"{host}:repo")
+        if shutil.which("rsync"):
+            await box.pause()
+            await run("rsync", "-e", shell, f"{host}:file", str(tmp_path / "synced"))
+
+        # A forwarded port wakes it too, but not before a connection; a command does not.
+        await box.stop()
+        async with box.forward(7000) as address:
+            with pytest.raises(WrongStateError):
+                await box.exec("true")
+            reader, writer = await asyncio.open_connection(*address.split(":"))
+            assert await reader.read() == b"hello"
+            writer.close()
+        await harness.until(lambda: is_ready(box))
+
+        await box.update(labels={"prism/wake": ""})
+        await box.pause()
+        status, _, errors = await ssh.run("ssh", host, "true")
+        assert (status, "resume" in errors) == (255, True)
+        assert (await ssh.run("ssh", "-W", "localhost:7000", host))[0] == 255
+        assert (await box.info()).state == "PAUSED"
+        await ssh.run("ssh", "-O", "exit", host)
+
+
+async def is_ready(sandbox: AsyncSandbox) -> bool:
+    return (await sandbox.info()).state == "READY"
+
+
+@pytest.mark.parametrize(
+    ("client", "line"), [(("ssh", "-T"), b"pwd\n"), (("sftp", "-b-"), b"@pwd\n")]
+)
+async def test_an_open_session_keeps_a_sandbox_from_being_idle(
+    ssh: Ssh, cluster: harness.Cluster, client: tuple[str, str], line: bytes, slack: float
+) -> None:
+    pipe, idle_s = asyncio.subprocess.PIPE, 2 * slack
+    async with AsyncPrism(cluster.nodes[0].api) as prism, prism.create(idle_timeout=idle_s) as box:
+        async with box.start_exec("sleep 1000"):  # until the session is open
+            session = await ssh.start(*client, f"{box.name}.prism", stdin=pipe, stdout=pipe)
+            assert session.stdin is not None
+            assert session.stdout is not None
+            session.stdin.write(line)
+            assert b"/workspace" in await session.stdout.readline()
+        await asyncio.sleep(2 * idle_s)
+        assert await is_ready(box)
+        await session.communicate(b"\n")
+
+        async def is_gone() -> bool:
+            return all(each.id != box.id for each in await prism.sandboxes())
+
+        await harness.until(is_gone)

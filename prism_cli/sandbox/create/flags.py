@@ -218,8 +218,8 @@ FLAGS: Final = (
             bool,
             typer.Option(
                 "--wake-on-request",
-                help="Let the sandbox run again, if it is paused or stopped, when the gateway gets "
-                "a request for one of its ports.",
+                help="Let the sandbox run again, if it is paused or stopped, at a request for one "
+                "of its ports, and for ssh.",
             ),
         ],
         default=False,

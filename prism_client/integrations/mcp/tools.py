@@ -178,7 +178,7 @@ class Tools:
     async def run_command(
         self,
         sandbox: SandboxName,
-        command: Annotated[str, Field(description="Command line for sh")],
+        command: Annotated[str, Field(description="For bash, or sh if the image has no bash")],
         directory: Annotated[
             str, Field(description="Working directory. Default: that of the image")
         ] = "",
@@ -189,7 +189,7 @@ class Tools:
         For a server, or other long work, use a short wait_seconds: the command keeps running, and
         read_output returns its further output.
         """
-        process = await (await self._find(sandbox)).start_exec(command, cwd=directory)
+        process = await (await self._find(sandbox)).start_exec(command, bash=True, cwd=directory)
         return await _report(process, wait_seconds)
 
     async def run_code(

@@ -39,6 +39,7 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.integrations.openai_agents.commands import RunningCommand, RunningCommands
 from prism_client.integrations.openai_agents.state import PrismSandboxSessionState
 from prism_client.integrations.results import with_usage
+from prism_client.shells import bash_or_sh
 from prism_contract.errors import PrismError
 
 Result = TypeVar("Result")
@@ -134,7 +135,8 @@ class PrismSandboxSession(BaseSandboxSession):
         Args:
             command: The program and its arguments, or one line for the shell.
             timeout: Seconds after which the command is killed.
-            shell: True runs the command with `sh -lc`; a list is another shell with its options.
+            shell: True runs the command with `bash -lc`, or with sh if the image has no bash. A
+                list is another shell with its options.
             user: Name of a user of the sandbox. No sudo is needed.
 
         Raises:
@@ -142,7 +144,9 @@ class PrismSandboxSession(BaseSandboxSession):
             ExecTransportError: The sandbox is gone, or the user does not exist.
         """
         argv = self._prepare_exec_command(*command, shell=shell, user=None)
-        return await self._run(argv, user=user, timeout=timeout)
+        return await self._run(
+            _prefer_bash(argv, shell), user=user, timeout=timeout, listed_argv=argv
+        )
 
     async def _exec_internal(
         self, *command: str | Path, timeout: float | None = None
@@ -158,7 +162,7 @@ class PrismSandboxSession(BaseSandboxSession):
         input: bytes | None = None,
         listed_argv: Sequence[str] = (),
     ) -> ExecResult:
-        with _exec_errors(argv, timeout):
+        with _exec_errors(listed_argv or argv, timeout):
             environment = await self.state.manifest.environment.resolve()
             result = await _send_again_if_incomplete(
                 lambda: self.sandbox.exec(
@@ -213,13 +217,14 @@ class PrismSandboxSession(BaseSandboxSession):
         argv = self._prepare_exec_command(*command, shell=shell, user=None)
         with _exec_errors(argv, timeout):
             process = await self.sandbox.start_exec(
-                argv,
+                _prefer_bash(argv, shell),
                 cwd=self._cwd,
                 env=await self.state.manifest.environment.resolve(),
                 user=_name(user),
                 terminal=_TERMINAL if tty else None,
                 timeout=_limit(timeout),
                 on_disconnect="kill",
+                listed_argv=argv,
             )
         number = await self._commands.add(RunningCommand(process, has_terminal=tty))
         time_ms = 10_000 if yield_time_s is None else int(yield_time_s * 1000)
@@ -460,6 +465,11 @@ def _exec_errors(argv: Sequence[str], timeout: float | None) -> Iterator[None]:
         raise ExecTransportError(
             command=argv, message=error.message, context={"reason": error.reason}, cause=error
         ) from error
+
+
+def _prefer_bash(argv: list[str], shell: bool | list[str]) -> list[str]:
+    """Replace the SDK's default shell, which is sh with or without a login, by bash."""
+    return bash_or_sh(*argv[1:]) if shell in (True, ["sh", "-c"]) else argv
 
 
 def _name(user: str | User | None) -> str:

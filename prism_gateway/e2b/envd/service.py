@@ -10,6 +10,7 @@ from urllib.parse import parse_qsl
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.waking import ensure_running
 from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
@@ -43,7 +44,6 @@ from prism_gateway.e2b.records import Record
 from prism_gateway.e2b.schema import MESSAGES, check_fields
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.hosts import Headers
-from prism_gateway.ports.waking import ensure_running
 
 _Message = Mapping[str, Any]
 _CALLS: Final[dict[str, Callable[[SandboxCall, _Message], Awaitable[_Message]]]] = {
@@ -127,7 +127,7 @@ class Envd:
         query = _parse_query(scope)
         await self._authorize(sandbox_id, record, scope)
         if record.wakes and path != "/health":
-            await ensure_running(connection, sandbox_id)
+            await ensure_running(connection, await get_sandbox(connection, sandbox_id))
         timeout = headers.get("connect-timeout-ms")
         call = SandboxCall(
             connection,

@@ -51,6 +51,13 @@ async def test_command_has_the_workspace_and_the_environment(start_session: Star
     assert (result.exit_code, result.stderr) == (1, b"no $X\n")
 
 
+async def test_bash_is_the_default_shell(session: SandboxSession) -> None:
+    script = "set -o pipefail; source /dev/null && [[ a ]] && (exit 4) | true"
+    for shell in (True, ["sh", "-c"]):  # the SDK's tool, with and without a login
+        assert (await session.exec(script, shell=shell)).exit_code == 4
+        assert (await session.pty_exec_start(script, shell=shell)).exit_code == 4
+
+
 async def test_command_that_takes_too_long_is_killed(session: SandboxSession) -> None:
     with pytest.raises(ExecTimeoutError):
         await session.exec("sleep 4321", timeout=0.2)

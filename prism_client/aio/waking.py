@@ -1,27 +1,45 @@
-"""Lets a paused or stopped sandbox run again when a request for one of its ports arrives."""
+"""Lets a paused or stopped sandbox run again for a request: HTTP, ssh or a forwarded port."""
 
 import asyncio
-from typing import Final
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id
-from prism_client.aio.watching import READY, SAVED, wait_until
+from prism_client.aio.watching import PAUSED, READY, SAVED, wait_until
 from prism_client.ports import wakes
 from prism_contract.errors import PrismError
 from prism_contract.names import NO_WAKE
-from prism_gateway.cluster import get_sandbox
-from prism_gateway.ports.tunnel import Tunnel
+
+_Opened = TypeVar("_Opened")
 
 #: Time for a sandbox to run again, and for its program to listen after that.
 _WAKE_TIMEOUT_S: Final = 30.0
 #: First and longest time between two attempts to connect.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.5
+_ENDED: Final = (
+    pb.SANDBOX_STATE_FAILED,
+    pb.SANDBOX_STATE_LOST,
+    pb.SANDBOX_STATE_DELETING,
+    pb.SANDBOX_STATE_DELETED,
+)
 
 
-async def wake(connection: Connection, sandbox_id: str) -> bool:
-    """Let a sandbox run again if it is saved, or its labels say so. Requests can do this together.
+def may_wake(sandbox: pb.Sandbox) -> bool:
+    """Return whether a request lets a sandbox run again: it is saved, or its labels say so."""
+    labels = sandbox.spec.labels
+    is_wanted = wakes(labels) or (sandbox.has_saved_memory and NO_WAKE not in labels.items())
+    return is_wanted and sandbox.state not in _ENDED
+
+
+async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
+    """Let a sandbox run again if `may_wake` says so. Requests can do this together.
+
+    Args:
+        connection: The connection to the cluster, whose rights count.
+        sandbox: The sandbox as it is now.
 
     Returns:
         Whether it may run again. It can take a moment.
@@ -29,19 +47,15 @@ async def wake(connection: Connection, sandbox_id: str) -> bool:
     Raises:
         PrismError: The cluster refuses it.
     """
-    sandbox = await get_sandbox(connection, sandbox_id)
-    is_saved = sandbox.has_saved_memory
-    if not (
-        wakes(sandbox.spec.labels) or (is_saved and NO_WAKE not in sandbox.spec.labels.items())
-    ):
+    if not may_wake(sandbox):
         return False
     key = new_request_id()
     try:
-        if sandbox.state == pb.SANDBOX_STATE_PAUSED or is_saved:
-            resume = pb.ResumeSandboxRequest(sandbox=sandbox_id, request_id=key)
+        if sandbox.state == PAUSED or sandbox.has_saved_memory:
+            resume = pb.ResumeSandboxRequest(sandbox=sandbox.id, request_id=key)
             await connection.call(lambda stubs: stubs.sandboxes.ResumeSandbox, resume)
         elif sandbox.state == pb.SANDBOX_STATE_STOPPED:
-            start = pb.StartSandboxRequest(sandbox=sandbox_id, request_id=key)
+            start = pb.StartSandboxRequest(sandbox=sandbox.id, request_id=key)
             await connection.call(lambda stubs: stubs.sandboxes.StartSandbox, start)
     except PrismError as error:
         if error.reason != "WRONG_STATE":  # another request has woken it
@@ -49,19 +63,18 @@ async def wake(connection: Connection, sandbox_id: str) -> bool:
     return True
 
 
-async def ensure_running(connection: Connection, sandbox_id: str) -> None:
-    """Let a paused sandbox run again if its labels say so, and wait until it does.
+async def ensure_running(connection: Connection, sandbox: pb.Sandbox) -> None:
+    """Wake a sandbox as `wake` does, and wait until it runs.
 
     Raises:
         PrismError: It does not run again.
     """
-    sandbox = await get_sandbox(connection, sandbox_id)
-    if sandbox.state != READY and await wake(connection, sandbox_id):
+    if sandbox.state != READY and await wake(connection, sandbox):
         await wait_until(connection, sandbox, READY, (pb.SANDBOX_STATE_STOPPED, SAVED))
 
 
-async def open_when_ready(tunnel: Tunnel) -> None:
-    """Open a tunnel to a sandbox that has just begun to run.
+async def open_when_ready(connect: Callable[[], Awaitable[_Opened]]) -> _Opened:
+    """Connect to a port of a sandbox that has just been woken.
 
     Raises:
         PrismError: The program does not listen in time.
@@ -70,12 +83,10 @@ async def open_when_ready(tunnel: Tunnel) -> None:
     delay_s = _PROBE_MIN_S
     while True:
         try:
-            await tunnel.open()
+            return await connect()
         except PrismError as error:
             is_late = asyncio.get_running_loop().time() + delay_s > deadline_s
             if is_late or error.reason not in ("PORT_CLOSED", "WRONG_STATE"):
                 raise
-        else:
-            return
         await asyncio.sleep(delay_s)
         delay_s = min(2 * delay_s, _PROBE_MAX_S)

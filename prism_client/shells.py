@@ -1,0 +1,17 @@
+"""Starts bash where the image has it, and sh otherwise (docs/adr/0223)."""
+
+from typing import Final
+
+_CHOOSE: Final = 'command -v bash >/dev/null && exec bash "$@"\nexec /bin/sh "$@"'
+
+
+def bash_or_sh(*arguments: str, before: str = "") -> list[str]:
+    """Return the program and the arguments of a command that becomes bash, or else sh.
+
+    The sandbox chooses at each command, so this needs no other call, and finds a new bash.
+
+    Args:
+        arguments: For the shell, such as "-c" and a script.
+        before: A script that sh runs first, such as "exec 2>&1".
+    """
+    return ["/bin/sh", "-c", f"{before}\n{_CHOOSE}", "sh", *arguments]
