@@ -65,6 +65,11 @@ async def test_agent_works_with_asyncio(backend: PrismSandbox) -> None:
     check(await agent.ainvoke({"messages": [("user", "Print the primes below 30.")]}))
 
 
+def test_bash_runs_the_command(backend: PrismSandbox) -> None:
+    response = backend.execute("set -o pipefail; source /dev/null && [[ a ]] && echo $0 >&2")
+    assert (response.exit_code, response.output) == (0, "bash\n")
+
+
 def test_a_command_that_takes_too_long_is_killed(backend: PrismSandbox) -> None:
     response = backend.execute("echo begun; sleep 1000", timeout=1)
     assert response.exit_code == 124

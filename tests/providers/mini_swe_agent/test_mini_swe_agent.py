@@ -54,6 +54,11 @@ def test_output_has_both_streams_in_order(environment: PrismEnvironment) -> None
     assert output == {"output": "1\ne1\n2\ne2\n3\ne3\n", "returncode": 42, "exception_info": ""}
 
 
+def test_bash_runs_the_command(environment: PrismEnvironment) -> None:
+    script = "set -o pipefail; source /dev/null && [[ a ]] && echo $0"
+    assert run(environment, script)["output"] == "bash\n"
+
+
 def test_working_directory_and_variables(
     environment: PrismEnvironment, monkeypatch: pytest.MonkeyPatch
 ) -> None:
