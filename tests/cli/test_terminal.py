@@ -3,7 +3,10 @@
 import signal
 import termios
 
+import pytest
+
 from tests.cli.conftest import Run, StartTerminal
+from tests.cli.fake_execs import PROGRAMS
 from tests.cli.fake_prism import FakePrism
 from tests.cli.terminal import WAIT_S
 
@@ -51,8 +54,9 @@ def test_detach_keys_leave_the_command_running(
 
 
 def test_a_signal_to_a_shell_restores_the_terminal(
-    start_terminal: StartTerminal, fake: FakePrism
+    start_terminal: StartTerminal, fake: FakePrism, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setitem(PROGRAMS, "/bin/sh", PROGRAMS["sh"])
     session = start_terminal("shell", "web", "--user", "root")
     session.wait_for_output(b"ready")
     start = fake.requests("Exec")[0]

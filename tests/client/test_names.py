@@ -176,9 +176,9 @@ def test_options_of_an_update_have_the_same_names() -> None:
 
 def test_options_of_an_exec_have_the_same_names() -> None:
     of_api = fields(pb.ExecStart.DESCRIPTOR)
-    assert arguments(sdk.Sandbox.start_exec) <= of_api
+    assert arguments(sdk.Sandbox.start_exec) - of_api == {"bash"}  # it chooses `argv`
     # The first two are those of `subprocess.run`.
-    assert arguments(sdk.Sandbox.exec) - of_api == {"input", "check", "output_limit"}
+    assert arguments(sdk.Sandbox.exec) - of_api == {"input", "check", "output_limit", "bash"}
     # Docker's -i and -t, and an option that only prints a part of the answer.
     assert flags("sandbox exec") - of_api == {"interactive", "tty", "usage"}
 

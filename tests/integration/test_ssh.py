@@ -291,7 +291,7 @@ async def test_an_open_session_keeps_a_sandbox_from_being_idle(
             assert session.stdout is not None
             session.stdin.write(line)
             assert b"/workspace" in await session.stdout.readline()
-        await asyncio.sleep(2 * idle_s)
+        await asyncio.sleep(2 * idle_s)  # the user does nothing
         assert await is_ready(box)
         await session.communicate(b"\n")
 
