@@ -236,8 +236,8 @@ async def test_ssh_wakes_what_a_request_wakes(
             process = await asyncio.create_subprocess_exec(*argv, env=ssh.environment)
             assert await process.wait() == 0
 
-        for sleep in (box.pause, box.stop):
-            copy = tmp_path / sleep.__name__
+        for halt in (box.pause, box.stop):
+            copy = tmp_path / halt.__name__
             for program, arguments, stdin, output in (
                 ("ssh", [host, "cat file"], b"", "text\n"),
                 ("scp", [f"{host}:file", str(copy)], b"", ""),
@@ -245,7 +245,7 @@ async def test_ssh_wakes_what_a_request_wakes(
                 ("sftp", ["-b-", host], b"@rm back\n", ""),
                 ("ssh", ["-W", "localhost:7000", host], b"", "hello"),  # the channel of -L
             ):
-                await sleep()
+                await halt()
                 assert await ssh.run(program, *arguments, stdin=stdin) == (0, output, ""), arguments
                 await harness.until(lambda: is_ready(box))
         await box.pause()
