@@ -21,7 +21,7 @@ class _Program:
     Attributes:
         linked: The files that it tests, without those that it includes.
         replaced: Functions of the system that it replaces by its own, with the prefix `fuzz_`.
-        included: Names of files that `linked` matches, but that it includes.
+        included: Names of files that `linked` matches, but that it includes or replaces.
     """
 
     linked: tuple[str, ...] = ()
@@ -36,8 +36,9 @@ PROGRAMS = {
     "chunk_reads": _Program(replaced="open"),
     "http2": _Program(),
     "packets": _Program(
-        (f"{_RELAY}/packet.c", f"{_RELAY}/tcp.c", f"{_RELAY}/datagrams.c"),
+        (f"{_RELAY}/*.c",),
         "accept4 connect getrandom getsockopt recv recvfrom send socket",
+        "flows.c relay.c routes.c table.c",
     ),
     "port_frames": _Program(
         (f"{_SUPERVISOR}/forward.c", f"{_SUPERVISOR}/epoll.c", f"{_SUPERVISOR}/state.c"), "connect"

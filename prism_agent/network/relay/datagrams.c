@@ -4,7 +4,7 @@
  * socket, since only root can open one; the identifier in each answer says which flow it is for.
  */
 #define _GNU_SOURCE
-#include "relay.h"
+#include "datagrams.h"
 
 #include <arpa/inet.h>
 #include <errno.h>
@@ -16,6 +16,11 @@
 #include <string.h>
 #include <sys/random.h>
 #include <sys/socket.h>
+
+#include "device.h"
+#include "events.h"
+#include "outbound.h"
+#include "routes.h"
 
 enum {
     /* Datagrams of a socket before others get their turn. */

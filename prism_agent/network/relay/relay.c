@@ -15,8 +15,6 @@
  * closes its output.
  */
 #define _GNU_SOURCE
-#include "relay.h"
-
 #include <errno.h>
 #include <fcntl.h>
 #include <grp.h>
@@ -30,6 +28,12 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+#include "datagrams.h"
+#include "device.h"
+#include "events.h"
+#include "routes.h"
+#include "tcp.h"
+
 enum {
     EVENTS_MAX = 128,
     /* Packets before sockets get their turn. */
@@ -42,74 +46,6 @@ enum {
     FILES_MAX = 2 * OPEN_FLOWS_MAX + OWN_FILES_MAX,
     NOBODY = 65534,
 };
-
-const struct address OWN_ADDRESSES[2] = {
-    {{198, 18, 0, 2}},
-    {{0xfd, 0x50, 0x72, 0x69, 0x73, 0x6d, [15] = 2}},
-};
-
-static int events, device;
-
-int watch(enum source source, int socket, uint32_t wanted, const struct flow *flow)
-{
-    uint64_t data = (uint64_t)source << 48;
-    data |= flow != NULL ? (uint64_t)flow->generation << 32 | flow_number(flow) : (uint32_t)socket;
-    struct epoll_event event = {.events = wanted, .data.u64 = data};
-    if (epoll_ctl(events, EPOLL_CTL_ADD, socket, &event) == 0)
-        return 0;
-    return errno == EEXIST ? epoll_ctl(events, EPOLL_CTL_MOD, socket, &event) : -1;
-}
-
-void send_packet(const uint8_t *data, size_t length)
-{
-    /* Like any network, this device may lose packets. */
-    if (write(device, data, length) < 0 && errno == EBADFD)
-        exit(0);
-}
-
-socklen_t socket_address(const struct flow *flow, struct sockaddr_storage *address)
-{
-    memset(address, 0, sizeof *address);
-    uint16_t port = flow->protocol == IPPROTO_TCP || flow->protocol == IPPROTO_UDP
-                        ? flow->destination_port
-                        : 0;
-    if (flow->is_ipv6) {
-        struct sockaddr_in6 *ipv6 = (struct sockaddr_in6 *)address;
-        ipv6->sin6_family = AF_INET6;
-        ipv6->sin6_port = port;
-        memcpy(&ipv6->sin6_addr, flow->destination.bytes, 16);
-        return sizeof *ipv6;
-    }
-    struct sockaddr_in *ipv4 = (struct sockaddr_in *)address;
-    ipv4->sin_family = AF_INET;
-    ipv4->sin_port = port;
-    memcpy(&ipv4->sin_addr, flow->destination.bytes, 4);
-    return sizeof *ipv4;
-}
-
-bool connect_outer(const struct flow *flow)
-{
-    struct sockaddr_storage address;
-    socklen_t length = socket_address(flow, &address);
-    int result = connect(flow->outer, (struct sockaddr *)&address, length);
-    /* These are the errors of TCP and of UDP if no port is free. */
-    if (result != 0 && (errno == EADDRNOTAVAIL || errno == EAGAIN) && use_port_reserve(flow->outer))
-        result = connect(flow->outer, (struct sockaddr *)&address, length);
-    return result == 0 || errno == EINPROGRESS;
-}
-
-struct flow *begin_flow(const struct packet *packet, enum state state)
-{
-    enum route route = find_route(packet);
-    struct flow *flow = route == ROUTE_OPEN ? add_flow(packet, state) : NULL;
-    if (flow != NULL)
-        flow->counts = count_connection(packet, ALLOWED);
-    else if (route == ROUTE_NONE)
-        count_connection(packet, ALLOWED)->failed_count++;
-    else
-        count_connection(packet, route == ROUTE_TO_NODE ? OWN_ADDRESS : TOO_MANY);
-    return flow;
-}
 
 static void read_device(void)
 {
@@ -209,8 +145,8 @@ int main(int argc, char **argv)
     int file = open(argv[1], O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (file < 0 || fcntl(file, F_SETLK, &lock) != 0)
         return fail("lock");
-    events = epoll_create1(EPOLL_CLOEXEC);
-    if (events < 0 || watch(DEVICE, device, EPOLLIN, NULL) != 0 || open_routes() != 0)
+    epoll_fd = epoll_create1(EPOLL_CLOEXEC);
+    if (epoll_fd < 0 || watch(DEVICE, device, EPOLLIN, NULL) != 0 || open_routes() != 0)
         return fail("start");
     if (open_table(argv[2]) != 0 || watch(REFUSALS, atoi(argv[6]), EPOLLIN, NULL) != 0)
         return fail("table");
@@ -229,7 +165,7 @@ int main(int argc, char **argv)
     for (;;) {
         struct epoll_event found[EVENTS_MAX];
         bool waits = oldest_flow(DATAGRAMS) != NULL || oldest_flow(ACCEPTING) != NULL;
-        int count = epoll_wait(events, found, EVENTS_MAX, waits ? CHECK_INTERVAL_MS : -1);
+        int count = epoll_wait(epoll_fd, found, EVENTS_MAX, waits ? CHECK_INTERVAL_MS : -1);
         for (int i = 0; i < count; i++)
             handle_event(found[i].data.u64, found[i].events);
         close_idle_flows();

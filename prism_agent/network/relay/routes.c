@@ -1,5 +1,4 @@
-/* The node's own network: its routes, addresses and ports. */
-#include "relay.h"
+#include "routes.h"
 
 #include <arpa/inet.h>
 #include <linux/rtnetlink.h>

@@ -6,7 +6,7 @@
  * relay copies data between two ordinary sockets.
  */
 #define _GNU_SOURCE
-#include "relay.h"
+#include "tcp.h"
 
 #include <arpa/inet.h>
 #include <errno.h>
@@ -16,6 +16,11 @@
 #include <string.h>
 #include <sys/socket.h>
 #include <unistd.h>
+
+#include "device.h"
+#include "events.h"
+#include "outbound.h"
+#include "routes.h"
 
 enum {
     /* Port of the relay's listening sockets in the sandbox. */

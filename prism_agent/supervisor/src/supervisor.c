@@ -62,6 +62,7 @@
 #include "vm/bridge.h"
 #include "vm/guest.h"
 #include "vm/modules.h"
+#include "vm/status.h"
 #include "vm/streams.h"
 
 /* Time until a failed write to a ring file is tried again. */

@@ -266,7 +266,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
 {
     struct input input = {data, data + size};
     if (device == 0) {
-        events = epoll_create1(0);
+        epoll_fd = epoll_create1(0);
         table = calloc(1, sizeof *table);
         device = open_pair(SOCK_SEQPACKET);
         sandbox = others[device];

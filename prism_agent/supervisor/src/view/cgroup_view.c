@@ -7,7 +7,7 @@
 #include <string.h>
 #include <unistd.h>
 
-#include "file_server.h"
+#include "descriptors.h"
 
 #define ROOT "/sys/fs/cgroup/"
 /* Longer than each file that is read here. */

@@ -11,13 +11,9 @@
 
 #include <sys/types.h>
 
-/* Numbers under which the supervisor inherits the descriptors of /dev/fuse, and of the machine's
- * /proc/cpuinfo and /proc/meminfo, from the launcher. */
-#define SYSTEM_FILES_FD 240
-#define CPUINFO_FD 241
-#define MEMINFO_FD 243
+#include "descriptors.h"
 
-/* Open these descriptors. Returns 0, or -1 if the host has no FUSE. */
+/* Open the descriptors of descriptors.h. Returns 0, or -1 if the host has no FUSE. */
 int open_system_files(void);
 
 /* Mount the file system at `stage`, a directory that is hidden afterwards. From then on, another process

@@ -11,7 +11,7 @@
 
 #include "cgroup_view.h"
 #include "../epoll.h"
-#include "file_server.h"
+#include "descriptors.h"
 #include "load.h"
 
 #define TICKS_PER_S 100

@@ -1,17 +1,13 @@
 #define _GNU_SOURCE
 #include "boot.h"
 
-#include <arpa/inet.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <glob.h>
-#include <net/if.h>
-#include <net/route.h>
 #include <sched.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/ioctl.h>
 #include <sys/mount.h>
 #include <sys/reboot.h>
 #include <sys/stat.h>
@@ -29,15 +25,13 @@
 #include "channel.h"
 #include "linux.h"
 #include "modules.h"
+#include "network.h"
+#include "own_disk.h"
 #include "resuming.h"
 
 #define SETTINGS_BYTES_MAX (1024 * 1024)
-#define EXT4_IOC_RESIZE_FS _IOW('f', 16, uint64_t)
-#define BLOCK_BYTES 4096
 #define NO_PROGRAMS (MS_NOSUID | MS_NODEV | MS_NOEXEC)
 
-int own_disk_fd = -1;
-uint32_t own_address = INADDR_NONE, member_address;
 static int modules = -1;
 static const char *sandbox_id = "", *hostname = "", *resolv = "", *shm_bytes = "", *processes = "max", *gateway = "";
 
@@ -77,61 +71,11 @@ static int open_source(const char *source)
     return clone_mount(path);
 }
 
-/* Mount the own disk, and let its file system fill it: the limit may have been raised. */
 static int mount_own_disk(const char *device)
 {
     mount_at(device, "/mounts/own", "ext4", 0, "noinit_itable,discard");
-    int raw = open(device, O_RDONLY | O_CLOEXEC);
-    uint64_t blocks = (uint64_t)lseek(raw, 0, SEEK_END) / BLOCK_BYTES;
-    own_disk_fd = open("/mounts/own", O_RDONLY | O_DIRECTORY | O_CLOEXEC);
-    if (ioctl(own_disk_fd, EXT4_IOC_RESIZE_FS, &blocks) != 0)
-        launch_failed("grow the disk"); /* its owner needs a sandbox that starts */
-    close(raw);
+    open_own_disk("/mounts/own", device);
     return clone_mount("/mounts/own");
-}
-
-/* ── network ──────────────────────────────────────────────────────────────────────────────── */
-
-static struct sockaddr address_of(const char *text)
-{
-    union {
-        struct sockaddr_in ipv4;
-        struct sockaddr any;
-    } address = {.ipv4 = {.sin_family = AF_INET, .sin_addr.s_addr = inet_addr(text)}};
-    return address.any;
-}
-
-static int configure(unsigned long request, void *argument)
-{
-    int fd = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0), result = ioctl(fd, request, argument);
-    close(fd);
-    return result;
-}
-
-static int set_address(const char *address)
-{
-    return configure(SIOCSIFADDR, &(struct ifreq){.ifr_name = "eth0", .ifr_addr = address_of(address)}) ||
-           configure(SIOCSIFNETMASK, &(struct ifreq){.ifr_name = "eth0", .ifr_addr = address_of("255.255.255.0")}) ||
-           configure(SIOCSIFFLAGS, &(struct ifreq){.ifr_name = "eth0", .ifr_flags = IFF_UP | IFF_MULTICAST}) ||
-           write_value("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1") ? -1 : 0;
-}
-
-int set_member_address(const char *address)
-{
-    /* Without flags, this removes the earlier address. */
-    if (member_address)
-        configure(SIOCSIFFLAGS, &(struct ifreq){.ifr_name = "lo:1"});
-    if (!(member_address = inet_addr(address)))
-        return 0;
-    return configure(SIOCSIFADDR, &(struct ifreq){.ifr_name = "lo:1", .ifr_addr = address_of(address)}) ||
-           configure(SIOCSIFNETMASK, &(struct ifreq){.ifr_name = "lo:1", .ifr_addr = address_of("255.255.255.255")}) ? -1 : 0;
-}
-
-static int add_route(const char *destination, const char *mask)
-{
-    struct rtentry route = {.rt_dst = address_of(destination), .rt_genmask = address_of(mask),
-                            .rt_gateway = address_of(gateway), .rt_flags = RTF_UP | RTF_GATEWAY};
-    return configure(SIOCADDRT, &route);
 }
 
 /* ── settings ─────────────────────────────────────────────────────────────────────────────── */
@@ -165,13 +109,13 @@ static int apply(const char *key, const char *value, int *disk)
     if (strcmp(key, "volume-at") == 0 || strcmp(key, "filled-at") == 0)
         return set_volume_path(value, key[0] == 'f');
     if (strcmp(key, "address") == 0)
-        return own_address = inet_addr(value), set_address(value);
+        return set_own_address(value);
     if (strcmp(key, "member") == 0)
         return set_member_address(value);
     if (strcmp(key, "gateway") == 0)
-        return gateway = value, add_route("0.0.0.0", "0.0.0.0");
+        return gateway = value, add_route("0.0.0.0", "0.0.0.0", gateway);
     if (strcmp(key, "outside") == 0)
-        return add_route(value, "255.255.255.255");
+        return add_route(value, "255.255.255.255", gateway);
     if (strcmp(key, "share") == 0) {
         snprintf(path, sizeof path, "/shares/%s", value);
         mount_at(value, path, "virtiofs", MS_NODEV, NULL);
@@ -221,7 +165,7 @@ static void set_up_kernel(void)
     };
     for (size_t i = 0; i < sizeof values / sizeof *values; i++)
         must(write_value(values[i][0], values[i][1]), values[i][0]);
-    must(configure(SIOCSIFFLAGS, &(struct ifreq){.ifr_name = "lo", .ifr_flags = IFF_UP}), "lo");
+    must(start_loopback(), "lo");
     must(sethostname(hostname, strlen(hostname)), "hostname");
     struct rlimit files = {1024 * 1024, 1024 * 1024};
     must(setrlimit(RLIMIT_NOFILE, &files), "setrlimit");

@@ -24,18 +24,6 @@
 #ifndef PRISM_VM_BOOT_H
 #define PRISM_VM_BOOT_H
 
-#include <stdint.h>
-
-/* The mount of the sandbox's own disk. */
-extern int own_disk_fd;
-/* The IPv4 address of eth0; INADDR_NONE without a network. */
-extern uint32_t own_address;
-/* Its address in a private network; 0: it is in none. */
-extern uint32_t member_address;
-
-/* Replace that address; "0.0.0.0" removes it. Returns 0 or -1. */
-int set_member_address(const char *address);
-
 /* Returns only in the process that becomes the supervisor. */
 void boot_machine(void);
 

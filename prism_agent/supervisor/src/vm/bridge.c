@@ -52,14 +52,6 @@ static void end_stdin(struct exec *exec)
     close_stream_of(exec->number);
 }
 
-void send_spec(int fd)
-{
-    static char part[CHANNEL_DATA_MAX];
-    ssize_t got;
-    for (off_t at = 0; (got = pread(fd, part, sizeof part, at)) > 0; at += got)
-        send_frame(FRAME_SPEC, 0, part, (size_t)got);
-}
-
 /* Enter an exec in the table, and ask the guest to start it. Returns 0 or an errno. */
 static int pass_exec_on(const struct message *request, int *fds, int fd_count)
 {
@@ -244,7 +236,8 @@ static bool handle_guest_frame(const struct frame *frame, const char *data)
 
 /* ── the loop ─────────────────────────────────────────────────────────────────────────────── */
 
-bool read_channel(void)
+/* Handle the frames that have arrived. Returns false if one of them must wait for space on the disk. */
+static bool read_channel(void)
 {
     is_stalled = false;
     if (receive_frames(handle_guest_frame) < 0)
@@ -371,7 +364,7 @@ static _Noreturn void serve(int signal_fd)
             else if (source == SOURCE_NEW_SAVING)
                 accept_saving(saving_fd);
             else if (source == SOURCE_SAVING)
-                serve_saving();
+                serve_saving(read_channel);
             else if (source == SOURCE_CONSOLE)
                 copy_console();
             else if (source == SOURCE_SIGNAL)

@@ -12,20 +12,6 @@
 #ifndef PRISM_VM_BRIDGE_H
 #define PRISM_VM_BRIDGE_H
 
-#include <stdbool.h>
-
-#include "../protocol.h"
-
-/* The data of FRAME_EXEC. */
-struct exec_frame {
-    struct message request;
-    uint64_t ring_bytes; /* size of the ring file */
-};
-
-/* Send the content of a file as the spec for the next frame. */
-void send_spec(int fd);
-/* Handle the frames that have arrived. Returns false if one of them must wait for space on the disk. */
-bool read_channel(void);
 /* Returns an exit status. */
 int run_bridge(const char *descriptors);
 

@@ -106,3 +106,11 @@ int receive_frames(bool (*handle)(const struct frame *, const char *data))
     received_bytes -= at;
     return has_ended ? -1 : got > 0;
 }
+
+void send_spec(int fd)
+{
+    static char part[CHANNEL_DATA_MAX];
+    ssize_t got;
+    for (off_t at = 0; (got = pread(fd, part, sizeof part, at)) > 0; at += got)
+        send_frame(FRAME_SPEC, 0, part, (size_t)got);
+}

@@ -10,6 +10,8 @@
 #include <stddef.h>
 #include <stdint.h>
 
+#include "../protocol.h"
+
 #define CHANNEL_DATA_MAX (64 * 1024)
 #define SEED_BYTES 32
 /* In the purpose of a stream, beside a port: another sandbox has connected to it (../forward.h). */
@@ -49,11 +51,19 @@ struct frame {
     uint64_t id;
 };
 
+/* The data of FRAME_EXEC. */
+struct exec_frame {
+    struct message request;
+    uint64_t ring_bytes; /* size of the ring file */
+};
+
 /* Must not block. */
 extern int channel_fd;
 
 /* Add a frame to those that flush_channel() sends. */
 void send_frame(enum frame_kind kind, uint64_t id, const void *data, size_t bytes);
+/* Send the content of a file as the spec for the next frame. */
+void send_spec(int fd);
 /* Send the frames. The guest waits until all are sent, because the bridge always reads. The bridge never
  * waits. Returns whether all are sent. */
 bool flush_channel(void);

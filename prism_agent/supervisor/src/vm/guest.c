@@ -12,7 +12,6 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
-#include <sys/vfs.h>
 #include <unistd.h>
 
 #include "../connection.h"
@@ -21,16 +20,12 @@
 #include "../requests.h"
 #include "../shared_directory.h"
 #include "../start.h"
-#include "../view/cgroup_view.h"
 #include "agent.h"
-#include "boot.h"
-#include "bridge.h"
 #include "init.h"
-#include "linux.h"
+#include "network.h"
+#include "own_disk.h"
 #include "resuming.h"
 #include "streams.h"
-
-#define STATUS_INTERVAL_NS 1000000000
 
 /* The spec of the next exec; -1: none of it has come. */
 static int spec_fd = -1;
@@ -193,26 +188,4 @@ void serve_bridge(void)
     for (int left = 16, got = 1; left > 0 && got > 0; left--)
         if ((got = receive_frames(handle_bridge_frame)) < 0)
             exit(1);
-}
-
-void report_status(bool is_new)
-{
-    static struct guest_status told = {.processes = UINT64_MAX};
-    struct statfs disk = {0};
-    fstatfs(own_disk_fd, &disk);
-    struct guest_status now = {(uint64_t)count_oom_kills(), count_programs(),
-                               (disk.f_blocks - disk.f_bfree) * (uint64_t)disk.f_bsize};
-    if (is_new || memcmp(&now, &told, sizeof now) != 0)
-        send_frame(FRAME_STATUS, 0, &now, sizeof now);
-    told = now;
-}
-
-uint64_t report_status_if_due(uint64_t now)
-{
-    static uint64_t due;
-    if (now >= due) {
-        report_status(false);
-        due = now + STATUS_INTERVAL_NS;
-    }
-    return due;
 }

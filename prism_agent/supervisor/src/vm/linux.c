@@ -20,8 +20,8 @@
 #include "../launcher/inside.h"
 #include "../launcher/launch.h"
 #include "../launcher/root.h"
-#include "boot.h"
 #include "init.h"
+#include "own_disk.h"
 
 /* Memory that programs cannot take from the supervisor, its file calls and the kernel. */
 #define RESERVED_BYTES (12 * 1024 * 1024)

@@ -6,7 +6,6 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <glob.h>
-#include <linux/fs.h>
 #include <linux/inet_diag.h>
 #include <linux/netlink.h>
 #include <linux/random.h>
@@ -23,9 +22,10 @@
 #include "../epoll.h"
 #include "../launcher/create.h"
 #include "../launcher/root.h"
-#include "boot.h"
-#include "guest.h"
 #include "linux.h"
+#include "network.h"
+#include "own_disk.h"
+#include "status.h"
 #include "streams.h"
 
 #define BOOT_ID "/proc/sys/kernel/random/boot_id"
@@ -35,7 +35,7 @@
 static int random_fd = -1, secrets_fd = -1, boot_id_fd = -1;
 static char sandbox_id[128];
 static const char *hostname, *resolv;
-static bool is_held, has_frozen_disk;
+static bool is_held;
 
 void prepare_resuming(const char *first_id, const char *first_hostname, const char *first_resolv)
 {
@@ -65,8 +65,7 @@ static int freeze_programs(bool is_frozen)
 void hold_machine(uint64_t number)
 {
     /* The disk first: its data may depend on a program, such as a server of FUSE. */
-    has_frozen_disk = ioctl(own_disk_fd, FIFREEZE, 0) == 0;
-    char error = (char)(has_frozen_disk ? freeze_programs(true) : errno);
+    char error = (char)(freeze_disk() ? freeze_programs(true) : errno);
     send_frame(FRAME_HELD, number, &error, 1);
     flush_channel();
     /* Send nothing more. The bridge sends nothing either, until the machine is saved. */
@@ -78,13 +77,6 @@ void thaw_unless_resumed(const struct frame *frame)
 {
     if (is_held && frame->kind != FRAME_SPEC && frame->kind != FRAME_RESUME)
         freeze_programs(false);
-}
-
-void thaw_disk(void)
-{
-    if (has_frozen_disk)
-        ioctl(own_disk_fd, FITHAW, 0);
-    has_frozen_disk = false;
 }
 
 /* ── what differs in a machine that goes on ───────────────────────────────────────────────── */

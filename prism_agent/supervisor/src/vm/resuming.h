@@ -16,7 +16,6 @@ void prepare_resuming(const char *sandbox_id, const char *hostname, const char *
 /* Call this for each frame of the bridge, before it is handled. */
 void thaw_unless_resumed(const struct frame *frame);
 void hold_machine(uint64_t number);
-void thaw_disk(void);
 void resume_machine(int settings_fd, const char *seed);
 
 #endif

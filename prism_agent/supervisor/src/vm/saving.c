@@ -14,7 +14,6 @@
 #include "../output.h"
 #include "../requests.h"
 #include "agent.h"
-#include "bridge.h"
 #include "streams.h"
 
 #define POLL_MS 100
@@ -66,7 +65,7 @@ static void answer(int64_t error, bool with_execs)
 
 /* Do nothing but read the guest's last frames, until the agent says more. So the table of execs is that of
  * the guest at the moment in which it is saved. */
-static void hold(void)
+static void hold(bool (*read_channel)(void))
 {
     send_frame(FRAME_HOLD, ++holds, NULL, 0);
     hold_channel(true);
@@ -130,7 +129,7 @@ static int resume(int settings)
     return 0;
 }
 
-void serve_saving(void)
+void serve_saving(bool (*read_channel)(void))
 {
     union {
         char bytes[CMSG_SPACE(sizeof(int))];
@@ -148,7 +147,7 @@ void serve_saving(void)
     if (length <= 0)
         end_saving();
     else if (request.kind == SAVING_HOLD)
-        hold();
+        hold(read_channel);
     else if (request.kind == SAVING_ADOPT)
         answer(adopt_exec(&request.exec, &fd), false);
     else if (request.kind == SAVING_RESUME && (error = resume(fd)))

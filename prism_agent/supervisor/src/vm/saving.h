@@ -6,8 +6,9 @@
 
 /* Accept the agent's connection. It replaces an earlier one. */
 void accept_saving(int listen_fd);
-/* Handle a request on it. For SAVING_HOLD, this returns only when the hold is over. */
-void serve_saving(void);
+/* Handle a request on it. For SAVING_HOLD, this returns only when the hold is over. Meanwhile it calls
+ * `read_channel`, which handles the guest's frames, and returns false if one of them must wait. */
+void serve_saving(bool (*read_channel)(void));
 /* Handle FRAME_HELD and FRAME_RESUMED, and ignore all others. */
 void handle_saving_frame(const struct frame *frame, const char *data);
 

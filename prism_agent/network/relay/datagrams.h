@@ -1,0 +1,13 @@
+/* UDP and pings. datagrams.c describes how they are relayed. */
+#ifndef DATAGRAMS_H
+#define DATAGRAMS_H
+
+#include "flows.h"
+
+/* Opens the sockets for pings. Without the rights of root on the node, the sandbox has no pings. */
+int open_pings(void);
+void handle_datagram(struct packet *packet);
+void receive_datagrams(struct flow *flow);
+void receive_pings(int socket);
+
+#endif
