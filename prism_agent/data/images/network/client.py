@@ -13,12 +13,9 @@ import socket
 import ssl
 import threading
 import time
-import urllib.error
 import urllib.parse
-import urllib.request
 from collections.abc import Callable, Generator, Iterable, Iterator
-from http.client import HTTPException, HTTPResponse, IncompleteRead
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from weakref import WeakSet
 
 from prism_agent.data.images.credentials import IDENTITY_TOKEN, Credentials
@@ -31,9 +28,13 @@ from prism_agent.data.images.errors import (
 )
 from prism_agent.data.images.manifests import MEDIA, Descriptor, digest_of
 from prism_agent.data.images.network.connector import Connector
-from prism_agent.data.images.network.requests import make_opener
 from prism_agent.data.images.registries import Registries, RegistrySettings, is_loopback
 from prism_contract.limits import MIB
+
+if TYPE_CHECKING:
+    from httpx2 import Response
+
+    from prism_agent.data.images.network.transport import Transport
 
 logger = logging.getLogger(__name__)
 
@@ -49,7 +50,6 @@ _OCTETS: Final = "application/octet-stream"
 _ATTEMPTS, _RETRY_S = 4, 1.0
 #: Files of certificates are read again after this time. That takes 30 ms.
 _TRUST_S: Final = 60.0
-_PART_BYTES: Final = 1 * MIB
 #: Without the boundary, a long word would be tried from each of its characters.
 _CHALLENGE: Final = re.compile(r'\b(\w+)="([^"]*)"')
 _Body: TypeAlias = bytes | Iterator[bytes] | None
@@ -94,8 +94,10 @@ class RegistryClient:
         self._sockets = WeakSet[socket.socket]()
         self._is_aborted = False
         variables = (os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-        context = _context(settings.ca, self._may_use_http, variables, time.monotonic() // _TRUST_S)
-        self._opener = make_opener(Connector(registries), context, self._note_socket)
+        self._tls = _context(
+            settings.ca, self._may_use_http, variables, time.monotonic() // _TRUST_S
+        )
+        self._connector = Connector(registries)
         #: `http` or `https`; empty: not known yet.
         self._scheme = ""
         #: Value of the header that the registry has accepted last.
@@ -191,13 +193,14 @@ class RegistryClient:
                     "the registry lacks a layer: push the image again, with all its layers",
                     ImageUnusableError,
                 )
-            position = start if answer.status == 206 else 0
-            while position < blob.size:
-                if not (data := answer.read1(min(_PART_BYTES, blob.size - position))):
-                    raise ConnectionResetError
-                if position + len(data) > start:
-                    yield data[max(0, start - position) :]
+            position = start if answer.status_code == 206 else 0
+            for data in answer.iter_raw():
+                if part := data[max(0, start - position) : blob.size - position]:
+                    yield part
                 position += len(data)
+                if position >= blob.size:
+                    return
+            raise ConnectionResetError
 
     def read_any_manifest(self, tag: str) -> bytes | None:
         """Return the manifest or the index with a tag or a digest; None if there is none.
@@ -232,6 +235,13 @@ class RegistryClient:
         return digest_of(data)
 
     # ── HTTP ──
+
+    @functools.cached_property
+    def _transport(self) -> "Transport":
+        # The import takes 0.1 s, which must delay neither the agent's start nor its event loop.
+        from prism_agent.data.images.network.transport import Transport
+
+        return Transport(self._connector, self._tls, self._timeout_s, self._note_socket)
 
     def _need(
         self,
@@ -272,7 +282,7 @@ class RegistryClient:
         with self._open(method, path, data, headers) as answer:
             if answer is None:
                 return None
-            body = b"" if method == "HEAD" else answer.read(size_max + 1)
+            body = _read(answer, size_max + 1)
             if len(body) > size_max:
                 raise self._error("its answer is too large", ImageUnusableError)
             return body, answer.headers
@@ -280,38 +290,26 @@ class RegistryClient:
     @contextlib.contextmanager
     def _open(
         self, method: str, path: str, data: _Body, headers: dict[str, str]
-    ) -> Iterator[HTTPResponse | None]:
+    ) -> Iterator["Response | None"]:
         """Send a request, and return the answer; None for 404. It logs in if necessary."""
-        base = f"{self._find_scheme()}://{self._host}/v2/{self._repository}/"
+        origin = f"{self._find_scheme()}://{self._host}/"
         try:
-            answer = self._send(method, urllib.parse.urljoin(base, path), data, headers)
-            with answer or contextlib.nullcontext():
-                yield answer
-        except (OSError, HTTPException, ValueError) as error:
-            raise self._unreachable(error) from None
-
-    def _send(
-        self, method: str, address: str, data: _Body, headers: dict[str, str]
-    ) -> HTTPResponse | None:
-        # A stream cannot be sent again. The request that began its upload has logged in.
-        for may_log_in in (not isinstance(data, Iterator), False):
-            request = urllib.request.Request(address, data, headers, method=method)  # noqa: S310
+            address = urllib.parse.urljoin(f"{origin}v2/{self._repository}/", path)
             if "/manifests/" in address:
-                request.add_header("Accept", _MANIFESTS)
-            # Registries redirect to storage services, which must not get the credentials.
-            if self._authorization and address.startswith(f"{self._scheme}://{self._host}/"):
-                request.add_unredirected_header("Authorization", self._authorization)
-            try:
-                answer: HTTPResponse = self._opener.open(request, timeout=self._timeout_s)
-                return answer
-            except urllib.error.HTTPError as error:
-                with error:
-                    if error.code == 404:
-                        return None
-                    challenge = error.headers.get("WWW-Authenticate", "")
-                    if error.code != 401 or not may_log_in or not self._log_in(challenge):
-                        raise self._refused(error) from None
-        raise AssertionError  # the second attempt returns or raises
+                headers = {**headers, "Accept": _MANIFESTS}
+            # A stream cannot be sent again. The request that began its upload has logged in.
+            for may_log_in in (not isinstance(data, Iterator), False):
+                if self._authorization and address.startswith(origin):
+                    headers = {**headers, "Authorization": self._authorization}
+                with self._transport.open(method, address, headers, data) as answer:
+                    if answer.is_success or answer.status_code == 404:
+                        yield answer if answer.is_success else None
+                        return
+                    challenge = answer.headers.get("WWW-Authenticate", "")
+                    if answer.status_code != 401 or not may_log_in or not self._log_in(challenge):
+                        raise self._refused(answer)
+        except (OSError, ValueError) as error:
+            raise self._unreachable(error) from None
 
     @property
     def _host(self) -> str:
@@ -322,14 +320,12 @@ class RegistryClient:
         with self._lock:
             if not self._scheme and self._may_use_http:
                 try:
-                    with self._opener.open(f"https://{self._host}/v2/", timeout=self._timeout_s):
+                    with self._transport.open("GET", f"https://{self._host}/v2/", {}):
                         pass
-                except urllib.error.HTTPError as error:
-                    error.close()
-                except (OSError, HTTPException, ValueError) as error:
-                    if not isinstance(getattr(error, "reason", error), ssl.SSLError):
-                        raise self._unreachable(error) from None
+                except ssl.SSLError:
                     self._scheme = "http"
+                except (OSError, ValueError) as error:
+                    raise self._unreachable(error) from None
             self._scheme = self._scheme or "https"
             return self._scheme
 
@@ -351,60 +347,54 @@ class RegistryClient:
         address = (
             f"{realm}{'&' if '?' in realm else '?'}{urllib.parse.urlencode(query, doseq=True)}"
         )
-        request = urllib.request.Request(address)  # noqa: S310
+        method, headers, body = "GET", {"Authorization": basic} if basic else {}, None
         if login and login.username == IDENTITY_TOKEN:
             form = {**query, "scope": " ".join(sorted(scopes)), "client_id": "prism"}
             form |= {"grant_type": "refresh_token", "refresh_token": login.password}
-            request = urllib.request.Request(realm, urllib.parse.urlencode(form).encode())  # noqa: S310
-        elif basic:
-            request.add_unredirected_header("Authorization", basic)
+            method, address, body = "POST", realm, urllib.parse.urlencode(form).encode()
+            headers = {"Content-Type": "application/x-www-form-urlencoded"}
+        with self._transport.open(method, address, headers, body) as answer:
+            if not answer.is_success:
+                raise self._refused(answer)
+            content = _read(answer, _ANSWER_BYTES_MAX)
         try:
-            with self._opener.open(request, timeout=self._timeout_s) as answer:
-                found = json.loads(answer.read(_ANSWER_BYTES_MAX))
+            found = json.loads(content)
             token = found.get("token") or found["access_token"]
-        except urllib.error.HTTPError as error:
-            with error:
-                raise self._refused(error) from None
-        except (OSError, HTTPException) as error:
-            raise self._unreachable(error) from None
         except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
             raise self._error("its server for logins returns no token", RegistryError) from None
         self._authorization = f"Bearer {token}"
         return True
 
-    def _refused(self, error: urllib.error.HTTPError) -> ImageError:
+    def _refused(self, answer: "Response") -> ImageError:
         """Return the error for an answer with a status that is no success."""
-        if error.code in (401, 403):
+        if answer.status_code in (401, 403):
             return self._error(
                 "the registry refuses access: check the name, and log in with `prismctl image "
                 "login`",
                 ImageDeniedError,
             )
-        if error.code == 405:
+        if answer.status_code == 405:
             return self._error(
                 "the registry does not allow this: change its settings", ImageDeniedError
             )
-        if error.code == 429:
+        if answer.status_code == 429:
             return RegistryError(
                 f"{self._subject}: the registry limits the number of pulls: wait, or log in with "
                 "`prismctl image login`",
                 reason="REGISTRY_BUSY",
             )
         # After a redirect, another server can have written the text. So users do not get it.
-        text = error.read(200).decode(errors="replace")
+        text = _read(answer, 200).decode(errors="replace")
         logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
-        message = f"{self._subject}: the registry answers with status {error.code}"
-        if error.code >= 500:
+        message = f"{self._subject}: the registry answers with status {answer.status_code}"
+        if answer.status_code >= 500:
             return RegistryError(f"{message}: try again", retry_after_s=_RETRY_S)
         return ImageError(message)
 
-    def _unreachable(self, error: Exception) -> ImageError:
+    def _unreachable(self, cause: Exception) -> ImageError:
         """Return the error for a failed connection, without anything that a server has sent."""
-        cause = error.reason if isinstance(error, urllib.error.URLError) else error
         logger.info("a registry cannot be used", extra={"registry": self.name, "error": str(cause)})
-        if isinstance(
-            cause, ConnectionResetError | BrokenPipeError | IncompleteRead | ssl.SSLEOFError
-        ):
+        if isinstance(cause, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError):
             text = f"{self._subject}: the connection to the registry broke: try again"
             return RegistryError(text, retry_after_s=_RETRY_S)
         if isinstance(cause, ssl.SSLCertVerificationError):
@@ -428,6 +418,16 @@ class RegistryClient:
 
     def _error(self, text: str, kind: type[ImageError]) -> ImageError:
         return kind(f"{self._subject}: {text}")
+
+
+def _read(answer: "Response", size_max: int) -> bytes:
+    """Return the body of an answer, up to a number of bytes."""
+    body = bytearray()
+    for part in answer.iter_raw():
+        body += part
+        if len(body) >= size_max:
+            break
+    return bytes(body[:size_max])
 
 
 @functools.lru_cache(maxsize=32)

@@ -1,0 +1,117 @@
+"""Sends HTTP requests only to servers that the operator's settings open, also after redirects.
+
+This module uses no `httpx2.Client`. A client would read the whole body of a redirect into memory,
+keep the cookies of registries, and log signed URLs.
+"""
+
+import contextlib
+import socket
+import ssl
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import httpcore2
+import httpx2
+
+from prism_agent.data.images.network.connector import Connector
+
+_PORTS: Final = {"http": 80, "https": 443}
+_HEADERS: Final = {"User-Agent": "prism", "Accept-Encoding": "identity", "Connection": "close"}
+_REDIRECTS_MAX: Final = 10
+
+
+class _Stream(httpcore2.NetworkStream):
+    """A connected socket. Its errors stay `OSError`s."""
+
+    def __init__(self, connection: socket.socket) -> None:
+        self._connection = connection
+        self.has_ended = False
+
+    def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
+        data = self._connection.recv(max_bytes)
+        self.has_ended = not data
+        return data
+
+    def write(self, buffer: bytes, timeout: float | None = None) -> None:
+        self._connection.sendall(buffer)
+
+    def close(self) -> None:
+        self._connection.close()
+
+
+@dataclass(frozen=True, slots=True)
+class Transport:
+    """Sends each request on a new connection. Methods block, and can run in any thread.
+
+    Attributes:
+        connector: Opens the connections.
+        context: Settings for TLS.
+        timeout_s: Time after which a silent server counts as unreachable.
+        on_open: Called with the socket of each new connection.
+    """
+
+    connector: Connector
+    context: ssl.SSLContext
+    timeout_s: float
+    on_open: Callable[[socket.socket], None]
+
+    @contextlib.contextmanager
+    def open(
+        self,
+        method: str,
+        url: str,
+        headers: dict[str, str],
+        content: bytes | Iterator[bytes] | None = None,
+    ) -> Iterator[httpx2.Response]:
+        """Send a request, and return the response. GET and HEAD follow redirects.
+
+        Read the body with `iter_raw`. Other methods would decompress it, whatever its size.
+
+        Raises:
+            ImageDeniedError: The settings do not open one of the servers.
+            OSError: A connection fails.
+            ValueError: A URL or a response is not valid.
+        """
+        try:
+            request = httpx2.Request(method, url, headers=_HEADERS | headers, content=content)
+            for left in range(_REDIRECTS_MAX if method in ("GET", "HEAD") else 0, -1, -1):
+                with self._exchange(request) as response:
+                    if not left or not response.has_redirect_location:
+                        yield response
+                        return
+                # Registries redirect to storage services, which must not get the credentials.
+                headers = {key: headers[key] for key in headers if key.lower() != "authorization"}
+                target = request.url.join(response.headers["Location"])
+                request = httpx2.Request(method, target, headers=_HEADERS | headers)
+        except (httpx2.InvalidURL, httpcore2.ProtocolError) as error:
+            raise ValueError(str(error)) from None
+
+    @contextlib.contextmanager
+    def _exchange(self, request: httpx2.Request) -> Iterator[httpx2.Response]:
+        url = request.url
+        if url.scheme not in _PORTS or not 0 < (port := url.port or _PORTS[url.scheme]) < 65536:
+            raise ValueError("a URL has an unknown scheme or an invalid port")
+        host, is_plain = url.raw_host.decode(), url.scheme == "http"
+        with contextlib.ExitStack() as stack:
+            opened = stack.enter_context(self.connector.connect(host, port, plain_http=is_plain))
+            opened.settimeout(self.timeout_s)
+            opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if not is_plain:
+                opened = stack.enter_context(self.context.wrap_socket(opened, server_hostname=host))
+            self.on_open(opened)
+            stream = _Stream(opened)
+            target = httpcore2.URL(
+                scheme=url.raw_scheme, host=url.raw_host, port=port, target=url.raw_path
+            )
+            try:
+                with httpcore2.HTTP11Connection(target.origin, stream).stream(
+                    request.method, target, headers=request.headers.raw, content=request.stream
+                ) as answer:
+                    yield httpx2.Response(
+                        answer.status, headers=answer.headers, content=answer.iter_stream()
+                    )
+            except httpcore2.RemoteProtocolError:
+                if stream.has_ended:
+                    raise ConnectionResetError from None
+                raise
