@@ -19,7 +19,8 @@ from prism.cluster.v1 import cluster_pb2
 from prism.node.v1 import node_pb2
 
 from prism_cli.command import command
-from prism_cli.local.cluster import ClusterError, Ports, base_variable
+from prism_cli.local.cluster import ClusterError, base_variable
+from prism_cli.local.start import Ports
 from prism_cli.node.commands import list_nodes
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import EXIT_FAILED

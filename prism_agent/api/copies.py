@@ -128,7 +128,7 @@ class ImageTransferService(
             return self.find_moving(request.move_id, request.blob)
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
             if request.blob not in snapshot.blobs:
-                return await run(self._snapshots.blob, snapshot)
+                return await run(self._snapshots.indexes.blob, snapshot)
             return await self._open_layer(request.blob, kept)
         image = self._store.load(request.digest, None)  # the id of the blob proves the right
         if image is not None and request.blob in self._store.record(image).blobs:

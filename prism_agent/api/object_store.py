@@ -72,7 +72,9 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
             raise missing
         layers = self._snapshots.layers
         with layers.holding(snapshot.blobs):
-            disks: list[Blob] = [await self._snapshots.index(snapshot)] if snapshot.has_disk else []
+            disks: list[Blob] = (
+                [await self._snapshots.indexes.index(snapshot)] if snapshot.has_disk else []
+            )
             disk_id = "".join(each.id for each in disks)
             if (disk_id or layers_digest(snapshot.blobs)) != request.content_digest:
                 raise missing

@@ -15,10 +15,11 @@ from prism_agent.data.snapshots.snapshot import (
     Snapshot,
     SnapshotNotFoundError,
     SourceDisk,
+    explain,
     key_of,
     plain_name,
 )
-from prism_agent.data.snapshots.store import SnapshotStore, explain
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.journal import boot_id
@@ -152,7 +153,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     async def _content_digest(self, snapshot: Snapshot) -> str:
         try:
             async with asyncio.timeout(_INDEX_WAIT_S):
-                return (await self._store.index(snapshot)).id
+                return (await self._store.indexes.index(snapshot)).id
         except TimeoutError:
             raise CopyInProgressError(f"node {self._node_name} still reads the disk") from None
 

@@ -17,9 +17,14 @@ from prism_agent.api.snapshots import new_snapshot
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.packs import read_steps
-from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotError, SnapshotNotFoundError
+from prism_agent.data.snapshots.snapshot import (
+    Snapshot,
+    SnapshotError,
+    SnapshotNotFoundError,
+    explain,
+)
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
-from prism_agent.data.snapshots.store import SnapshotStore, explain
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.head import Head
 from prism_agent.sandboxes.history.histories import Histories

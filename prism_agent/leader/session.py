@@ -6,36 +6,33 @@ node. When the lease expires, the agent stops the sandboxes that the leader may 
 """
 
 import asyncio
-import contextlib
 import logging
 import random
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
-from pathlib import Path
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from typing import Final, Protocol
 
 import grpc
 import grpc.aio
-import msgspec
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.node.v1 import node_pb2
 
-from prism_agent.data.disks.block_map import map_of
-from prism_agent.data.disks.disk import DISK
-from prism_agent.data.disks.rescue import gather_base, set_aside
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.errors import first_exception
 from prism_agent.leader.assignments import read_assignments
+from prism_agent.leader.lease import NodeLease
+from prism_agent.leader.node_state import SessionRefusedError, save_state
 from prism_agent.leader.registration import (
     NodeData,
     ReportedImages,
     ReportedUsage,
     registration_messages,
 )
+from prism_agent.leader.rescue import Rescue
 from prism_agent.metrics import AgentMetrics
-from prism_agent.reconciler.model import Phase, WantedSandbox
+from prism_agent.reconciler.model import WantedSandbox
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
@@ -59,12 +56,6 @@ _ADDRESSES_MAX: Final = 32
 _HEARTBEATS_MAX: Final = 1000
 #: The change of the node's state if the control plane has lost writes.
 _RESCUE: Final = {"must_rescue": True, "must_rescue_shared": True}
-
-
-class SessionRefusedError(PrismError):
-    """The session must end: because of the control node, or to register again."""
-
-    reason = "SESSION_REFUSED"
 
 
 class Moves(Protocol):
@@ -114,17 +105,14 @@ class Session:
         self._load = load
         self._metrics = metrics
         self._credentials = credentials
-        self._volumes = volumes
         self._moves = moves
         #: Tells the leader that this is a new agent process.
         self._incarnation = secrets.token_hex(8)
         #: Addresses to try next, the most likely leader first.
         self._candidates = self._all_addresses()
         self._heartbeat_interval_s = 1.0
-        self._lease_s = 0.0
-        #: Monotonic time until which the leader counts this node as alive; None: no lease yet.
-        self._lease_until_s: float | None = None
-        self._fenced = False
+        self._lease = NodeLease(data, sandboxes)
+        self._rescue = Rescue(data, sandboxes, volumes)
         #: Monotonic send times of heartbeats without an answer, by sequence number.
         self._heartbeat_times_s: dict[int, float] = {}
         #: Collects the first assignments of a session until they are complete; None: they are.
@@ -157,9 +145,9 @@ class Session:
         self._sandboxes.histories.on_due = self.report_images
         self._images = ReportedImages(images)
         await self._sandboxes.started.wait()
-        self._restore_lease()
+        self._lease.restore()
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._watch_lease())
+            group.create_task(self._lease.watch())
             await self._connect_forever()
 
     async def _connect_forever(self) -> None:
@@ -301,13 +289,11 @@ class Session:
         self._accept_term(welcome.term)
         self._accept_leadership(welcome)
         if state.cluster_id != welcome.cluster_id:
-            self._save_state(cluster_id=welcome.cluster_id)
+            save_state(self._data, cluster_id=welcome.cluster_id)
         self._heartbeat_interval_s = max(0.05, welcome.heartbeat_interval.ToNanoseconds() / 1e9)
-        self._lease_s = welcome.lease.ToNanoseconds() / 1e9
         self._heartbeat_times_s.clear()
         self._first_assignments = []
-        self._lease_until_s = None
-        self._renew_lease(sent_s)
+        self._lease.begin(welcome.lease.ToNanoseconds() / 1e9, sent_s)
         self._remember_members(welcome.control_addresses)
         self._candidates = self._all_addresses(address)
         self.connected_to, self.last_error, self.is_locked_out = address, "", False
@@ -330,7 +316,7 @@ class Session:
         if term != (known := self._data.state.term):
             # The lost members may have held some elections that the survivor does not know.
             is_recovered = known > 0 and term - known > common_limits.RECOVERY_TERMS // 2
-            self._save_state(term=term, **(_RESCUE if is_recovered else {}))
+            save_state(self._data, term=term, **(_RESCUE if is_recovered else {}))
 
     def _accept_leadership(self, welcome: agent_pb2.Welcome) -> None:
         """Notice a control plane that was put back to an older copy, without `prismd recover`.
@@ -342,26 +328,10 @@ class Session:
             return
         if welcome.start_index < state.index:
             logger.warning("the control plane has lost writes: this node keeps what it forgot")
-            self._save_state(**_RESCUE)
+            save_state(self._data, **_RESCUE)
         # The next renewal of the lease stores both.
         state = self._data.state
         state.leadership_id, state.index = welcome.leadership_id, welcome.start_index
-
-    def _save_state(self, **changes: Any) -> None:
-        """Change the node's state, and sync it to disk.
-
-        Raises:
-            SessionRefusedError: The disk has an error, so the state is not changed.
-        """
-        before = self._data.state
-        self._data.state = msgspec.structs.replace(before, **changes)
-        try:
-            self._data.save(durable=True)
-        except OSError as error:
-            self._data.state = before
-            raise SessionRefusedError(
-                f"--data-dir: cannot store the node's state: {error}"
-            ) from None
 
     async def _read_responses(self, call: "_Call") -> None:
         while True:
@@ -373,7 +343,7 @@ class Session:
                     sequence = response.heartbeat_ack.sequence
                     sent_s = self._heartbeat_times_s.pop(sequence, None)
                     if sent_s is not None:
-                        self._renew_lease(sent_s)
+                        self._lease.renew(sent_s)
                     self._sandboxes.expiry.set_time(response.heartbeat_ack.time_ms)
                     self._remember_members(response.heartbeat_ack.control_addresses)
                 case "report_ack":
@@ -392,54 +362,7 @@ class Session:
                     listed = response.volumes
                     self._data.state.index = listed.index
                     self._moves.update(listed.move_ids, listed.cancelled_move_ids)
-                    if self._data.state.must_rescue:
-                        for name in self._volumes.find_unlisted(set(listed.volume_ids)):
-                            if "." not in name:  # otherwise it is being created
-                                self._rescue(name, self._volumes.path(name))
-                    self._remove_unlisted(listed)
-
-    def _remove_unlisted(self, listed: agent_pb2.VolumeList) -> None:
-        """Remove the volumes that the leader does not list, in threads that nothing waits for.
-
-        Large files take long, and a file server that hangs must not end the session.
-        """
-        loop, volumes = asyncio.get_running_loop(), self._volumes
-        # Look for them now. A later assignment can create others, which must stay.
-        if removed := volumes.take_unlisted(set(listed.volume_ids)):
-            loop.run_in_executor(None, volumes.remove, removed)
-        if volumes.shared is not None:
-            ids = set(listed.shared_ids), tuple(listed.removed_shared_ids)
-            rescue = self._data.state.must_rescue_shared
-            done = loop.run_in_executor(
-                None, volumes.shared.remove_unlisted, *ids, time.monotonic(), rescue
-            )
-            if rescue:
-                done.add_done_callback(self._end_shared_rescue)
-
-    def _end_shared_rescue(self, done: asyncio.Future[bool]) -> None:
-        if not done.cancelled() and done.result():
-            with contextlib.suppress(SessionRefusedError):  # the next list tries it again
-                self._save_state(must_rescue_shared=False)
-
-    def _rescue(self, key: str, path: Path, blobs: Sequence[str] = ()) -> None:
-        """Set a disk aside, or end the session, because its list would delete the disk."""
-        try:
-            if blobs and path.exists() and map_of(path).exists():
-                blob = self._data.layers / "chunks" / "blobs" / blobs[0]
-                set_aside(self._data.path, f"{key}-base", gather_base(path, blob))
-            set_aside(self._data.path, key, path)
-        except OSError as error:
-            raise SessionRefusedError(f"cannot keep the disk of {key}: {error}") from None
-
-    def _rescue_sandboxes(self, assigned: Collection[str]) -> None:
-        """Finish the rescue after a recovery. The list of volumes has come before."""
-        for key, sandbox in self._sandboxes.reconciler.sandboxes.items():
-            if key not in assigned and sandbox.phase is not Phase.DELETING:
-                blobs = self._sandboxes.layers_below(key)
-                self._rescue(key, self._data.sandboxes / key / DISK, blobs)
-        self._save_state(must_rescue=False)
-        self._sandboxes.histories.offer_again()
-        self.report_images()  # at once, because a node group could stop this node as empty
+                    self._rescue.apply_volume_list(listed)
 
     def _apply_assignments(self, batch: agent_pb2.AssignmentBatch) -> None:
         """Pass assignments on. The first ones of a session are collected until they are complete.
@@ -458,7 +381,9 @@ class Session:
                 return
             assignments, self._first_assignments = self._first_assignments, None
             if self._data.state.must_rescue:
-                self._rescue_sandboxes({each.sandbox_id for each in assignments})
+                self._rescue.finish({each.sandbox_id for each in assignments})
+                # At once, because a node group could stop this node as empty.
+                self.report_images()
         self._sandboxes.assign(batch.term, assignments, batch.complete)
 
     async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
@@ -498,44 +423,6 @@ class Session:
     def report_images(self) -> None:
         """Report the images and snapshots of this node now, and not only after some seconds."""
         self._images.report_now()
-
-    # ── the lease ──
-
-    def _restore_lease(self) -> None:
-        """Continue the lease of the previous agent process until a leader renews it."""
-        lease_until_s = self._data.state.lease_until_s
-        if lease_until_s:
-            self._lease_until_s = time.monotonic() + (lease_until_s - time.time())
-            self._sandboxes.restore_lease(self._lease_until_s)
-
-    def _renew_lease(self, sent_s: float) -> None:
-        """Renew the lease after the answer to a message that was sent at a monotonic time."""
-        if self._lease_s <= 0:
-            return
-        self._lease_until_s = max(sent_s + self._lease_s, self._lease_until_s or 0.0)
-        self._fenced = False
-        self._sandboxes.renew_lease(self._lease_until_s)
-        self._data.state.lease_until_s = time.time() + (self._lease_until_s - time.monotonic())
-        try:
-            self._data.save(durable=False)
-        except OSError as error:
-            # A full disk must not end the agent. The next agent process then knows an older lease,
-            # and restarts fewer sandboxes from the journal.
-            logger.warning("cannot store the lease", extra={"error": str(error)})
-
-    async def _watch_lease(self) -> None:
-        """Stop sandboxes each time the lease expires."""
-        while True:
-            now_s = time.monotonic()
-            if self._lease_until_s is not None and now_s >= self._lease_until_s:
-                if not self._fenced:
-                    self._fenced = True
-                    logger.warning("the lease has expired: no answer from the leader")
-                    self._sandboxes.lease_expired()
-                await asyncio.sleep(0.1)
-            else:
-                left_s = (self._lease_until_s or now_s + 0.1) - now_s
-                await asyncio.sleep(min(max(left_s, 0.005), 0.5))
 
 
 _Call = grpc.aio.StreamStreamCall[agent_pb2.SessionRequest, agent_pb2.SessionResponse]

@@ -164,7 +164,7 @@ class Agent:
             finally:
                 metrics_server.stop()
                 if self._snapshots is not None:
-                    self._snapshots.close()
+                    self._snapshots.indexes.close()
                     users = self._snapshots.users
                     is_needed = users is None or any(users().values())
                     await self._snapshots.layers.close(is_needed=is_needed)

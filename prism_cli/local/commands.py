@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import redirect_stdout
 
 from prism_cli.command import command
-from prism_cli.local import cluster
+from prism_cli.local import cluster, start
 from prism_cli.local.packages import check_daemons, check_packages
 from prism_cli.settings import Format, Settings
 from prism_cli.systems import require_linux
@@ -29,7 +29,7 @@ def up(settings: Settings) -> None:
     _require_linux()
     check_daemons()
     check_packages()
-    _change(settings, cluster.up)
+    _change(settings, start.up)
 
 
 @command("down", examples=["prismctl down"])

@@ -76,12 +76,10 @@ class ClusterFormation:
         """
         if request.cluster_id and not self._cluster_id:
             self._inviter = [request.member.raft_address]
-        accepted = self._store.formation
         return raft_pb2.DiscoverResponse(
             member=wire.encode_member(self._me),
             cluster_id=self._cluster_id,
             bootstrap_expect=self._expected,
-            accepted_cluster_id=accepted.cluster_id if accepted else "",
             configuration=wire.encode_configuration(self._configuration()),
             command_version=commands.VERSION,
         )

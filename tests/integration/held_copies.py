@@ -9,7 +9,7 @@ from typing import Any
 
 from prism_agent import moves
 from prism_agent.data.disks.disk_copy import copy_disk
-from prism_agent.data.snapshots import layer, saving, store
+from prism_agent.data.snapshots import clones, layer, saving
 from prism_agent.data.snapshots.reading import Known, Round
 from prism_agent.data.snapshots.transfer import receive_files
 from tests.integration.agent.process import AgentProcess
@@ -76,4 +76,4 @@ def install() -> None:
         return encode_now(*arguments)
 
     encode_now, vars(layer)["encode"], vars(saving)["Round"] = layer.encode, encode, HeldRound
-    vars(moves)["receive_files"], vars(store)["copy_disk"] = receive, copy
+    vars(moves)["receive_files"], vars(clones)["copy_disk"] = receive, copy

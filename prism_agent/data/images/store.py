@@ -4,12 +4,10 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Generator
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
 from pathlib import Path
-from typing import Self, TypeAlias
+from typing import Self
 
-from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.images.cache import ImageCache
 from prism_agent.data.images.credentials import Credentials
@@ -18,28 +16,26 @@ from prism_agent.data.images.image import Image, OwnedName, StoredImage
 from prism_agent.data.images.layers import LayerFiles
 from prism_agent.data.images.loading import Loader, Offer
 from prism_agent.data.images.manifests import Configuration, digest_of, parse_config
-from prism_agent.data.images.pull import OnProgress, Pull
+from prism_agent.data.images.pull import OnProgress
+from prism_agent.data.images.puller import Puller
 from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
-from prism_agent.data.images.remote import Remote, RemoteImage
+from prism_agent.data.images.remote import Remote
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.storing import Transfer, Transfers, storing
-from prism_agent.data.images.worker.process import WorkerTurns, on_stop
+from prism_agent.data.images.worker.process import WorkerTurns
 from prism_agent.data.images.writer import ImageWriter
 from prism_agent.storage.file_remover import remove_tree
-from prism_contract.errors import NotFoundError, PrismError
+from prism_contract.errors import NotFoundError
 from prism_contract.image_names import SHARED, parse_image
 from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
 
-#: Tasks of the worker that take a moment, and requests for manifests, at the same time.
-_WORKERS_MAX, _LOOKUPS_MAX = 4, 16
+#: Tasks of the worker that take a moment, at the same time.
+_WORKERS_MAX = 4
 #: Time between two searches for images that nothing needs.
 _UNUSED_INTERVAL_S = 1.0
 
-#: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes
-#: that have it, perhaps after one of them has pulled it; None: this node is to pull it.
-AskCluster: TypeAlias = Callable[[OwnedName, str, OnProgress], Awaitable[Offer | None]]
 # The method `list` hides the type in the class.
 _StoredImages = list[StoredImage]
 _References = list[str]
@@ -74,8 +70,6 @@ class ImageStore:
         self._in_use = in_use
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
-        #: Running pulls, by reference. An image stays here until each caller has received it.
-        self._pulls: dict[OwnedName, Pull] = {}
         directory.mkdir(mode=0o700, exist_ok=True)
         #: For files that are removed soon. It is emptied at the start.
         self.scratch = directory / "tmp"
@@ -96,15 +90,17 @@ class ImageStore:
         self.transfers = Transfers(self.chunks, self._table, self.cache)
         #: For code that reads what users send, and takes only a moment.
         self.workers = WorkerTurns(_WORKERS_MAX)
-        self._lookups = WorkerTurns(_LOOKUPS_MAX)
         self._writer = ImageWriter(
             self.chunks, self._table, self.cache, self.loader, self.files, in_use, self._start,
             lambda: self.on_change(),
         )  # fmt: skip
         self.forgeries, self.suspect = self._writer.forgeries, self._writer.suspect
+        self.puller = Puller(
+            self._remote, self.transfers, self._writer, self.fetcher, self._group, self.begin,
+            self._image,
+        )  # fmt: skip
         #: By the digest: the last image that `find` has returned. Most starts need the same ones.
         self._loaded: dict[str, Image] = {}
-        self.ask_cluster: AskCluster | None = None
         #: Called when an image or a reference was added or removed, or an image became complete.
         self.on_change: Callable[[], None] = lambda: None
 
@@ -131,7 +127,7 @@ class ImageStore:
 
     async def __aexit__(self, *error: object) -> None:
         """Cancel all pulls. Sandboxes keep their images."""
-        for pull in self._pulls.values():
+        for pull in self.puller.running.values():
             pull.cancel()
         for task in self._tasks:
             task.cancel()
@@ -148,7 +144,7 @@ class ImageStore:
 
     def _used(self) -> set[str]:
         """Return the digests of images that sandboxes use, or that a caller is about to get."""
-        pulled = (self._table.find(name) for name in self._pulls)
+        pulled = (self._table.find(name) for name in self.puller.running)
         return {*self._in_use(), *self._writer.kept, *(each.digest for each in pulled if each)}
 
     def _is_on_demand(self, blob_id: str) -> bool:
@@ -342,62 +338,7 @@ class ImageStore:
                 reason="IMAGE_NOT_FOUND",
             )
         self.settings.registries.check_pull(parse_image(name.name))
-        pull = self._pulls.get(name)
-        if pull is None:
-            pull = self._pulls[name] = Pull(name)
-            pull.start(self._group.create_task(self._run(pull, size_bytes_max)))
-        try:
-            return await pull.wait(on_progress)
-        finally:
-            if pull.is_abandoned:
-                pull.cancel()
-                if self._pulls.get(name) is pull:
-                    del self._pulls[name]
-
-    async def _run(self, pull: Pull, size_bytes_max: int) -> None:
-        try:
-            remote = await self._lookups.run(pull.name.owner, self._remote.find, pull.name)
-            async with self.begin(pull.name, size_bytes_max, remote.config) as transfer:
-                layers = await self._from_cluster(pull, transfer, remote)
-                layers = layers or await self._from_registry(pull, transfer, remote)
-                record = await self._writer.add(
-                    transfer, remote.config, layers, False, pull.name.reference
-                )
-            pull.finish(self._image(record, str(pull.name)))
-        except PrismError as error:
-            pull.finish(error)
-        except Exception:  # no answer of a registry may end the agent
-            logger.exception("a pull has failed")
-            pull.finish(
-                ImageError(f"image {pull.name}: the log of the node's agent says why it failed")
-            )
-
-    async def _from_cluster(self, pull: Pull, transfer: Transfer, remote: RemoteImage) -> _Layers:
-        """Return the layers of an image if other nodes have them, and this one needs them."""
-        config = remote.config
-        known = self.transfers.known(pull.name.owner, config.layers)
-        if self.ask_cluster is None or known.keys() >= set(config.layers):
-            return []
-        if offer := await self.ask_cluster(pull.name, config.digest, pull.report):
-            try:
-                return await self._writer.take(transfer, config, offer, pull.report, remote.layers)
-            except (DataUnavailableError, ImageUnusableError) as error:
-                logger.info("other nodes fail", extra={"image": pull.name, "error": error.message})
-        return []
-
-    async def _from_registry(self, pull: Pull, transfer: Transfer, remote: RemoteImage) -> _Layers:
-        packed = dict(zip(remote.config.layers, remote.layers, strict=True))
-        count = pull.counter({digest: each.size for digest, each in packed.items()})
-
-        def download(digest: str) -> Generator[bytes, None, None]:
-            on_stop(remote.client.abort)
-            parts = remote.client.stream_blob(packed[digest], partial(count, digest))
-            return self.fetcher.counted("registry", parts)
-
-        wanted = [(each, partial(download, each), packed[each]) for each in remote.config.layers]
-        return await self.transfers.store_all(
-            transfer, wanted, lambda digest: count(digest, packed[digest].size)
-        )
+        return await self.puller.pull(name, on_progress, size_bytes_max)
 
     # ── add ──
 

@@ -82,7 +82,7 @@ class ClusterImages:
         self._control = control
         self._fetches = Fetches()
         self._channels = Channels()
-        store.ask_cluster = self._ask_before_pull
+        store.puller.ask_cluster = self._ask_before_pull
         store.forgeries.report = self._report_forgery
         store.cache.ask_for_replica = self._has_replica
         store.loader.find_sources = self._find_sources

@@ -15,9 +15,16 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
 from prism_agent.data.images.fetches import Fetches
 from prism_agent.data.images.pull import OnProgress, PullProgress
+from prism_agent.data.snapshots.clones import DISK
 from prism_agent.data.snapshots.messages import from_proto
-from prism_agent.data.snapshots.snapshot import Snapshot, SnapshotError, layers_digest, plain_name
-from prism_agent.data.snapshots.store import DISK, SnapshotStore, explain
+from prism_agent.data.snapshots.snapshot import (
+    Snapshot,
+    SnapshotError,
+    explain,
+    layers_digest,
+    plain_name,
+)
+from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.snapshots.transfer import lists_files, receive_files
 from prism_contract.errors import PrismError
 from prism_contract.image_names import SNAPSHOT

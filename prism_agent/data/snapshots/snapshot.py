@@ -1,5 +1,6 @@
 """A snapshot's record, and the errors of snapshots."""
 
+import errno
 import threading
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -163,3 +164,11 @@ class SourceDisk:
     is_of_guest: bool = False
     layers: tuple[str, ...] = ()
     key: str = ""
+
+
+def explain(name: str, error: OSError) -> SnapshotError:
+    """Return the error for the user whose snapshot failed."""
+    text = f"snapshot {plain_name(name)}: {error.strerror or error}"
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        return SnapshotDiskFullError(text)
+    return SnapshotError(text)

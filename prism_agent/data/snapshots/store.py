@@ -1,63 +1,53 @@
 """The snapshots on this node: a directory for each, with its record.
 
 Most snapshots are layers (`layers.py`), also those of virtual machines. One for forks can have a
-clone of a disk in its directory. It gets an index when another node first wants its files
-(`transfer.py`).
+clone of a disk in its directory (`clones.py`).
 A directory that is not complete has the prefix `new-`. The next agent process removes it.
 """
 
 import asyncio
 import contextlib
-import errno
 import functools
 import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
 import msgspec
 from prism.snapshot.v1.snapshot_pb2 import SNAPSHOT_KIND_FORK
 
-from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.fetcher import DataUnavailableError
-from prism_agent.data.disks.disk import mounted_data_bytes, wait_until_released
-from prism_agent.data.disks.disk_copy import can_share, copy_disk, disk_data_bytes, run_copy
-from prism_agent.data.disks.freeze import noting_freeze
+from prism_agent.data.disks.disk import mounted_data_bytes
+from prism_agent.data.disks.disk_copy import can_share, disk_data_bytes, run_copy
 from prism_agent.data.disks.user import GuestMemory
 from prism_agent.data.images.pull import OnProgress
+from prism_agent.data.snapshots.clones import DISK, INDEX, CloneIndexes, clone_disk
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.machines import SavedBlob
 from prism_agent.data.snapshots.packs import Files, read_steps, unpack
 from prism_agent.data.snapshots.snapshot import (
     VERSION,
     Snapshot,
-    SnapshotDiskFullError,
     SnapshotError,
     SnapshotQuotaError,
     SnapshotUnusableError,
     SourceDisk,
+    explain,
     layers_digest,
     plain_name,
 )
-from prism_agent.data.snapshots.transfer import FilesBlob, index_files
 from prism_agent.storage.directory import sync_path
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import boot_id
-from prism_contract.errors import AlreadyExistsError, SandboxGoneError
+from prism_contract.errors import AlreadyExistsError
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.files import sync_directory, write_atomically
 
 logger = logging.getLogger(__name__)
 
-#: File name of a disk, in the directory of its snapshot.
-DISK: Final = "disk"
 _RECORD: Final = "snapshot"
-_INDEX: Final = "index"
-#: Disks that are indexed at the same time, and indexes that stay in memory.
-_INDEXED_MAX, _OPEN_BLOBS_MAX = 2, 8
 _NEW: Final = "new-"
 #: Delay of the report about the snapshot of forks. Its removal follows the report, and would slow
 #: down the first command in a fork.
@@ -100,15 +90,7 @@ class SnapshotStore:
         self._lock = threading.Lock()
         #: Held while a record is written again, or removed.
         self._writing = asyncio.Lock()
-        self._indexers = ThreadPoolExecutor(_INDEXED_MAX, "snapshot-index")
-        #: By snapshot ID: the work on its index, and what stops it.
-        self._indexing: dict[str, tuple[Future[FilesBlob], threading.Event]] = {}
-        self._open_blob = functools.lru_cache(_OPEN_BLOBS_MAX)(self._read_blob)
-
-    def close(self) -> None:
-        """Stop the work on indexes."""
-        for _, stop in tuple(self._indexing.values()):
-            stop.set()
+        self.indexes = CloneIndexes(directory, layers)
 
     def recover(self) -> None:
         """Load the snapshots, and remove what an earlier agent process has left unfinished.
@@ -180,57 +162,6 @@ class SnapshotStore:
                 if not snapshot.has_disk and counted.issuperset(snapshot.blobs):
                     sizes[name] = size_bytes
         return sizes, self.layers.new_bytes(used, counted)
-
-    # ── as blobs ──
-
-    def blob(self, snapshot: Snapshot) -> Blob | None:
-        """Return the disk of a snapshot as a blob; None if it has no index yet. Blocking."""
-        try:
-            return self._open_blob(snapshot.id)
-        except (OSError, ValueError):
-            return None
-
-    def _read_blob(self, snapshot_id: str) -> Blob:
-        directory = self._directory / snapshot_id
-        return FilesBlob.decode(directory / DISK, (directory / _INDEX).read_bytes())
-
-    async def index(self, snapshot: Snapshot) -> Blob:
-        """Return the disk of a snapshot as a blob. If this is cancelled, the work goes on.
-
-        The first call reads the whole disk. So a snapshot that stays on its node costs nothing.
-
-        Raises:
-            SnapshotError: The disk cannot be read.
-        """
-        running = self._indexing.get(snapshot.id)
-        if running is None:
-            if (blob := await asyncio.to_thread(self.blob, snapshot)) is not None:
-                return blob
-            if (running := self._indexing.get(snapshot.id)) is None:
-                stop = threading.Event()
-                future = self._indexers.submit(self._index_clone, snapshot, stop)
-                running = self._indexing[snapshot.id] = future, stop
-                running[0].add_done_callback(lambda _: self._indexing.pop(snapshot.id, None))
-        waiting = asyncio.wrap_future(running[0])
-        waiting.add_done_callback(asyncio.Future.exception)  # nobody may be waiting by then
-        try:
-            return await asyncio.shield(waiting)
-        except OSError as error:
-            raise explain(snapshot.name, error) from None
-
-    def _index_clone(self, snapshot: Snapshot, stop: threading.Event) -> FilesBlob:
-        """Do the work of `index`."""
-        disk = self.disk(snapshot)
-        # A mount replays the journal. So it needs another clone, because forks copy this one.
-        (mounted := disk.with_suffix(".new")).unlink(missing_ok=True)
-        try:
-            copy_disk(disk, mounted, lambda: None)
-            blob = index_files(mounted, self.layers.tree(snapshot.blobs), stop)
-            blob.path = str(mounted.rename(disk))
-        finally:
-            mounted.unlink(missing_ok=True)
-        write_atomically(disk.with_name(_INDEX), blob.encode(), not snapshot.boot_id)
-        return blob
 
     # ── add ──
 
@@ -372,7 +303,7 @@ class SnapshotStore:
         self, snapshot: Snapshot, source: SourceDisk, check_quota: Callable[[int], None]
     ) -> Snapshot:
         with self.add(snapshot) as draft:
-            _copy_disk(source, disk := draft / DISK, self._notes)
+            clone_disk(source, disk := draft / DISK, self._notes)
             layers = [(it, self.layers.chunks.open(it).index.disk_bytes()) for it in source.layers]
             check_quota(added_bytes := disk_data_bytes(disk))
             snapshot = msgspec.structs.replace(
@@ -423,7 +354,7 @@ class SnapshotStore:
         if is_durable and snapshot.layers and not snapshot.is_partial:
             sync_path(self.layers.chunks.directory)
         if index:
-            write_atomically(draft / _INDEX, index, is_durable)
+            write_atomically(draft / INDEX, index, is_durable)
         write_atomically(draft / _RECORD, msgspec.json.encode(snapshot), is_durable)
         draft.rename(self._directory / snapshot.id)
         if is_durable:
@@ -506,8 +437,7 @@ class SnapshotStore:
         Raises:
             OSError: Its files cannot be removed. The next agent process tries again.
         """
-        if (running := self._indexing.get(snapshot.id)) is not None:
-            running[1].set()
+        self.indexes.cancel(snapshot)
         if (found := self.find(snapshot.name)) is not None and found.id == snapshot.id:
             del self._snapshots[snapshot.name]
         leaving = self._directory / f"{_NEW}{snapshot.id}"
@@ -526,29 +456,3 @@ def _of_machine(snapshot: Snapshot, blob: SavedBlob, memory: GuestMemory | None)
         memory_bytes=blob.machine.end - blob.disk_bytes if blob.machine else 0,
         why_no_memory=memory.obstacle if memory else "",
     )
-
-
-def _copy_disk(source: SourceDisk, target: Path, notes: Path) -> None:
-    """Copy the disk of a sandbox to a new file."""
-
-    def check_stop() -> None:
-        if source.stop.is_set():
-            raise SandboxGoneError("the sandbox was stopped during the snapshot")
-
-    with contextlib.ExitStack() as stack:
-        if source.guest is not None:
-            if source.guest.share_disk(target):
-                return
-            stack.enter_context(noting_freeze(notes, source.path))
-            stack.enter_context(source.guest.freeze_disk())
-        else:
-            wait_until_released(source.path)
-        copy_disk(source.path, target, check_stop)
-
-
-def explain(name: str, error: OSError) -> SnapshotError:
-    """Return the error for the user whose snapshot failed."""
-    text = f"snapshot {plain_name(name)}: {error.strerror or error}"
-    if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return SnapshotDiskFullError(text)
-    return SnapshotError(text)

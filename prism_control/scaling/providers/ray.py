@@ -16,10 +16,9 @@ import re
 import shlex
 import sys
 from collections.abc import Mapping
-from http.client import HTTPException
 from typing import Any, Final
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
+
+import httpx2
 
 from prism_control.scaling import agent_job
 
@@ -60,30 +59,29 @@ def _call(method: str, path: str = "", body: object = None) -> Any:
             f"set {_ADDRESS} in /etc/prism/prismd.env to the address of Ray's dashboard, such as "
             "http://ray-head:8265"
         )
-    headers = {"Content-Type": "application/json"}
-    if token := os.environ.get(_TOKEN):
-        headers["Authorization"] = f"Bearer {token}"
-    request = Request(  # noqa: S310
-        f"{address.rstrip('/')}/api/jobs/{path}",
-        None if body is None else json.dumps(body).encode(),
-        headers,
-        method=method,
-    )
+    token = os.environ.get(_TOKEN)
     try:
-        with urlopen(request, timeout=_TIMEOUT_S) as answer:  # noqa: S310
-            return json.load(answer)
-    except HTTPError as error:
-        text = error.read().decode(errors="replace")
-        if error.code in (401, 403):
-            raise SystemExit(
-                f"Ray does not accept {_TOKEN} of this control node: set it to what "
-                "`ray get-auth-token` prints, or remove it if Ray has no tokens"
-            ) from None
-        # Most answers are the stack traces of several processes.
-        reasons = re.findall(r"^\w+Error: (.+)", text, re.MULTILINE) or [text or error.reason]
-        raise SystemExit(f"Ray refused the job: {reasons[-1]}") from None
-    except (OSError, HTTPException, ValueError) as error:
+        answer = httpx2.request(
+            method,
+            f"{address.rstrip('/')}/api/jobs/{path}",
+            json=body,
+            headers={"Authorization": f"Bearer {token}"} if token else {},
+            timeout=_TIMEOUT_S,
+            follow_redirects=True,
+        )
+        if answer.is_success:
+            return answer.json()
+    except (httpx2.HTTPError, httpx2.InvalidURL, ValueError) as error:
         raise SystemExit(f"Ray does not answer at {address}: {error}") from None
+    if answer.status_code in (401, 403):
+        raise SystemExit(
+            f"Ray does not accept {_TOKEN} of this control node: set it to what "
+            "`ray get-auth-token` prints, or remove it if Ray has no tokens"
+        )
+    # Most answers are the stack traces of several processes.
+    text = answer.text or answer.reason_phrase
+    reasons = re.findall(r"^\w+Error: (.+)", text, re.MULTILINE) or [text]
+    raise SystemExit(f"Ray refused the job: {reasons[-1]}")
 
 
 def _marks(given: Mapping[str, Any]) -> dict[str, str]:

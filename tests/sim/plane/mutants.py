@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from prism_agent.leader.session import Session
+from prism_agent.leader.lease import NodeLease
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Sandbox
 from prism_agent.sandboxes.leases import Leases
@@ -93,8 +93,8 @@ def _unassigned_sandboxes_are_kept(original: Any, self: Reconciler, sandbox: San
     return []
 
 
-@known_bug("lease is ignored", 200, Session, "_renew_lease")
-def _lease_is_ignored(original: Any, self: Session, sent_s: float) -> None:
+@known_bug("lease is ignored", 200, NodeLease, "renew")
+def _lease_is_ignored(original: Any, self: NodeLease, sent_s: float) -> None:
     # The supervisors get the longer lease too. Otherwise they would end the sandboxes in time.
     original(self, sent_s + 3600.0)
 

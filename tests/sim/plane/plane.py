@@ -41,6 +41,8 @@ MODULES = {
     "prism_control.driver.proposals": ("time",),
     "prism_control.driver.compaction": ("time",),
     "prism_control.node.leader": ("time", "random"),
+    "prism_agent.leader.lease": ("time",),
+    "prism_agent.leader.rescue": ("time",),
     "prism_agent.leader.session": ("time", "secrets", "random"),
     "prism_agent.sandboxes.leases": ("time",),
 }

@@ -59,10 +59,6 @@ class AddressPolicy:
             if not name.endswith(f":{port}"):
                 self._named[host, HTTP_PORT] = is_insecure
 
-    def own_registries(self) -> list[tuple[str, int]]:
-        """Return the addresses and ports of the named registries on loopback."""
-        return [(host, port) for host, port in self._named if is_loopback(host) and ":" not in host]
-
     def allows_plain_http(self, host: str, port: int) -> bool:
         """Return whether a server may be used without TLS."""
         return self._named.get((normalize_host(host), port), False)

@@ -738,17 +738,12 @@ class DiscoverResponse(_message.Message):
     MEMBER_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     BOOTSTRAP_EXPECT_FIELD_NUMBER: _builtins.int
-    ACCEPTED_CLUSTER_ID_FIELD_NUMBER: _builtins.int
     CONFIGURATION_FIELD_NUMBER: _builtins.int
     COMMAND_VERSION_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """Id of its cluster. Empty if it has none yet."""
     bootstrap_expect: _builtins.int
     """Value of its --bootstrap-expect flag. 0 if it does not form a new cluster."""
-    accepted_cluster_id: _builtins.str
-    """Id of a proposed cluster that this member has accepted, but not yet all members. Otherwise
-    empty.
-    """
     command_version: _builtins.int
     """Highest version of the log commands that the member supports."""
     @_builtins.property
@@ -765,13 +760,12 @@ class DiscoverResponse(_message.Message):
         member: Global___Member | None = ...,
         cluster_id: _builtins.str = ...,
         bootstrap_expect: _builtins.int = ...,
-        accepted_cluster_id: _builtins.str = ...,
         configuration: Global___Configuration | None = ...,
         command_version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "member", b"member"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted_cluster_id", b"accepted_cluster_id", "bootstrap_expect", b"bootstrap_expect", "cluster_id", b"cluster_id", "command_version", b"command_version", "configuration", b"configuration", "member", b"member"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bootstrap_expect", b"bootstrap_expect", "cluster_id", b"cluster_id", "command_version", b"command_version", "configuration", b"configuration", "member", b"member"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -265,13 +265,13 @@ async def test_sandboxes_keep_their_files_over_a_reboot(
 #: An agent that kills itself when it has copied half of a disk, while the disk is frozen.
 _KILLED: Final = """
 import os, signal
-from prism_agent.data.snapshots import store
+from prism_agent.data.snapshots import clones, store
 def copy_half(source, target, on_part):
     target.write_bytes(b"half")
     os.kill(os.getpid(), signal.SIGKILL)
 async def is_cloned(*_):
     return True
-store.copy_disk, store.SnapshotStore._is_cloned = copy_half, is_cloned
+clones.copy_disk, store.SnapshotStore._is_cloned = copy_half, is_cloned
 from prism_agent.main import main
 main()
 """

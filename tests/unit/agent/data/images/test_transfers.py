@@ -521,7 +521,7 @@ async def test_node_can_neither_reorder_the_layers_of_another_project_nor_get_th
     async def forge(*_: object) -> Offer:
         return Offer([real[each] for each in order], [], "")
 
-    store.ask_cluster = forge
+    store.puller.ask_cluster = forge
     await store.pull(f"red.6//{registry.push(layout, 'two:1')}")
     assert [each.blob for each in store.record(image).layers] == real
     assert store.fetcher.received_bytes["registry"]

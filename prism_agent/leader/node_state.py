@@ -1,0 +1,29 @@
+"""Stores what a session changes in the state of this node, or ends the session."""
+
+from typing import Any
+
+import msgspec
+
+from prism_agent.storage.directory import DataDirectory
+from prism_contract.errors import PrismError
+
+
+class SessionRefusedError(PrismError):
+    """The session must end: because of the control node, or to register again."""
+
+    reason = "SESSION_REFUSED"
+
+
+def save_state(data: DataDirectory, **changes: Any) -> None:
+    """Change the node's state, and sync it to disk.
+
+    Raises:
+        SessionRefusedError: The disk has an error, so the state is not changed.
+    """
+    before = data.state
+    data.state = msgspec.structs.replace(before, **changes)
+    try:
+        data.save(durable=True)
+    except OSError as error:
+        data.state = before
+        raise SessionRefusedError(f"--data-dir: cannot store the node's state: {error}") from None

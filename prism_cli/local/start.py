@@ -1,0 +1,360 @@
+"""Starts three control nodes, two agents and a gateway on this machine: `prismctl up`."""
+
+import base64
+import functools
+import json
+import os
+import shutil
+import socket
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from prism_cli.local.cluster import (
+    AGENTS_MAX,
+    BIN,
+    CONTROL_NODES,
+    ENVIRONMENT,
+    RUN,
+    RUNNER,
+    SECRETS_KEY,
+    START_TIMEOUT_S,
+    ClusterError,
+    down_command,
+    integer_variable,
+    port_base,
+    read_settings,
+    run,
+    running_pid,
+    start_time,
+    started_daemons,
+    stop_all,
+    write_settings,
+)
+
+#: An agent that offers virtual machines first boots one.
+VM_START_TIMEOUT_S = 180.0
+COMMAND_TIMEOUT_S = 60.0
+#: The registries that the agents may use, although their addresses are not public.
+REGISTRIES = Path(
+    os.environ.get("PRISM_REGISTRIES") or Path(__file__).with_name("registries.toml")
+).absolute()
+DEMO = "import platform\nprint('Hello from a Prism sandbox, Python', platform.python_version())"
+
+
+@dataclass(frozen=True)
+class Daemon:
+    """A process of the cluster, its command line, and its ports."""
+
+    name: str
+    argv: tuple[str, ...]
+    ports: tuple[tuple[str, int], ...]
+    metrics: int
+
+
+@dataclass(frozen=True)
+class Ports:
+    """The port numbers of the cluster. PRISM_PORT_BASE (`base`) changes all of them."""
+
+    base: int | None
+
+    def raft(self, number: int) -> int:
+        """Return the Raft port of a control node."""
+        return (4200 if self.base is None else self.base) + number
+
+    def api(self, number: int) -> int:
+        """Return the API port of a control node."""
+        return (8008 if self.base is None else self.base + 10) + number
+
+    def node(self, number: int) -> int:
+        """Return the port of an agent."""
+        return (7117 if self.base is None else self.base + 20) + number
+
+    def control_metrics(self, number: int) -> int:
+        """Return the port of a control node's metrics."""
+        return 9420 + 2 * number if self.base is None else self.base + 30 + number
+
+    def agent_metrics(self, number: int) -> int:
+        """Return the port of an agent's metrics."""
+        return 9421 + 2 * number if self.base is None else self.base + 40 + number
+
+    def gateway(self) -> int:
+        """Return the port of the gateway."""
+        return 8080 if self.base is None else self.base + 50
+
+
+def vm_variable(default: str) -> str:
+    """Return PRISM_VM: what runs virtual machines, or "off".
+
+    Raises:
+        ClusterError: It has another value.
+    """
+    text = os.environ.get("PRISM_VM") or default
+    if text not in ("off", "kvm", "emulation"):
+        raise ClusterError(f"PRISM_VM: {text!r} is not kvm, emulation or off")
+    return text
+
+
+def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
+    """Return all processes of the cluster, control nodes first."""
+    join = ",".join(f"127.0.0.1:{ports.raft(i)}" for i in range(CONTROL_NODES))
+    apis = ",".join(f"127.0.0.1:{ports.api(i)}" for i in range(CONTROL_NODES))
+    found = []
+    argv: tuple[str, ...]
+    taken: tuple[tuple[str, int], ...]
+    for i in range(CONTROL_NODES):
+        name = f"control{i + 1}"
+        argv = (
+            str(BIN / "prismd"),
+            f"--name={name}",
+            f"--data-dir={RUN / name}",
+            f"--raft=127.0.0.1:{ports.raft(i)}",
+            f"--api=127.0.0.1:{ports.api(i)}",
+            f"--metrics=127.0.0.1:{ports.control_metrics(i)}",
+            f"--bootstrap-expect={CONTROL_NODES}",
+            f"--join={join}",
+            f"--secrets-key={RUN / SECRETS_KEY}",
+            "--agent=false",
+        )
+        taken = (
+            ("Raft", ports.raft(i)),
+            ("API", ports.api(i)),
+            ("metrics", ports.control_metrics(i)),
+        )
+        found.append(Daemon(name, argv, taken, ports.control_metrics(i)))
+    for j in range(agents):
+        name = f"agent{j + 1}"
+        argv = (
+            str(BIN / "prism-agent"),
+            f"--name={name}",
+            f"--data-dir={RUN / name}",
+            f"--listen=127.0.0.1:{ports.node(j)}",
+            f"--metrics=127.0.0.1:{ports.agent_metrics(j)}",
+            f"--control={apis}",
+            f"--registries={REGISTRIES}",
+            *(["--egress"] if egress else []),
+            *([] if vm == "off" else [f"--vm-accelerator={vm}"]),
+        )
+        taken = (("node API", ports.node(j)), ("metrics", ports.agent_metrics(j)))
+        found.append(Daemon(name, argv, taken, ports.agent_metrics(j)))
+    argv = (str(BIN / "prism-gateway"), f"--listen=127.0.0.1:{ports.gateway()}", f"--api={apis}")
+    found.append(Daemon("gateway", argv, (("HTTP", ports.gateway()),), ports.gateway()))
+    return found
+
+
+def create_secrets_key() -> None:
+    """Create the key for secrets, unless there is one."""
+    path = RUN / SECRETS_KEY
+    if path.exists():
+        return
+    new = path.with_suffix(".new")
+    new.touch(mode=0o600)
+    new.write_bytes(base64.b64encode(os.urandom(32)) + b"\n")
+    new.replace(path)
+
+
+def check_ports(wanted: list[Daemon]) -> None:
+    """Check that all ports are free.
+
+    Raises:
+        ClusterError: A port is in use.
+    """
+    for daemon in wanted:
+        for what, port in daemon.ports:
+            with socket.socket() as probe:
+                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                try:
+                    probe.bind(("127.0.0.1", port))
+                except OSError as error:
+                    raise ClusterError(
+                        f"port {port} ({what} of {daemon.name}): {error.strerror}; free it, or "
+                        f"use other ports: PRISM_PORT_BASE=15000 {RUNNER} up"
+                    ) from None
+
+
+def start(daemon: Daemon) -> None:
+    """Start a daemon in its own session, and write its record."""
+    with (RUN / f"{daemon.name}.log").open("ab") as log:
+        process = subprocess.Popen(  # noqa: S603
+            daemon.argv,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
+            cwd=RUN,
+            env=ENVIRONMENT,
+            start_new_session=True,
+        )
+    record = {"pid": process.pid, "start_time": start_time(process.pid)}
+    partial = RUN / f"{daemon.name}.partial"
+    partial.write_text(json.dumps(record))
+    partial.rename(RUN / f"{daemon.name}.json")
+
+
+def wait_until(what: str, ready: Callable[[], bool], timeout_s: float) -> None:
+    """Wait until `ready` returns True.
+
+    Raises:
+        ClusterError: The timeout expired.
+    """
+    ends = time.monotonic() + timeout_s
+    while not ready():
+        if time.monotonic() > ends:
+            raise ClusterError(
+                f"{what} was not ready within {timeout_s:.0f} s; see {RUN}/{what}.log"
+            )
+        time.sleep(0.05)
+
+
+def is_ready(daemon: Daemon) -> bool:
+    """Return whether a daemon reports that it is ready.
+
+    Raises:
+        ClusterError: The daemon has ended.
+    """
+    if running_pid(daemon.name) is None:
+        log = (RUN / f"{daemon.name}.log").read_text(errors="replace").strip().splitlines()
+        raise ClusterError(f"{daemon.name} ended: {log[-1] if log else 'its log is empty'}")
+    try:
+        url = f"http://127.0.0.1:{daemon.metrics}/readyz"
+        # A proxy of the user cannot reach this machine's loopback address.
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            url, timeout=2
+        ) as reply:
+            return bool(reply.status == 200)
+    except OSError:
+        return False
+
+
+def up() -> None:
+    """Start the daemons that do not run yet, and run code in a sandbox."""
+    kept = read_settings()
+    agents = integer_variable("PRISM_AGENTS", (kept or {}).get("agents"), 1, AGENTS_MAX) or 2
+    ports = Ports(port_base(kept))
+    egress = integer_variable("PRISM_EGRESS", (kept or {}).get("egress"), 0, 1) or 0
+    vm_before = (kept or {}).get("vm", "off")
+    vm = vm_variable(vm_before)
+    all_daemons = daemons(ports, agents, egress, vm)
+    if kept is not None and (egress, vm) != (kept.get("egress") or 0, vm_before):
+        # The agents start again below. Their sandboxes keep running.
+        started = set(started_daemons())
+        names = [each.name for each in all_daemons if each.name in started]
+        if problems := stop_all([name for name in names if name.startswith("agent")]):
+            raise ClusterError("; ".join(problems))
+    missing = [daemon for daemon in all_daemons if running_pid(daemon.name) is None]
+    check_ports(missing)
+    settings = {"base": ports.base, "agents": agents, "egress": egress, "vm": vm}
+    if kept != settings:
+        RUN.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_settings(settings)
+    create_secrets_key()
+    if not missing:
+        print(f"The cluster already runs: {CONTROL_NODES} control nodes, {agents} agents.")
+    # The gateway needs the token that a control node stores before it is ready.
+    gateway = [daemon for daemon in all_daemons if daemon.name == "gateway"]
+    timeout_s = START_TIMEOUT_S if vm == "off" else VM_START_TIMEOUT_S
+    start_all([daemon for daemon in all_daemons if daemon not in gateway], missing, timeout_s)
+    start_all(gateway, missing, START_TIMEOUT_S)
+    if vm != "off":
+        check_vm(ports, vm)
+    if integer_variable("PRISM_AUTOSCALE", 0, 0, 1):
+        create_node_group(ports)
+    run_demo(ports)
+
+
+def check_vm(ports: Ports, vm: str) -> None:
+    """Show with what the first agent runs virtual machines.
+
+    Raises:
+        ClusterError: It cannot run them.
+    """
+    done = run("prismctl", f"--api={api_addresses(ports)}", "node", "info", "agent1", "-o", "json",
+               timeout_s=COMMAND_TIMEOUT_S)  # fmt: skip
+    if done.returncode:
+        raise ClusterError(f"cannot ask for the runtimes: {done.stderr.strip()}")
+    (status,) = (each for each in json.loads(done.stdout)["runtimes"] if each["name"] == "vm")
+    if not status.get("ready"):
+        # Agents look for QEMU and the kernel only when they start.
+        advice = f"after you have changed this, run: {down_command()}; PRISM_VM={vm} {RUNNER} up"
+        if vm == "kvm":
+            advice += "; without KVM, use PRISM_VM=emulation"
+        raise ClusterError(f"virtual machines do not work here: {status['message']}; {advice}")
+    print(f"Sandboxes with --runtime vm get {status['version']}.")
+
+
+def create_node_group(ports: Ports) -> None:
+    """Let the cluster start more agents on this machine when it needs them."""
+    options = ("--option=slots=20", "--idle=30s", "--max=6")
+    done = run("prismctl", f"--api={api_addresses(ports)}", "node-group", "create", "local",
+               "--provider=local", *options, timeout_s=COMMAND_TIMEOUT_S)  # fmt: skip
+    if done.returncode and "already" not in done.stderr:
+        raise ClusterError(f"cannot create a node group: {done.stderr.strip()}")
+
+
+def start_all(wanted: list[Daemon], missing: list[Daemon], timeout_s: float) -> None:
+    """Start those daemons that are missing, and wait until all are ready."""
+    for daemon in wanted:
+        if daemon in missing:
+            print(f"  starting {daemon.name:<9} " + ", ".join(f"{w} {p}" for w, p in daemon.ports))
+            start(daemon)
+    for daemon in wanted:
+        wait_until(daemon.name, functools.partial(is_ready, daemon), timeout_s)
+
+
+def api_addresses(ports: Ports) -> str:
+    """Return the API addresses of the control nodes, separated by commas."""
+    return ",".join(f"127.0.0.1:{ports.api(i)}" for i in range(CONTROL_NODES))
+
+
+def run_demo(ports: Ports) -> None:
+    """Create a sandbox, run code in it, and delete it, each through a different control node."""
+    apis = [f"127.0.0.1:{ports.api(i)}" for i in range(CONTROL_NODES)]
+    name = f"demo-{os.getpid()}"
+    steps = (
+        (apis[0], ("create", name)),
+        (apis[1], ("exec", name, "python3", "-c", DEMO)),
+        (apis[2], ("rm", "-f", name)),
+    )
+    print("\nCreating, using and deleting a sandbox, each through another control node:")
+    for api, arguments in steps:
+        shown = " ".join("…" if argument == DEMO else argument for argument in arguments)
+        print(f"  $ prismctl --api={api} {shown}")
+        done = run("prismctl", f"--api={api}", *arguments, timeout_s=COMMAND_TIMEOUT_S)
+        if done.returncode != 0:
+            raise ClusterError(f"the demo failed: {done.stderr.strip() or done.stdout.strip()}")
+        if "exec" in arguments:
+            print(f"    {done.stdout.strip()}")
+    ctl = prismctl_command()
+    where = (
+        f"  export PRISM_API={','.join(apis)} PRISM_GATEWAY=http://localhost:{ports.gateway()}\n"
+        if ports.base is not None
+        else ""
+    )
+    console = f"http://localhost:{ports.gateway()}/ ({ctl} console signs you in)"
+    key = f"$({ctl} token create e2b --role user -o name)"
+    print(
+        f"\nThe cluster is up. Try:\n{where}"
+        f"  {ctl} info\n"
+        f"  {ctl} node ls\n"
+        f"  {ctl} run python3 -c 'print(6 * 7)'\n"
+        f"  {ctl} create mine\n"
+        f"  {ctl} exec mine sh -c 'uname -a; id'\n"
+        f"  {ctl} ls\n"
+        f"  curl http://127.0.0.1:{ports.control_metrics(0)}/metrics\n"
+        f"To look at it in a browser: {console}\n"
+        f"For programs that use E2B:\n"
+        f"  export E2B_API_URL=http://127.0.0.1:{ports.gateway()}/e2b\n"
+        f"  export E2B_SANDBOX_URL=http://127.0.0.1:{ports.gateway()}\n"
+        f"  export E2B_API_KEY={key}\n"
+        f"To stop the cluster and delete its data: {down_command()}"
+    )
+
+
+def prismctl_command() -> str:
+    """Return what to type to run this installation's `prismctl`."""
+    own, found = BIN / "prismctl", shutil.which("prismctl")
+    if found and os.path.samefile(found, own):
+        return "prismctl"
+    return str(own.relative_to(Path.cwd()) if own.is_relative_to(Path.cwd()) else own)

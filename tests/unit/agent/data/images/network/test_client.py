@@ -1,0 +1,81 @@
+"""What the client of registries sends to servers, and how much it accepts from them."""
+
+import contextlib
+import gzip
+import subprocess
+import sys
+
+import pytest
+
+from prism_agent.data.images.credentials import Credentials
+from prism_agent.data.images.errors import ImageError
+from prism_agent.data.images.network.client import RegistryClient
+from tests.registry import open_registries
+from tests.unit.agent.data.images.servers import Internal, Server, run_server
+
+
+def client_of(*servers: Server) -> RegistryClient:
+    """Return a client of the first server, which may also use the others."""
+    registries = open_registries(*(each.address for each in servers)).registries
+    return RegistryClient(servers[0].address, "app", Credentials(None), registries)
+
+
+def test_a_redirect_gets_neither_the_token_nor_cookies() -> None:
+    received: list[str] = []
+
+    class Storage(Internal):
+        def do_GET(self) -> None:
+            received.extend(name.lower() for name in self.headers)
+            self.answer(200, "manifest")
+
+    class Registry(Internal):
+        def do_GET(self) -> None:
+            if self.path.startswith("/token"):
+                self.answer(200, '{"token": "secret"}')
+            elif self.headers["Authorization"] == "Bearer secret":
+                self.answer(307, Location=f"http://{storage.address}/", Set_Cookie="a=b")
+            else:
+                realm = f'Bearer realm="http://{self.server.address}/token"'
+                self.answer(401, WWW_Authenticate=realm)
+
+    with run_server(Storage) as storage, run_server(Registry) as registry:
+        assert client_of(registry, storage).read_any_manifest("1") == b"manifest"
+    assert not {"authorization", "cookie"} & {*received}
+
+
+def test_endless_redirects_end() -> None:
+    class Circle(Internal):
+        def do_GET(self) -> None:
+            self.answer(307, Location=self.path)
+
+    with run_server(Circle) as registry, pytest.raises(ImageError, match="status 307"):
+        client_of(registry).read_any_manifest("1")
+
+
+def test_an_answer_is_not_decompressed() -> None:
+    packed = gzip.compress(bytes(1 << 20))
+
+    class Bomb(Internal):
+        def do_GET(self) -> None:
+            head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: %d\r\n\r\n"
+            self.wfile.write(head % len(packed) + packed)
+
+    with run_server(Bomb) as registry:
+        assert client_of(registry).read_any_manifest("1") == packed
+
+
+def test_an_endless_answer_is_refused() -> None:
+    class Endless(Internal):
+        def do_GET(self) -> None:
+            self.wfile.write(b"HTTP/1.1 200 OK\r\n\r\n")
+            with contextlib.suppress(ConnectionError):
+                while True:
+                    self.wfile.write(bytes(1 << 16))
+
+    with run_server(Endless) as registry, pytest.raises(ImageError, match="too large"):
+        client_of(registry).read_any_manifest("1")
+
+
+def test_the_agent_starts_without_the_http_client() -> None:
+    code = "import sys, prism_agent.node.agent; sys.exit('httpcore2' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
