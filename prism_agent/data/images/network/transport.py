@@ -15,10 +15,13 @@ import httpcore2
 import httpx2
 
 from prism_agent.data.images.network.connector import Connector
+from prism_contract.limits import MIB
 
 _PORTS: Final = {"http": 80, "https": 443}
 _HEADERS: Final = {"User-Agent": "prism", "Accept-Encoding": "identity", "Connection": "close"}
 _REDIRECTS_MAX: Final = 10
+#: Each part of a body costs much time in Python, so small parts would slow down pulls.
+_PART_BYTES: Final = 1 * MIB
 
 
 class _Stream(httpcore2.NetworkStream):
@@ -29,9 +32,16 @@ class _Stream(httpcore2.NetworkStream):
         self.has_ended = False
 
     def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
-        data = self._connection.recv(max_bytes)
-        self.has_ended = not data
-        return data
+        connection = self._connection
+        parts, timeout_s = [connection.recv(max_bytes)], connection.gettimeout()
+        self.has_ended = not parts[0]
+        # TLS returns 16 KiB at a time. Add all that has arrived, also before a broken connection.
+        connection.setblocking(False)
+        with contextlib.suppress(OSError):
+            while parts[-1] and (max_bytes := max_bytes - len(parts[-1])):
+                parts.append(connection.recv(max_bytes))
+        connection.settimeout(timeout_s)
+        return b"".join(parts)
 
     def write(self, buffer: bytes, timeout: float | None = None) -> None:
         self._connection.sendall(buffer)
@@ -104,13 +114,16 @@ class Transport:
             target = httpcore2.URL(
                 scheme=url.raw_scheme, host=url.raw_host, port=port, target=url.raw_path
             )
+            connection = httpcore2.HTTP11Connection(target.origin, stream)
+            sent = httpcore2.Request(
+                request.method, target, headers=request.headers.raw, content=request.stream
+            )
             try:
-                with httpcore2.HTTP11Connection(target.origin, stream).stream(
-                    request.method, target, headers=request.headers.raw, content=request.stream
-                ) as answer:
-                    yield httpx2.Response(
-                        answer.status, headers=answer.headers, content=answer.iter_stream()
-                    )
+                answer = stack.enter_context(contextlib.closing(connection.handle_request(sent)))
+                connection.READ_NUM_BYTES = _PART_BYTES
+                yield httpx2.Response(
+                    answer.status, headers=answer.headers, content=answer.iter_stream()
+                )
             except httpcore2.RemoteProtocolError:
                 if stream.has_ended:
                     raise ConnectionResetError from None

@@ -41,6 +41,7 @@ def test_a_redirect_gets_neither_the_token_nor_cookies() -> None:
     with run_server(Storage) as storage, run_server(Registry) as registry:
         assert client_of(registry, storage).read_any_manifest("1") == b"manifest"
     assert not {"authorization", "cookie"} & {*received}
+    assert "transfer-encoding" not in received  # S3 refuses that
 
 
 def test_endless_redirects_end() -> None:
