@@ -18,7 +18,7 @@ from prism_cli.completion import complete_image
 from prism_cli.image.views import COLUMNS, facts, name_of
 from prism_cli.option_kinds import node_option
 from prism_cli.settings import Settings
-from prism_cli.terminal.errors import fail_if_any
+from prism_cli.terminal.errors import fail_if_any, print_message
 from prism_cli.terminal.output import (
     write_change,
     write_each,
@@ -26,6 +26,7 @@ from prism_cli.terminal.output import (
     write_list,
 )
 from prism_cli.terminal.progress import progress
+from prism_cli.terminal.quantities import format_bytes
 from prism_client.aio.data_sets import import_data_set
 from prism_client.aio.images import import_image, list_images, pull_image
 from prism_client.data_sets.sources import S3
@@ -281,7 +282,9 @@ def _import_data_set(
         progress(f"importing {source}", None, "bytes") as advance,
     ):
         made = run(import_data_set(client.connection, source, image, node, show, shared=shared))
-    write_each(settings.format, [made], [name_of(made)])
+    sent, unchanged = format_bytes(made.sent_bytes), format_bytes(made.unchanged_bytes)
+    print_message(f"bytes sent: {sent}, unchanged: {unchanged}")
+    write_each(settings.format, [made.image], [name_of(made.image)])
 
 
 @contextlib.contextmanager

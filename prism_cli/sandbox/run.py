@@ -22,6 +22,7 @@ from prism_cli.sandbox.exec import (
     make_start,
 )
 from prism_cli.sandbox.lifecycle import remove_sandbox
+from prism_cli.sandbox.options import Snapshot
 from prism_cli.sandbox.results import show_progress
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError, SignalExitError, print_message
@@ -46,6 +47,7 @@ _ABANDONED_S: Final = 60.0
         "prismctl run python3 -c 'print(6 * 7)'",
         "prismctl run --cpu 2 --memory 1Gi --timeout 10m make test",
         "prismctl run --image node:22 node -p '6 * 7'",
+        "prismctl run --snapshot ready make test",
         "prismctl run -it --image python:3.12-slim",
         "echo 'print(6 * 7)' | prismctl run -i python3 -",
     ],
@@ -62,6 +64,7 @@ def run(
     ] = "",
     *,
     given: dict[str, Any],
+    snapshot: Snapshot = None,
     interactive: Interactive = False,
     tty: Terminal = False,
     cwd: Cwd = "",
@@ -83,6 +86,11 @@ def run(
         )
     given["idle_timeout"] = given["idle_timeout"] or _ABANDONED_S
     request = make_request(name, **given)
+    if snapshot:
+        # Imported here, because most runs do not need it.
+        from prism_cli.sandbox.create.start import start_from_snapshot
+
+        start_from_snapshot(settings, request, snapshot)
     terminal = local_terminal(tty)
     start = make_start(
         argv, stdin=interactive, tty=tty, env=None, cwd=cwd, user=user, timeout=timeout

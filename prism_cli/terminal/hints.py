@@ -23,6 +23,7 @@ _FLAG_OF_FIELD: Final = {
     "spec.image": "--image",
     "spec.start_command.args": "ARG",
     "spec.volumes": "--volume",
+    "spec.mounts": "--mount",
     "spec.secrets": "--secret",
     "spec.devices": "--device",
     "spread": "--spread",

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Final
+from typing import Final, NamedTuple
 
 from prism.image.v1 import image_pb2 as pb
 
@@ -33,6 +33,14 @@ _REPEATED: Final = ("IMPORT_BASE_GONE", "IMPORT_BROKEN")
 _REPEATS_MAX: Final = 3
 
 
+class Imported(NamedTuple):
+    """A data set, the bytes of its archive that were sent, and those that its node had already."""
+
+    image: pb.Image
+    sent_bytes: int
+    unchanged_bytes: int
+
+
 async def import_data_set(
     connection: Connection,
     source: str,
@@ -41,7 +49,7 @@ async def import_data_set(
     on_progress: OnProgress = lambda _done, _total: None,
     *,
     shared: bool = False,
-) -> pb.Image:
+) -> Imported:
     """Do what `AsyncImages.import_dir` describes. A broken connection is resumed."""
     parse_image(image)
     files = await asyncio.to_thread(open_source, source)
@@ -52,9 +60,11 @@ async def import_data_set(
     finally:
         is_cancelled.set()
     reconnection, repeats_left, most_bytes = Reconnection(connection), _REPEATS_MAX, 0
+    sent_bytes = 0
 
-    def report(done_bytes: int) -> None:
-        nonlocal most_bytes
+    def report(done_bytes: int, more_sent_bytes: int) -> None:
+        nonlocal most_bytes, sent_bytes
+        sent_bytes += more_sent_bytes
         if done_bytes > most_bytes:  # an attempt that gets no further does not extend the time
             most_bytes = done_bytes
             reconnection.reset()
@@ -80,7 +90,7 @@ async def import_data_set(
             continue
         if answer.failures:
             raise error_of(answer.failures[0])
-        return answer.images[0]
+        return Imported(answer.images[0], sent_bytes, max(0, archive.size_bytes - sent_bytes))
 
 
 def _plan(
@@ -147,7 +157,7 @@ async def _send(
     connection: Connection,
     first: pb.ImportImageRequest,
     requests: Iterator[pb.ImportImageRequest],
-    report: Callable[[int], None],
+    report: Callable[[int, int], None],
 ) -> pb.ImportImageResponse:
     link = await connection.connect(Deadline(connection.timeout_s))
     call, done_bytes = RequestStream(connection, link, link.stubs.images.ImportImage()), 0
@@ -155,7 +165,7 @@ async def _send(
         request: pb.ImportImageRequest | None = first
         while request is not None and await call.write(request):
             done_bytes += len(request.data) + request.copy.size_bytes
-            report(done_bytes)
+            report(done_bytes, len(request.data))
             request = await asyncio.to_thread(next, requests, None)
         response: pb.ImportImageResponse = await call.finish()
         return response

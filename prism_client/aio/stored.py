@@ -140,7 +140,7 @@ class AsyncImages:
             check_text("node", node),
             on_progress or (lambda _done, _total: None),
         )
-        return ImageInfo.from_proto(imported)
+        return ImageInfo.from_proto(imported.image)
 
     async def warm(
         self,

@@ -10,6 +10,8 @@ import pytest
 import yaml
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.sandbox.create.flags import FLAGS, Flag
+from prism_cli.terminal.hints import with_flag
 from prism_contract import errors
 from tests.cli.conftest import Run, Spawn, WebServer
 from tests.cli.fake_prism import BROKEN, FakePrism
@@ -213,3 +215,8 @@ main()
     command = [sys.executable, "-c", script]
     result = subprocess.run(command, env=environment, capture_output=True, check=False)
     assert (result.returncode, result.stderr) == (status, b"")
+
+
+@pytest.mark.parametrize("flag", [each for each in FLAGS if each.field == f"spec.{each.plural}"])
+def test_an_error_names_a_repeatable_flag_in_the_singular(flag: Flag) -> None:
+    assert with_flag(f"{flag.field}: wrong", is_invalid=True) == f"--{flag.name}: wrong"

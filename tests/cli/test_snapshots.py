@@ -15,6 +15,15 @@ def test_options_override_what_a_copy_gets_from_the_original(inline: Run, fake: 
     assert b"'--snapshot': cannot be combined with --image" in wrong.stderr
 
 
+def test_run_starts_from_a_snapshot(inline: Run, fake: FakePrism) -> None:
+    assert inline("run", "--snapshot", "ready", "--env", "B=2", "echo", "hi").returncode == 0
+    (request,) = fake.requests("CreateSandbox")
+    assert request.spec.image == "snapshot://ready"
+    assert (dict(request.spec.env), request.spec.idle_timeout.seconds) == ({"A": "1", "B": "2"}, 60)
+    wrong = inline("run", "--snapshot", "ready", "--image", "other", "true")
+    assert b"'--snapshot': cannot be combined with --image" in wrong.stderr
+
+
 def test_fork_is_one_call_and_prints_the_names(inline: Run, fake: FakePrism) -> None:
     result = inline("sandbox", "fork", "web", "--name", "try", "--count", "2", "--env", "B=2")
     assert (result.returncode, result.stdout, result.stderr) == (0, b"try-1\ntry-2\n", b"")

@@ -5,6 +5,7 @@ import contextlib
 import hashlib
 import os
 import random
+import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from functools import partial
@@ -118,11 +119,13 @@ async def test_new_version_sends_and_stores_only_what_differs(
     (data / "none").mkdir()
     (data / "dev").chmod(0o700)
     async with start(tmp_path, "one", "two") as cluster:
-        done = await asyncio.to_thread(
-            harness.run_prismctl, f"--api={cluster.control.api}",
-            "image", "import", "--dir", str(data), "data/set:v1", "--node=two",
-        )  # fmt: skip
-        assert (done.returncode, done.stdout) == (0, "data/set:v1\n"), done.stderr
+        for summary in (r"70\S*Mi, unchanged: 0", r"[\d.]+(Ki)?, unchanged: 70\S*Mi"):
+            done = await asyncio.to_thread(
+                harness.run_prismctl, f"--api={cluster.control.api}",
+                "image", "import", "--dir", str(data), "data/set:v1", "--node=two",
+            )  # fmt: skip
+            assert (done.returncode, done.stdout) == (0, "data/set:v1\n"), done.stderr
+            assert re.search(f"prismctl: bytes sent: {summary}\n$", done.stderr)
         first, before_bytes = sums(data), cluster.chunk_bytes("two")
         write(data, {"train/1/new": 777})
 

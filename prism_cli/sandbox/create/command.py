@@ -14,6 +14,7 @@ from prism_cli.sandbox.create.start import (
     create_one,
     numbered_requests,
     refuse_options_beside_file,
+    start_from_snapshot,
     start_from_snapshots,
 )
 from prism_cli.settings import Settings
@@ -126,11 +127,9 @@ def _create(
     wait: bool,
 ) -> None:
     """Create one sandbox, or `count` equal ones; `gang` are options for these."""
-    if snapshot and given["image"] != "host":
-        raise typer.BadParameter("cannot be combined with --image", param_hint="'--snapshot'")
     request = make_request(**given)
     if snapshot:
-        start_from_snapshots(settings, [(request, snapshot)])
+        start_from_snapshot(settings, request, snapshot)
     if count is None:
         for name, value in gang.items():
             if value:

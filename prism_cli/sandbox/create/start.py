@@ -137,6 +137,13 @@ async def _show_quota(connection: Connection, show: Callable[[str], None]) -> No
             show(text)
 
 
+def start_from_snapshot(settings: Settings, request: pb.CreateSandboxRequest, name: str) -> None:
+    """Apply the option --snapshot to the request that the other options have made."""
+    if request.spec.image:
+        raise typer.BadParameter("cannot be combined with --image", param_hint="'--snapshot'")
+    start_from_snapshots(settings, [(request, name)])
+
+
 def start_from_snapshots(
     settings: Settings, requests: Iterable[tuple[pb.CreateSandboxRequest, str]]
 ) -> None:
