@@ -37,8 +37,9 @@ _KEPT_MAX: Final = 512
 #: of a program, so more would multiply the data that a start needs.
 _AHEAD_BYTES: Final = 128 * 1024
 #: The same for the large files of a data set. Otherwise each chunk would need a request of its own
-#: to another node, and the next one would begin only after its answer.
-_DATA_SET_AHEAD_BYTES: Final = 2 * 1024 * 1024
+#: to the disk or to another node, and the next one would begin only after its answer. From 2 MiB
+#: on, the kernel takes huge pages. In a virtual machine, they can cost three times the CPU time.
+_DATA_SET_AHEAD_BYTES: Final = 1536 * 1024
 #: How far it reads ahead in the file of a complete blob, across the files in the blob. More is
 #: hardly faster, and would add to the first reads, which other nodes fetch in advance.
 _ACROSS_FILES_BYTES: Final = 256 * 1024
@@ -145,16 +146,13 @@ class BlobMounts:
 
     Args:
         store: The blobs.
-        is_on_demand: For the layers of images: returns whether a blob is a data set that this node
-            loads on demand. None: they are other blobs, whose large files, such as the memory of
-            a machine, are not read in order.
+        is_data_set: For the layers of images: returns whether a blob is a data set. None: they are
+            other blobs, whose large files, such as the memory of a machine, are not read in order.
     """
 
-    def __init__(
-        self, store: ChunkStore, is_on_demand: Callable[[str], bool] | None = None
-    ) -> None:
+    def __init__(self, store: ChunkStore, is_data_set: Callable[[str], bool] | None = None) -> None:
         self._store = store
-        self._is_on_demand = is_on_demand
+        self._is_data_set = is_data_set
         self._lock = threading.Lock()
         #: By the id of the blob; the most recently used last.
         self._mounted: dict[str, _OpenBlob] = {}
@@ -213,9 +211,9 @@ class BlobMounts:
         blob = self._store.open(blob_id)
         path = Path(f"/proc/self/fd/{self._files}/{blob_id}")
         has_large_files = blob.index.content_bytes >= _LARGE_FILE_BYTES * blob.index.extents
-        if self._is_on_demand is None or not has_large_files:
+        if self._is_data_set is None or not has_large_files:
             return _OpenBlob(path, not blob.missing(), False, _AHEAD_BYTES)
-        ahead_bytes = _DATA_SET_AHEAD_BYTES if self._is_on_demand(blob_id) else _AHEAD_BYTES
+        ahead_bytes = _DATA_SET_AHEAD_BYTES if self._is_data_set(blob_id) else _AHEAD_BYTES
         return _OpenBlob(path, not blob.missing(), True, ahead_bytes)
 
     def has(self, blob_id: str) -> bool:

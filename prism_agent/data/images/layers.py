@@ -101,7 +101,7 @@ class LayerFiles:
         directory: The directory for unpacked layers.
         chunks: The blobs.
         fetcher: Gets missing chunks.
-        is_on_demand: As for `BlobMounts`.
+        is_data_set: As for `BlobMounts`.
     """
 
     def __init__(
@@ -109,11 +109,11 @@ class LayerFiles:
         directory: Path,
         chunks: ChunkStore,
         fetcher: Fetcher,
-        is_on_demand: Callable[[str], bool] | None = None,
+        is_data_set: Callable[[str], bool] | None = None,
     ) -> None:
         #: Why layers are unpacked; empty: they are not.
         self.problem = mounts.problem()
-        self._mounts = mounts.BlobMounts(chunks, is_on_demand)
+        self._mounts = mounts.BlobMounts(chunks, is_data_set)
         self._fetcher = fetcher
         # Unpacked files are not synced, so they count only until the machine starts again.
         self._directory = directory / boot_id()

@@ -62,6 +62,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
         least_bytes: For a data set that this node loads on demand: the space that it needs at
             least, for its index, its metadata and the chunks that are being read. Otherwise 0.
+        is_data_set: As its configuration says.
     """
 
     digest: str
@@ -74,6 +75,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     pulled_as: str = ""
     boot_id: str = ""
     least_bytes: int = 0
+    is_data_set: bool = False
 
     @property
     def is_on_demand(self) -> bool:

@@ -85,7 +85,7 @@ class ImageStore:
         self.loader = Loader(self.chunks, self._table, self.cache, self._remote)
         self.fetcher = self.loader.fetcher
         self.files: LayerFiles = LayerFiles(
-            directory / "unpacked", self.chunks, self.fetcher, self._is_on_demand
+            directory / "unpacked", self.chunks, self.fetcher, self._is_data_set
         )
         self.transfers = Transfers(self.chunks, self._table, self.cache)
         #: For code that reads what users send, and takes only a moment.
@@ -147,10 +147,10 @@ class ImageStore:
         pulled = (self._table.find(name) for name in self.puller.running)
         return {*self._in_use(), *self._writer.kept, *(each.digest for each in pulled if each)}
 
-    def _is_on_demand(self, blob_id: str) -> bool:
-        """Return whether a blob is a data set that this node loads on demand. For any thread."""
+    def _is_data_set(self, blob_id: str) -> bool:
+        """Return whether a blob is a data set. For any thread."""
         records = tuple(self._table.records.values())
-        return any(each.is_on_demand and blob_id in each.blobs for each in records)
+        return any(each.is_data_set and blob_id in each.blobs for each in records)
 
     def _release(self, blob_id: str) -> None:
         self.files.release(blob_id)

@@ -187,7 +187,7 @@ class ImageWriter:
         if record is None:
             self._table.write_config(config.digest, config.data)
             record = ImageRecord(config.digest, layers, time.time(), boot_id=boot_id())
-            record.least_bytes = transfer.least_bytes
+            record.least_bytes, record.is_data_set = transfer.least_bytes, config.is_data_set
             self._table.add(record)
         if not _is_same(record, layers):
             raise damaged(name, "other nodes disagree about its files")

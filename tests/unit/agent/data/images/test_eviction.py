@@ -178,3 +178,21 @@ async def test_node_gets_only_what_is_read_and_keeps_the_metadata(
         assert node.store.chunks.evict(blobs(image), LIMIT_BYTES)
         blob = node.store.chunks.open(blobs(image)[0])
         assert max(blob.missing()) < blob.index.content_chunks
+
+
+@pytest.mark.parametrize("is_replica", [False, True])
+async def test_kernel_reads_several_chunks_ahead_in_large_files_but_no_huge_page(
+    leader: Leader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_replica: bool
+) -> None:
+    monkeypatch.setattr(mounts, "_LARGE_FILE_BYTES", MIB)
+    async with run_node(tmp_path, leader, ImageSettings(), set()) as node:
+        image = await node.cluster.pull(SMALL, lambda _: None)
+        if is_replica:
+            await node.store.complete(image)
+
+        def ahead_kib() -> int:
+            with mounted(image) as (root,):
+                device = os.minor(root.stat().st_dev)
+                return int(Path(f"/sys/dev/block/7:{device}/queue/read_ahead_kb").read_text())
+
+        assert 1024 <= await asyncio.to_thread(ahead_kib) < 2048
