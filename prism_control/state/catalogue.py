@@ -105,7 +105,8 @@ class Catalogue:
     def to_mount(self, name: str, digest: str) -> str:
         """Do what `reference_of` does, but find only an object with this `SavedRow.id`, if any.
 
-        It may have lost the name. Then it is found as long as something mounts it.
+        It may have lost the name. Then it is found as long as something mounts it, but a shared
+        image only if a snapshot or a history of the name's owner does.
         """
         reference = self.reference_of(name)
         if not digest or (reference in self.rows and self.rows[reference].id == digest):
@@ -114,10 +115,18 @@ class Catalogue:
         found = (
             row.reference
             for row in filter(None, map(self.rows.get, self._pins))
-            if row.id == digest and row.kind is not Kind.BASE
-            if row.owner in (owner, SHARED) and without_owner(row.name) == plain
+            if row.id == digest and row.kind is not Kind.BASE and without_owner(row.name) == plain
+            if row.owner == owner or (row.owner == SHARED and self._is_mounted_by(owner, row))
         )
         return min(found, default="")
+
+    def is_withdrawn(self, owner: str, digest: str) -> bool:
+        """Return whether an owner could know a digest only as a shared image that was removed."""
+        having = [it for key in (owner, SHARED) for it in self.of_owner(key) if it.id == digest]
+        return bool(having) and not any(row.is_named or row.owner == owner for row in having)
+
+    def _is_mounted_by(self, owner: str, row: SavedRow) -> bool:
+        return any(row.reference in each.mounted for each in self.of_owner(owner))
 
     def unknown(self, name: str) -> str:
         """Return the reference of the UNKNOWN object that users see under a name; or empty."""

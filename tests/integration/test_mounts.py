@@ -84,6 +84,20 @@ async def check_files(cluster: Cluster, image: str) -> AsyncSandbox:
     return sandbox
 
 
+async def check_directories_above(prism: AsyncPrism) -> None:
+    """They keep their names, and are otherwise like all directories."""
+    mounts = [f"{DATA}:/a/b/c:subpath=set", f"{DATA}:/x/file:subpath=set/a"]
+    async with prism.create(BASE, mounts=mounts) as sandbox:
+        # Hard links work only inside one mount, like rename(2).
+        await output(sandbox, "echo 1 > /own; ln /own /a/b/own; mkdir /a/d; mv /a/d /a/e")
+        assert await output(sandbox, "stat -c %h /a/b/own; ls -A /dev/.held") == "2"
+        async with prism.create(snapshot=await sandbox.snapshot()) as copy:
+            for each in (sandbox, copy):
+                for change in ("mv /a /new", "mv /a/b /a/new", "mv /x /new"):
+                    assert "busy" in (await each.exec(change)).stderr, change
+                assert await output(each, "cat /a/b/c/a /x/file /a/b/own") == "v1v11"
+
+
 @pytest.mark.parametrize("runtime", ["namespaces", "gvisor"])
 async def test_root_reads_a_mounted_image_and_no_link_leads_to_the_node(
     tmp_path: Path, runtime: str
@@ -103,6 +117,7 @@ async def test_root_reads_a_mounted_image_and_no_link_leads_to_the_node(
             sandbox = await check_files(cluster, BASE)
             await sandbox.stop()
             assert await sandbox.files.read("/a/b/a") == "v1"
+            await check_directories_above(prism)
 
             for subpath in ("node", "magic", "pipe", "missing"):
                 with pytest.raises(PrismError, match=f"open /{subpath} in the image to mount"):
@@ -226,6 +241,19 @@ async def test_a_tag_of_a_registry_keeps_its_data_after_the_loss_of_the_node(
             await prism.create(mounts=[f"{registry.address}/mounted/missing:1:/data"])
 
 
+async def test_no_digest_finds_a_shared_image_that_was_removed(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        import_layout(cluster, data_image(tmp_path, "v1"), f"{DATA} --shared")
+        (image,) = await cluster.prism.images.list()
+        by_digest = [f"{image.digest}:/data"]
+        async with cluster.prism.create(mounts=by_digest) as sandbox:
+            assert await output(sandbox, "cat /data/set/a") == "v1"
+        await cluster.prism.create(mounts=[f"{DATA}:/data"])  # so its node keeps it
+        cluster.run(f"image rm {DATA} --shared")
+        with pytest.raises(PrismError, match="sha256:"):
+            await cluster.prism.create(mounts=by_digest)
+
+
 async def test_a_drain_moves_a_stopped_sandbox_which_then_fetches_its_mounts(
     tmp_path: Path,
 ) -> None:
@@ -256,6 +284,7 @@ async def test_an_agent_without_root_mounts_images_but_no_snapshots(tmp_path: Pa
             cluster = Cluster(control, control, {"one": agent}, prism)
             import_layout(cluster, data_image(tmp_path, "v1"))
             import_layout(cluster, busybox_image(tmp_path / "base"), BASE)
+            await check_directories_above(prism)
             snapshot = await (await check_files(cluster, BASE)).snapshot()
             with pytest.raises(PrismError, match="cannot mount snapshots"):
                 await prism.create(mounts=[f"snapshot://{snapshot}:/data"])

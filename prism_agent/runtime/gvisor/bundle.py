@@ -34,6 +34,7 @@ class BundleSettings:
         arguments: Command line of the supervisor.
         mounted: The paths of volumes and other mounts, each before those inside it.
         read_only: Those of them that are read-only. `supervisor/src/gvisor.c` reads both.
+        images: The paths of mounted images. The directories above them cannot be renamed.
     """
 
     hostname: str
@@ -42,6 +43,7 @@ class BundleSettings:
     arguments: tuple[str, ...]
     mounted: tuple[str, ...] = ()
     read_only: tuple[str, ...] = ()
+    images: tuple[str, ...] = ()
 
 
 def write_bundle(directory: Path, settings: BundleSettings) -> None:
@@ -66,6 +68,7 @@ def build_config(settings: BundleSettings) -> dict[str, Any]:
         {"containerID": inside, "hostID": host, "size": count}
         for inside, host, count in ids_of_sandbox(settings.first_id)
     ]
+    held = {str(above) for path in settings.images for above in Path(path).parents[:-1]}
     capabilities = [*CAPABILITIES, _MOUNT]
     shared_memory = [f"size={settings.shared_memory_bytes}", "mode=1777", "nosuid", "nodev"]
     return {
@@ -78,6 +81,7 @@ def build_config(settings: BundleSettings) -> dict[str, Any]:
             "env": [
                 *(f"MOUNT_{number}={path}" for number, path in enumerate(settings.mounted)),
                 *(f"READ_ONLY_{number}={path}" for number, path in enumerate(settings.read_only)),
+                *(f"HELD_{number}={path}" for number, path in enumerate(sorted(held))),
             ],
             "user": {"uid": 0, "gid": 0},
             "noNewPrivileges": False,

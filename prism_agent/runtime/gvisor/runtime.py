@@ -217,6 +217,7 @@ class GvisorRuntime(CgroupRuntime):
                 arguments=self._arguments(record, limits),
                 mounted=tuple(sorted(mounted)),
                 read_only=(*disks.mounted, *(it.path for it in disks.volumes if it.read_only)),
+                images=tuple(disks.mounted),
             ),
         )
         meminfo = gvisor_bundle.meminfo(limits.memory_bytes)

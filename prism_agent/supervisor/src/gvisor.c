@@ -10,8 +10,12 @@
 #include <stdlib.h>
 #include <sys/mount.h>
 #include <sys/prctl.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
+
+/* The same as in launcher/volumes.c. */
+#define HELD "/dev/.held"
 
 /* If the call is NUMBER, go on with the check of its first argument, LEFT lines below this list. */
 #define IF_CALL(number, left) BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, number, left, 0)
@@ -39,8 +43,8 @@ static int ignore_signals_and_limits(void)
     return prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &filter, 0, 0);
 }
 
-/* Call mount() for each path in the variables PREFIX_0, PREFIX_1, … */
-static int mount_each(const char *prefix, unsigned long flags)
+/* Call mount() for each path in the variables PREFIX_0, PREFIX_1, … Without `target`, that is the path itself. */
+static int mount_each(const char *prefix, const char *target, unsigned long flags)
 {
     char name[32];
     for (int i = 0;; i++) {
@@ -48,7 +52,7 @@ static int mount_each(const char *prefix, unsigned long flags)
         const char *path = getenv(name);
         if (!path)
             return 0;
-        if (mount(path, path, NULL, flags, NULL) != 0)
+        if (mount(path, target ? target : path, NULL, flags, NULL) != 0)
             return -1;
     }
 }
@@ -58,7 +62,19 @@ static int mount_each(const char *prefix, unsigned long flags)
  * becomes a mount here too. A new mount inherits the flags of the one above it, so they are set last. */
 static int repeat_mounts(void)
 {
-    return mount_each("MOUNT", MS_BIND) != 0 ? -1 : mount_each("READ_ONLY", MS_REMOUNT | MS_BIND | MS_RDONLY);
+    if (mount_each("MOUNT", NULL, MS_BIND) != 0)
+        return -1;
+    return mount_each("READ_ONLY", NULL, MS_REMOUNT | MS_BIND | MS_RDONLY);
+}
+
+/* Do what the function of this name in launcher/volumes.h does. */
+static int hold_directories(void)
+{
+    if (!getenv("HELD_0"))
+        return 0;
+    if (mkdir(HELD, 0755) != 0 || mount_each("HELD", HELD, MS_BIND) != 0)
+        return -1;
+    return mount("prism", HELD, "tmpfs", MS_RDONLY, "mode=755");
 }
 
 int protect_in_gvisor(const char *shared_directory)
@@ -72,7 +88,7 @@ int protect_in_gvisor(const char *shared_directory)
         umount2(program, MNT_DETACH) != 0 || remove(program) != 0)
         return -1;
     /* gVisor mounts a tmpfs at an empty /tmp, but the files there belong on the sandbox's disk. */
-    if ((umount2("/tmp", MNT_DETACH) != 0 && errno != EINVAL) || repeat_mounts() != 0)
+    if ((umount2("/tmp", MNT_DETACH) != 0 && errno != EINVAL) || repeat_mounts() != 0 || hold_directories() != 0)
         return -1;
     /* Other programs never get the capability to mount. */
     return ignore_signals_and_limits() != 0 ? -1 : prctl(PR_CAPBSET_DROP, CAP_SYS_ADMIN, 0, 0, 0);

@@ -93,7 +93,11 @@ class MountPins:
             if digest and api.machine().catalogue.to_mount(name, digest):
                 await commit(api, command, size_bytes)
                 return
-            found = await sources.find_by_digest(api, split_owner(name)[0], digest, [reader])
+            owner, plain = split_owner(name)
+            # A node does not know whether the shared images that it has still have their names.
+            if plain == digest and api.machine().catalogue.is_withdrawn(owner, digest):
+                raise sources.not_found(name)
+            found = await sources.find_by_digest(api, owner, digest, [reader])
             if name.startswith(SNAPSHOT) or not found:
                 raise sources.not_found(name)
             content, layer_sizes = found[0][0].content_digest, found[0][0].layer_sizes

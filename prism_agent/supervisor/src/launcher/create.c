@@ -314,7 +314,7 @@ static int become_supervisor(int users, uid_t first_id, int program, int ready)
             return launch_failed("mount the files in /proc that describe the sandbox");
     }
     if ((status = change_root()) != 0 || (status = mount_volumes("/", users, first_id)) != 0 ||
-        (status = drop_privileges(users)) != 0)
+        (status = hold_directories()) != 0 || (status = drop_privileges(users)) != 0)
         return status;
     /* Fails if the parent was killed, because the start was cancelled. */
     if (write(ready, "", 1) != 1)

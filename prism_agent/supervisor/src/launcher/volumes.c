@@ -29,6 +29,8 @@
 /* A directory beside the own ones: the disk has had a complete start with a read-only volume. Since then,
  * programs may have put their files at the path of that volume, by renaming a directory above it. */
 #define HAS_READ "reader"
+/* Where hold_directories() mounts. The same as in ../gvisor.c. */
+#define HELD "/dev/.held"
 
 static struct volume {
     const char *path;
@@ -413,4 +415,35 @@ int mount_volumes(const char *path, int users, uid_t owner)
     close(root);
     close(fill_locks);
     return complete_own_directories();
+}
+
+/* Mount each directory above a path at `place`, which is opened when it is first needed. */
+static int hold_above(int root, const char *path, int *place)
+{
+    char above[PATH_MAX];
+    for (const char *end = strchr(path + 1, '/'); end; end = strchr(end + 1, '/')) {
+        if (*place < 0 && (make_directory(HELD) != 0 || (*place = open_below(root, HELD + 1, O_PATH)) < 0))
+            return -1;
+        snprintf(above, sizeof above, "%.*s", (int)(end - path), path);
+        int directory = open_inside(root, above, O_PATH | O_DIRECTORY);
+        int copy = directory < 0 ? -1 : clone_opened(directory);
+        if (copy < 0 || attach(copy, *place, "") != 0 || close(directory) != 0)
+            return -1;
+    }
+    return 0;
+}
+
+/* After an error the process ends, so nothing is closed then. */
+int hold_directories(void)
+{
+    int place = -1, root = open("/", O_PATH | O_DIRECTORY | O_CLOEXEC);
+    for (struct volume *each = volumes; each < volumes + volume_count; each++)
+        if (each->subpath && hold_above(root, each->path, &place) != 0)
+            return launch_failed(each->path);
+    close(root);
+    if (place < 0)
+        return 0;
+    /* The empty directory covers the last one. */
+    int empty = clone_opened(place);
+    return empty < 0 || attach(empty, place, "") != 0 ? launch_failed(HELD) : close(place);
 }

@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from prism_contract.image_names import SHARED, add_owner
 from prism_control.state import commands as c
 from prism_control.state.model import ImageMount, ObservedState, SandboxState, mounted_by
 from prism_control.state.objects import PinMounts, SavedRow
@@ -56,6 +57,18 @@ def test_a_digest_finds_nothing_under_another_name_or_of_another_project() -> No
     assert mount(state, "s2", "other:1", data.id) == ()
     assert mount(state, "s3", "evals.17//data:1", data.id) == ()
     assert mount(state, "s4", "data:1", "another") == ()
+
+
+def test_a_removed_shared_image_is_found_only_for_the_project_whose_snapshot_mounts_it() -> None:
+    state, of_evals = State(), "evals.17//data:1"
+    data = state.save(add_owner(SHARED, "data:1"))
+    assert mount(state, "s1", "data:1") == (data.reference,)
+    assert mount(state, "s2", of_evals, data.id) == (data.reference,)
+    delete(state, "s2")
+    state.save("snapshot://ready", of="s1")
+    state.remove(data)
+    assert mount(state, "s3", of_evals, data.id) == ()
+    assert mount(state, "copy", "data:1", data.id) == (data.reference,)
 
 
 def test_a_pulled_image_becomes_an_object_only_for_the_mounts_that_wait_for_it() -> None:
