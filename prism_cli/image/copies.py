@@ -21,7 +21,7 @@ def describe_copies(stored: _Stored) -> str:
 
 def node_of(copy: image_pb2.ImageCopy | snapshot_pb2.SnapshotCopy) -> str:
     """Return the name of the node of a copy, and whether it is away."""
-    return f"{copy.node_name} (away)" if copy.is_away else copy.node_name
+    return f"{copy.node_name} (unreachable)" if copy.is_unreachable else copy.node_name
 
 
 COPIES: Final = Column("COPIES", describe_copies)

@@ -27,7 +27,7 @@ from prism_control.api.agent_answers import check_answer
 from prism_control.api.forward import Context, forwarded_metadata, time_left_s
 from prism_control.api.shared_channels import start_call
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_daemon_base import caller
 from prism_grpc_server.call import ServerCall
 

@@ -24,7 +24,7 @@ from prism_control.api.forward import Context, LeaderView, not_leader, wait_for_
 from prism_control.scaling.authority import NodeAuthority, admission_of
 from prism_control.state.joining import GROUP_ADMISSION
 from prism_control.state.machine import Machine
-from prism_control.state.model import CERTIFIED_LABEL
+from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_daemon_base import caller
 
 _ID_LENGTH_MAX: Final = 64

@@ -17,7 +17,8 @@ from prism_control.batching.admission import Admission
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, SandboxRow
+from prism_control.state.model import SandboxRow
+from prism_control.state.nodes import NodeRow
 from prism_control.state.results import Refused, Result
 from prism_daemon_base import caller
 from prism_daemon_base.notifier import KeyedNotifier, Notifier
@@ -195,4 +196,4 @@ def with_cause(error: NotFoundError, deleted: SandboxRow | None) -> NotFoundErro
     if deleted is None or not deleted.reason:
         return error
     error.message += f"; it was deleted: {deleted.message}"
-    return Condition(deleted.name, deleted.state.name, deleted.reason).explain(error)
+    return Condition(deleted.name, deleted.state.public.name, deleted.reason).explain(error)

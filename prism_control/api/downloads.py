@@ -24,7 +24,7 @@ from prism_control.api.forward import Context
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.recordings import settle, usable_heads, versions_of
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import FinishSave, SavedRow
 from prism_control.state.recordings import details_for, heads
 from prism_daemon_base.objects import known_as, object_reference

@@ -15,9 +15,9 @@ from prism_control.encoding.rows import amounts_proto, duration, timestamp
 from prism_control.scaling.schedules import parse_schedule
 from prism_control.scheduler.replicas import count_moving
 from prism_control.state.machine import Machine
-from prism_control.state.model import pairs
 from prism_control.state.node_groups import GroupNote, NodeGroupRow, PutNodeGroup, RemoveNodeGroup
 from prism_control.state.only_copies import OnlyCopies
+from prism_control.state.specs import pairs
 
 NODES_MAX: Final = 1000
 #: The names of nodes have nine characters more.

@@ -28,8 +28,9 @@ from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.events import NodeChanged, NodeRemoved
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState, ResourceAmounts
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.results import NodeOk
+from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base import caller
 
 Response = TypeVar("Response")

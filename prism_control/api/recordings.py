@@ -23,11 +23,12 @@ from prism_control.api.context import (
 from prism_control.api.forward import Context
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeState, SandboxRow, SandboxState
+from prism_control.state.model import STOPPING_STATES, SandboxRow, SandboxState
+from prism_control.state.nodes import NodeState
 from prism_control.state.objects import SavedRow
 from prism_control.state.recordings import by_recording, heads, not_recorded
 
-_ENDING: Final = (SandboxState.STOPPING, SandboxState.DELETING)
+_ENDING: Final = STOPPING_STATES | {SandboxState.DELETING}
 #: Time to wait for sandboxes that are ending. Their nodes may be away.
 _SETTLE_S: Final = 20.0
 

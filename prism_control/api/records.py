@@ -33,7 +33,7 @@ from prism_control.api.agent_calls import (
 from prism_control.api.context import ApiContext, commit
 from prism_control.state.catalogue import Status
 from prism_control.state.machine import Machine
-from prism_control.state.model import IMAGE_LABEL, NodeRow, NodeState
+from prism_control.state.nodes import IMAGE_LABEL, NodeRow, NodeState
 from prism_control.state.objects import BeginSave, FinishSave, Kind, RemoveNames, SavedRow
 from prism_control.state.results import Leased
 from prism_daemon_base.objects import object_reference

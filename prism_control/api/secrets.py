@@ -36,9 +36,9 @@ from prism_control.api.forward import Context, accept_missing
 from prism_control.api.waiter import wait_if_leaving
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.model import SecretUse, Spec, plain_name
 from prism_control.state.results import Refused
 from prism_control.state.secrets import PutSecret, RemoveSecret, SecretRow
+from prism_control.state.specs import SecretUse, Spec, plain_name
 
 #: A header with a place for the value. The characters of the name are those of RFC 9110.
 _HEADER: Final = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}): ?([ -~]{0,256})")

@@ -26,7 +26,8 @@ from prism_control.api.validation import format_size
 from prism_control.api.waiter import wait_if_leaving
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.model import SHARED_VOLUMES_LABEL, NodeRow, NodeState, plain_name
+from prism_control.state.nodes import SHARED_VOLUMES_LABEL, NodeRow, NodeState
+from prism_control.state.specs import plain_name
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
 
 #: Time after which a list of volumes does not wait for the sizes on a node.

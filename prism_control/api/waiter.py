@@ -19,15 +19,15 @@ from prism_control.state.model import (
     NO_SUITABLE_NODE,
     PREEMPTED,
     PULLING_IMAGE,
+    RESTARTING_STATES,
+    STOPPING_STATES,
     Recovery,
     SandboxRow,
     SandboxState,
-    has_no_suitable_node,
-    is_away,
     is_placed,
-    is_recovering,
+    is_recovering_from_history,
+    is_saved_or_saving,
     is_waiting,
-    will_return,
 )
 
 #: A call is answered this long before its deadline, so that the client gets a reason instead of a
@@ -38,10 +38,10 @@ _REPORT_WAIT_S: Final = 2.0
 _READY: Final = (SandboxState.READY, SandboxState.PAUSED)
 _STOPPED: Final = (SandboxState.STOPPED, SandboxState.QUEUED)
 _GONE: Final = frozenset({SandboxState.DELETING, SandboxState.DELETED})
-#: States from which a sandbox does not become READY by itself.
+#: States from which a sandbox does not become READY without another start.
 _NEVER_READY: Final = frozenset(
     {
-        SandboxState.STOPPING,
+        *STOPPING_STATES,
         SandboxState.STOPPED,
         SandboxState.SAVED,
         SandboxState.FAILED,
@@ -82,7 +82,9 @@ class SandboxWaiter:
 
     async def wait_while_saved(self, sandbox_id: str, deadline_s: float) -> SandboxRow:
         """Return a sandbox when its saved programs run, whoever wakes it. Errors: `wait_ready`."""
-        await self._wait_until(sandbox_id, lambda row: row is None or not is_away(row), deadline_s)
+        await self._wait_until(
+            sandbox_id, lambda row: row is None or not is_saved_or_saving(row), deadline_s
+        )
         return await self.wait_ready(sandbox_id, deadline_s)
 
     async def wait_if_starting(self, row: SandboxRow, left_s: float) -> SandboxRow:
@@ -120,7 +122,9 @@ class SandboxWaiter:
     async def wait_placed(self, sandbox_id: str, deadline_s: float) -> SandboxRow:
         """Return a sandbox when a node starts it. Raises the same errors as `wait_ready`."""
         return await self._wait_start(
-            sandbox_id, lambda row: not is_waiting(row) and not will_return(row), deadline_s
+            sandbox_id,
+            lambda row: not is_waiting(row) and row.state not in RESTARTING_STATES,
+            deadline_s,
         )
 
     async def wait_start_failure(self, placed: SandboxRow, deadline_s: float) -> PrismError:
@@ -163,9 +167,11 @@ class SandboxWaiter:
             if row is None or not is_known(row):
                 return error
             has_moved = row.generation == before.generation and row.node_id != before.node_id
-            if is_away(row) or (has_moved and row.memory_format and row.state in _READY):
+            if is_saved_or_saving(row) or (has_moved and row.memory_format and row.state in _READY):
                 return SandboxSavedError(f"sandbox {row.name} was saved during the call: repeat it")
-            if is_recovering(row) or (row.recovery != before.recovery and row.state in _READY):
+            if is_recovering_from_history(row) or (
+                row.recovery != before.recovery and row.state in _READY
+            ):
                 # The repeated call waits for the next node, which names the step.
                 return SandboxSavedError(f"sandbox {row.name} moves to another node: repeat it")
             if error.reason != SandboxGoneError.reason:
@@ -178,7 +184,7 @@ class SandboxWaiter:
             if row.recovery is not None:
                 return recovery_error(row)
             text = f"sandbox {row.name} has begun anew, without its earlier commands"
-            condition = Condition(row.name, row.state.name, row.interrupted_by)
+            condition = Condition(row.name, row.state.public.name, row.interrupted_by)
             return condition.explain(SandboxGoneError(text))
         return error
 
@@ -193,11 +199,11 @@ class SandboxWaiter:
         def check(row: SandboxRow | None) -> bool:
             if row is None or _has_ended(row):
                 raise _not_ready(sandbox_id, row)
-            if has_no_suitable_node(row) and not waits_for_node:
+            if row.wait_reason == NO_SUITABLE_NODE and not waits_for_node:
                 raise WrongStateError(
                     f"sandbox {row.name}: {row.message}{_refusals(row)}",
                     reason=NO_SUITABLE_NODE,
-                    metadata={"sandbox": row.name, "state": row.state.name},
+                    metadata={"sandbox": row.name, "state": row.state.public.name},
                 )
             return reached(row)
 
@@ -245,14 +251,15 @@ def _has_ended(row: SandboxRow) -> bool:
     One that stops because its node is drained, or because another one takes its place, has not
     ended: it starts again.
     """
-    return row.state in _NEVER_READY and not will_return(row)
+    return row.state in _NEVER_READY and row.state not in RESTARTING_STATES
 
 
 def _deadline_error(sandbox_id: str, row: SandboxRow | None) -> DeadlineError:
     if row is None:
         return DeadlineError(f"sandbox {sandbox_id}: the deadline passed")
     error = DeadlineError(
-        f"sandbox {row.name} is still {row.state.name} at the deadline of the call{_refusals(row)}",
+        f"sandbox {row.name} is still {row.state.public.name} at the deadline of the call"
+        + _refusals(row),
         metadata={"sandbox": row.name},
     )
     return error if _has_ended(row) else condition_of(row).explain(error)
@@ -266,11 +273,11 @@ def _refusals(row: SandboxRow) -> str:
 
 def condition_of(row: SandboxRow) -> Condition:
     """Return what explains to clients why a sandbox does not run."""
-    if has_no_suitable_node(row):
-        return Condition(row.name, row.state.name, NO_SUITABLE_NODE)
+    if row.wait_reason == NO_SUITABLE_NODE:
+        return Condition(row.name, row.state.public.name, NO_SUITABLE_NODE)
     has_moved = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY)
     reason = row.interrupted_by if has_moved and row.interrupted_by else row.reason
-    return Condition(row.name, row.state.name, reason)
+    return Condition(row.name, row.state.public.name, reason)
 
 
 def _why(row: SandboxRow) -> str:
@@ -305,7 +312,7 @@ def recovery_error(row: SandboxRow) -> WrongStateError:
 
 def state_error(row: SandboxRow, required: str = "") -> WrongStateError:
     """Return the error for a sandbox in the wrong state; `required` names the right ones."""
-    text = f"sandbox {row.name} is {row.state.name}"
+    text = f"sandbox {row.name} is {row.state.public.name}"
     if why := _why(row):
         text += f": {why}"
     if required:

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 from prism_contract.errors import NotLeaderError, QueueFullError, QuotaExceededError
 from prism_control.state.machine import Machine
-from prism_control.state.model import Spec
+from prism_control.state.specs import Spec
 from prism_daemon_base.notifier import Notifier
 
 T = TypeVar("T")

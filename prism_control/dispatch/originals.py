@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from prism.agent.v1 import agent_pb2
 
 from prism_contract.limits import NODE_ORIGINALS_MAX, ORIGINAL_LENGTH_MAX
-from prism_control.state.model import Original, Originals
+from prism_control.state.nodes import Original, Originals
 
 
 class ReportedOriginals:

@@ -14,7 +14,8 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract import limits
 from prism_control.encoding.rows import sandbox_proto, spec_proto, timestamp
-from prism_control.state.model import SandboxRow, SandboxState, Spec
+from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.specs import Spec
 
 #: Size of the cache for encoded specs. Each takes at most 100 KiB.
 _SPECS_MAX: Final = 256
@@ -60,10 +61,10 @@ def _encoded(proto: sandbox_pb2.Sandbox) -> str:
     return proto.SerializeToString().decode(_ENCODING)
 
 
-_STATES: Final = tuple(
-    _encoded(sandbox_pb2.Sandbox(state=sandbox_pb2.SandboxState.ValueType(number)))
-    for number in range(max(SandboxState) + 1)
-)
+_STATES: Final = {
+    state: _encoded(sandbox_pb2.Sandbox(state=sandbox_pb2.SandboxState.ValueType(state.public)))
+    for state in SandboxState
+}
 
 
 @functools.lru_cache(maxsize=_SPECS_MAX)

@@ -12,32 +12,30 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.image_names import SHARED, SNAPSHOT, add_owner, split_owner, without_owner
 from prism_control.scheduler.assignments import needs_spec
-from prism_control.state.model import (
+from prism_control.state.model import NO_SUITABLE_NODE, SandboxRow, is_saved_or_saving, start_image
+from prism_control.state.nodes import (
     CERTIFIED_LABEL,
     EGRESS_LABEL,
     EGRESS_READY,
     IMAGE_LABEL,
-    NO_SUITABLE_NODE,
     OBJECT_STORE_LABEL,
     PRIVATE_NETWORKS_LABEL,
     PULLS_IMAGES_LABEL,
     SHARED_VOLUMES_LABEL,
     SNAPSHOTS_LABEL,
+    NodeRow,
+    RuntimeRow,
+)
+from prism_control.state.specs import (
     Egress,
     EgressRow,
-    NodeRow,
     Pairs,
     PrivateNetwork,
     ResourceAmounts,
-    RuntimeRow,
-    SandboxRow,
     Spec,
     counts,
-    has_no_suitable_node,
-    is_away,
     pairs,
     plain_name,
-    start_image,
 )
 
 #: Size of the cache for specs. Most sandboxes share a few, and a message is slow to build.
@@ -188,7 +186,7 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         id=row.id,
         name=row.name,
         spec=spec_proto(row.spec),
-        state=sandbox_pb2.SandboxState.ValueType(row.state),
+        state=sandbox_pb2.SandboxState.ValueType(row.state.public),
         generation=row.generation,
         revision=row.revision,
         create_time=timestamp(row.create_ms),
@@ -205,14 +203,14 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         proto.project = row.project
     if row.reason:
         proto.reason = row.reason
-    if has_no_suitable_node(row):
+    if row.wait_reason == NO_SUITABLE_NODE:
         proto.reason = NO_SUITABLE_NODE
     if row.message:
         proto.message = row.message
     if row.preemption:
         proto.preemption = row.preemption
     if row.memory_format:
-        proto.can_save_memory, proto.has_saved_memory = True, is_away(row)
+        proto.can_save_memory, proto.has_saved_memory = True, is_saved_or_saving(row)
     for name, ms in (
         ("schedule_time", row.schedule_ms),
         ("ready_time", row.ready_ms),

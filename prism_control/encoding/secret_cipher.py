@@ -17,8 +17,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from prism_contract.errors import StartupError, WrongStateError
 from prism_control.raft.types import Member, MemberId
-from prism_control.state.model import RegistryLogin
-from prism_control.state.secrets import ENCRYPTED
+from prism_control.state.secrets import ENCRYPTED, RegistryLogin
 
 _KEY_BYTES: Final = 32
 #: Keys in one file. Two are enough to replace one.

@@ -49,10 +49,10 @@ class CatalogueKeeper:
         api = self._api
         replicator = Replicator(api, self._copies, self._short_nodes, self._metrics)
         async with asyncio.TaskGroup() as group:
-            is_moving = replicator.is_moving
+            is_replicating = replicator.is_replicating
             duties = (
-                replicator, Collector(api, is_moving), SavedCopies(api),
-                HistoryKeeper(api, is_moving),
+                replicator, Collector(api, is_replicating), SavedCopies(api),
+                HistoryKeeper(api, is_replicating),
             )  # fmt: skip
             tasks = [group.create_task(each.run()) for each in duties]
             while api.forwarder.leads:  # noqa: ASYNC110 - nothing signals the end

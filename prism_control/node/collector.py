@@ -33,7 +33,7 @@ from prism_control.api.snapshots.messages import snapshots_of
 from prism_control.scheduler.replicas import replaced_versions
 from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command
-from prism_control.state.model import NodeRow, NodeState, object_store_of
+from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import EndLeases, RemoveNames, SavedRow
 from prism_control.state.recordings import by_recording
 from prism_control.state.stored import Folder, ForgetFolders
@@ -61,12 +61,12 @@ class Collector:
 
     Args:
         api: This control node.
-        is_moving: Returns whether a replica of the object with a reference is being made.
+        is_replicating: Returns whether a replica of the object with a reference is being made.
     """
 
-    def __init__(self, api: ApiContext, is_moving: Callable[[str], bool]) -> None:
+    def __init__(self, api: ApiContext, is_replicating: Callable[[str], bool]) -> None:
         self._api = api
-        self._is_moving = is_moving
+        self._is_replicating = is_replicating
         #: By node id and reference: the time of the event loop before which no order is repeated.
         self._again_s: dict[tuple[str, str], float] = {}
 
@@ -115,7 +115,7 @@ class Collector:
                     ended += machine.catalogue.versions(key)
             ended += replaced_versions(machine, by_recording(rows).values())
             # Otherwise a recording that grows fast would never get its second replica.
-            references = [row.reference for row in ended if not self._is_moving(row.reference)]
+            references = [row.reference for row in ended if not self._is_replicating(row.reference)]
             await self._propose(RemoveNames, references)
 
     def _has_ended(self, row: SavedRow, now_ms: int) -> bool:
@@ -196,7 +196,7 @@ class Collector:
             nodes.setdefault(object_store_of(node), []).append(node)
         due = [each for each in garbage.values() if each.store in nodes]
         # An upload that still runs would write into its folder again.
-        due = [each for each in due if not self._is_moving(each.reference)]
+        due = [each for each in due if not self._is_replicating(each.reference)]
         # At random, so that no node and no folder that fails holds up the others.
         chosen = random.sample(due, min(len(due), _FOLDERS_MAX))
         return [(each, random.choice(nodes[each.store])) for each in chosen]  # noqa: S311

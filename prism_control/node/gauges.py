@@ -13,7 +13,8 @@ from prism_control.driver.replica import Replica
 from prism_control.node.status import NodeStatus
 from prism_control.raft.types import Role
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeState, SandboxState
+from prism_control.state.model import SandboxState
+from prism_control.state.nodes import NodeState
 
 #: Projects with metrics of their own. Each has up to nine series.
 _PROJECTS_MAX: Final = 500
@@ -92,7 +93,7 @@ def _gauge(name: str, text: str, label: str, values: Mapping[str, float]) -> Met
 
 def _sandboxes_and_nodes(machine: Machine) -> Iterator[Metric]:
     counts = machine.counts
-    sandboxes = {state.name: counts[state] for state in SandboxState}
+    sandboxes = {state.name: count for state, count in counts.items()}
     yield _gauge("prism_sandboxes", "Number of sandboxes.", "state", sandboxes)
     yield GaugeMetricFamily(
         "prism_scheduler_pending", "Sandboxes that wait for a node.", counts[SandboxState.PENDING]

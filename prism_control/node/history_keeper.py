@@ -25,10 +25,12 @@ from prism_control.api.histories.steps import steps_of
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.snapshots.saving import name_origin
 from prism_control.encoding.rows import assignment_proto
-from prism_control.state.model import NodeRow, OnNodeLoss, SandboxRow, is_placed
+from prism_control.state.model import SandboxRow, is_placed
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import HistoryVersion, Kind, RemoveNames, SaveHistories, Steps
 from prism_control.state.results import HistoriesSaved
 from prism_control.state.sizes import spec_bytes
+from prism_control.state.specs import OnNodeLoss
 from prism_daemon_base.objects import object_reference
 
 logger = logging.getLogger(__name__)
@@ -52,12 +54,12 @@ class HistoryKeeper:
 
     Args:
         api: This control node.
-        is_moving: Returns whether a replica of the object with a reference is being made.
+        is_replicating: Returns whether a replica of the object with a reference is being made.
     """
 
-    def __init__(self, api: ApiContext, is_moving: Callable[[str], bool]) -> None:
+    def __init__(self, api: ApiContext, is_replicating: Callable[[str], bool]) -> None:
         self._api = api
-        self._is_moving = is_moving
+        self._is_replicating = is_replicating
         self._quota = StoredQuota(api)
         #: Ids of the sandboxes whose histories may have old versions.
         self._untidy = set(api.machine().catalogue.history_ids())
@@ -197,7 +199,7 @@ class HistoryKeeper:
                     self._untidy.remove(key)
                 # Otherwise a history that grows fast would never get its second replica.
                 found = (row.reference for row in machine.superseded_versions(key))
-                old += (each for each in found if not self._is_moving(each))
+                old += (each for each in found if not self._is_replicating(each))
             if old := old[: 5 * _BATCH_MAX]:
                 with contextlib.suppress(PrismError):  # the next pass finds them again
                     await commit(self._api, RemoveNames(tuple(old)), 128 * len(old))

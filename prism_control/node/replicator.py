@@ -25,7 +25,7 @@ from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.references import agent_of
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.replicas import ReplicaPlanner, Task, choose_bases, marks_of
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 
@@ -64,7 +64,7 @@ class Replicator:
         #: Set also when a task has ended.
         self._wake = api.memory.has_new_rows
 
-    def is_moving(self, reference: str) -> bool:
+    def is_replicating(self, reference: str) -> bool:
         """Return whether a replica of an object is being made, also from another region."""
         is_planned = any(task.row.reference == reference for task in self._running)
         return is_planned or self._copies.imports.is_arriving(reference)

@@ -19,16 +19,17 @@ from prism_contract.errors import PrismError
 from prism_control.scaling.policy import Scaler
 from prism_control.scaling.provider import Providers
 from prism_control.scheduler.explanations import Outlook
+from prism_control.scheduler.pending import Diagnosis
 from prism_control.scheduler.views import Shape
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeState
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
     InstanceState,
     NodeGroupRow,
 )
+from prism_control.state.nodes import NodeState
 from prism_control.state.only_copies import only_copy_of
 from prism_control.state.results import Result
 from prism_daemon_base.notifier import KeyedNotifier
@@ -111,7 +112,7 @@ class NodeGroups:
     def forecast(self) -> Outlook:
         """Return what the next decision does for the sandboxes that wait."""
         if not self._machine().node_groups():
-            return lambda _: ""
+            return lambda _: Diagnosis()
         return self._scaler.forecast(
             self._machine(), self._waiting(), self._now_ms(), self._failing
         )

@@ -22,14 +22,8 @@ from msgspec.structs import replace
 
 from prism_control.scheduler.start_queue import StartQueue
 from prism_control.state.events import Event, SandboxChanged
-from prism_control.state.model import (
-    DesiredState,
-    Egress,
-    ImageMount,
-    SandboxRow,
-    SandboxState,
-    is_placed,
-)
+from prism_control.state.model import DesiredState, SandboxRow, SandboxState, is_placed
+from prism_control.state.specs import Egress, ImageMount
 
 #: Maximum number of starts in flight for one agent. An agent runs only a few in parallel. The
 #: others keep it busy until its report has arrived and is committed and the next start has reached

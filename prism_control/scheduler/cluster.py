@@ -15,14 +15,9 @@ from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView, Reservation, Shape, shape_of
 from prism_control.scheduler.volumes import VolumeNodes
 from prism_control.state.machine import Machine
-from prism_control.state.model import (
-    NO_RESOURCES,
-    NodeRow,
-    Pairs,
-    SandboxRow,
-    held_resources,
-    is_placed,
-)
+from prism_control.state.model import SandboxRow, held_resources, is_placed
+from prism_control.state.nodes import NodeRow
+from prism_control.state.specs import NO_RESOURCES, Pairs
 
 #: A node that has the image of a sandbox is chosen if its score is at most this much lower than
 #: that of the best other node. So a popular image spreads over the cluster as its nodes fill up.

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Final
 
+from prism_control.scheduler.claims import Claims
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.explanations import Explainer, need_for_nodes
 from prism_control.scheduler.holds import Holds
@@ -18,7 +19,7 @@ from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import (
     Uniform,
 )
-from prism_control.scheduler.preemption import Claims, Preemptor
+from prism_control.scheduler.preemption import Preemptor
 from prism_control.scheduler.shares import Turns, in_turn
 from prism_control.scheduler.views import (
     NodeView,

@@ -8,16 +8,15 @@ from typing import Final
 from prism_control.state.commands import MoveSandboxes
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
-    NodeRow,
-    OnNodeLoss,
     SandboxRow,
     SandboxState,
-    is_moving,
-    is_restoring,
-    outlasts_drain,
+    keeps_files_in_drain,
+    starts_from_saved_copy,
 )
 from prism_control.state.node_groups import InstanceState
-from prism_control.state.saving_handlers import can_be_saved, rests
+from prism_control.state.nodes import NodeRow
+from prism_control.state.saving_handlers import can_be_saved, is_saved_on_node
+from prism_control.state.specs import OnNodeLoss
 
 #: Maximum sandboxes in one command, because a log entry is applied without interruption.
 MOVES_MAX: Final = 1000
@@ -94,12 +93,15 @@ def _is_restored(row: SandboxRow) -> bool:
 
 
 def _must_leave(row: SandboxRow, node: NodeRow, now_ms: int) -> bool:
-    if rests(row) or is_restoring(row):
+    if is_saved_on_node(row) or starts_from_saved_copy(row):
         return False
     if _is_saved_first(row, node):
         return True
     if row.spec.reschedules and row.state in _MOVABLE:
         return True
-    if row.state is SandboxState.DELETING or is_moving(row) or outlasts_drain(row):
+    if row.state in (
+        SandboxState.DELETING,
+        SandboxState.STOPPING_TO_RESCHEDULE,
+    ) or keeps_files_in_drain(row):
         return False
     return 0 < node.drain_ms <= now_ms

@@ -7,11 +7,17 @@ from typing import Final, TypeAlias
 
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.holds import KEPT_MESSAGE
-from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
+from prism_control.scheduler.pending import (
+    Diagnosis,
+    PendingSandboxes,
+    ShapeQueue,
+    no_suitable_node,
+)
 from prism_control.scheduler.private_networks import whole_shape
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import Explanation
-from prism_control.state.model import NO_NODE_CAN_RUN, NODE_LABEL, REFUSALS_MAX, PlacementRefusal
+from prism_control.state.model import NO_SUITABLE_NODE, REFUSALS_MAX, PlacementRefusal
+from prism_control.state.nodes import NODE_LABEL
 
 #: Maximum sandboxes that get an explanation in one pass. Each explanation changes a row and
 #: increases the revision.
@@ -24,8 +30,8 @@ _EXPLAINED_SHAPES_MAX: Final = 4
 _EXPLAIN_PASS_MS: Final = 500
 _NOT_ALL: Final = "has room for only a part of its sandboxes"
 
-#: Says what the node groups do for a shape of `need_for_nodes`; empty: none can ever run it.
-Outlook: TypeAlias = Callable[[Shape], str]
+#: Says what the node groups do for a shape of `need_for_nodes`; no message: none can run it.
+Outlook: TypeAlias = Callable[[Shape], Diagnosis]
 
 
 def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int] | None:
@@ -67,7 +73,7 @@ class Explainer:
         self._nodes = cluster.nodes
         self._pending = pending
         #: Returns what the node groups would decide now. By default there are none.
-        self.forecast: Callable[[], Outlook] = lambda: lambda _: ""
+        self.forecast: Callable[[], Outlook] = lambda: lambda _: Diagnosis()
         #: When the next explanations are possible.
         self.next_ms = 0
 
@@ -85,18 +91,18 @@ class Explainer:
             if queue.explain_ms <= now_ms and shapes:
                 shapes -= 1
                 queue.explain_ms = now_ms + _EXPLAIN_MS
-                coming = ""
+                coming = Diagnosis()
                 if (need := need_for_nodes(self._cluster, queue)) is not None:
                     outlook = outlook or self.forecast()
                     coming = outlook(need[0])
-                self._pending.set_explanation(queue, *self._explain(queue, coming))
+                self._pending.set_explanation(queue, self._explain(queue, coming))
             explanation = self._pending.explain(queue, budget)
             if explanation is not None:
                 budget -= len(explanation.sandbox_ids)
                 found.append(explanation)
         return tuple(found)
 
-    def _explain(self, queue: ShapeQueue, coming: str) -> tuple[str, tuple[PlacementRefusal, ...]]:
+    def _explain(self, queue: ShapeQueue, coming: Diagnosis) -> Diagnosis:
         """Return why no node can take a shape: a summary, and the reasons of the closest nodes.
 
         Examines all nodes. Nodes that could take the shape are not listed.
@@ -107,33 +113,33 @@ class Explainer:
         """
         shape, count = queue.shape, queue.members
         if queue.is_gang and self._cluster.members.is_leaving(shape):
-            return "waiting until the rest of its gang has given way", ()
+            return Diagnosis("waiting until the rest of its gang has given way")
         if shape.returns and not queue.kept_out:
-            return f"waiting until its gang of {count} has room on its nodes again", tuple(
+            refusals = tuple(
                 PlacementRefusal(view.row.id, view.row.name, view.refusal(shape) or _NOT_ALL)
                 for view in self._cluster.full_homes(shape)[:REFUSALS_MAX]
             )
+            text = f"waiting until its gang of {count} has room on its nodes again"
+            return Diagnosis(text, refusals)
         if queue.kept_out:
-            return f"{KEPT_MESSAGE}; {coming}" if coming else KEPT_MESSAGE, ()
+            return _followed_by(Diagnosis(KEPT_MESSAGE), coming)
         if found := self._explain_tie(queue):
             return found
-        if not self._nodes:
-            return coming or "no node has registered yet: start prism-agent on a machine", ()
         shape = whole_shape(shape)
         able = [view for view in self._nodes.values() if view.could_run(shape)]
-        if coming and not able:
-            return coming, ()
+        if coming.message and not able:
+            return coming
+        if not self._nodes:
+            return Diagnosis("no node has registered yet: start prism-agent on a machine")
         closed, unsuitable, full = [], [], []
         if shape.gang and able and (why := self._cluster.gangs.explain(shape, able, count)):
-            if coming and not why.startswith(NO_NODE_CAN_RUN):
-                return f"{why}; {coming}", ()
-            return coming or why, ()
-        beginning = NO_NODE_CAN_RUN
+            if coming.message and why.reason == NO_SUITABLE_NODE:
+                return coming
+            return _followed_by(why, coming)
         for view in self._nodes.values():
             if not view.could_run(shape):
                 unsuitable.append(view)
                 continue
-            beginning = "waiting for a node"
             if not view.is_schedulable or view.shortage:
                 closed.append(view)
             elif not view.fits(shape):
@@ -151,10 +157,12 @@ class Explainer:
             for view in (full + closed + unsuitable)[:REFUSALS_MAX]
         )
         counts = counts or "their room is kept for older sandboxes"
-        text = f"{beginning}: {len(self._nodes)} checked, {counts}"
-        return f"{text}; {coming}" if coming else text, refusals
+        text = f": {len(self._nodes)} checked, {counts}"
+        if not able:
+            return no_suitable_node(text, refusals)
+        return _followed_by(Diagnosis(f"waiting for a node{text}", refusals), coming)
 
-    def _explain_tie(self, queue: ShapeQueue) -> tuple[str, tuple[PlacementRefusal, ...]] | None:
+    def _explain_tie(self, queue: ShapeQueue) -> Diagnosis | None:
         """Explain a shape whose volumes or private network have a node; None for any other."""
         cluster, shape = self._cluster, queue.shape
         tied = [self._nodes[key] for key in cluster.tied_to(shape) if key in self._nodes]
@@ -162,15 +170,20 @@ class Explainer:
         if len(tied) > 1 and has_network:
             names = " and ".join(sorted(view.row.name for view in tied))
             text = f"its private network and its volumes are on different nodes: {names}"
-            return f"{NO_NODE_CAN_RUN}: {text}", ()
+            return no_suitable_node(f": {text}")
         if queue.is_gang and len(tied) == 1 and tied[0].could_run(shape):
             why = cluster.gangs.explain(shape, tied, queue.members)
-            if why.startswith(NO_NODE_CAN_RUN) or not tied[0].refusal(shape):
-                return why, ()
+            if why is not None and (why.reason == NO_SUITABLE_NODE or not tied[0].refusal(shape)):
+                return why
         needed = shape if has_network else whole_shape(shape)
         return cluster.volumes.explain(needed, self._nodes) or cluster.private_networks.explain(
             shape
         )
+
+
+def _followed_by(first: Diagnosis, coming: Diagnosis) -> Diagnosis:
+    """Add to a diagnosis what the node groups do, if they do anything."""
+    return first._replace(message=f"{first.message}; {coming.message}") if coming.message else first
 
 
 def _nearest_first(view: NodeView) -> tuple[float, str]:

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 
+from prism_control.scheduler.pending import Diagnosis, no_suitable_node
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.model import (
-    NO_NODE_CAN_RUN,
+    RESTARTING_STATES,
     SandboxRow,
     SandboxState,
     gang_of,
     is_placed,
-    will_return,
 )
 
 
@@ -57,18 +57,18 @@ class GangNodes:
         """Return how many sandboxes of a gang some nodes could run if they were empty."""
         return _sum(shape, (view.capacity_for(shape) for view in self.others(shape, nodes)))
 
-    def explain(self, shape: Shape, nodes: Iterable[NodeView], count: int) -> str:
-        """Return why some sandboxes wait because of their gang; empty: not because of that."""
+    def explain(self, shape: Shape, nodes: Iterable[NodeView], count: int) -> Diagnosis | None:
+        """Return why some sandboxes wait because of their gang; None: not because of that."""
         others = self.others(shape, nodes)
         places = self.places_for(shape, others)
         if shape.gang is None or not shape.gang.together:
-            return "" if places else f"{NO_NODE_CAN_RUN}: each has another sandbox of its gang"
+            return None if places else no_suitable_node(": each has another sandbox of its gang")
         gang = f"its gang of {count}" + (" on the node of its volumes" if shape.volumes else "")
         if places < count:
-            return f"{NO_NODE_CAN_RUN} with {gang}: there are places for {places}"
+            return no_suitable_node(f" with {gang}: there are places for {places}")
         suitable = (view for view in others if view.is_schedulable and view.matches(shape))
         room = _sum(shape, (view.room_for(shape) for view in suitable))
-        return f"waiting for room for {gang}: there is room for {room}"
+        return Diagnosis(f"waiting for room for {gang}: there is room for {room}")
 
 
 class GangMembers:
@@ -94,7 +94,8 @@ class GangMembers:
 
     def is_leaving(self, shape: Shape) -> bool:
         """Whether sandboxes of the gang still give way. The others do not start without them."""
-        return any(row.displaced_by and will_return(row) for row in self._of_shape(shape))
+        rows = self._of_shape(shape)
+        return any(row.displaced_by and row.state in RESTARTING_STATES for row in rows)
 
     def homes(self, shape: Shape) -> Counter[str]:
         """Return for each node how many sandboxes of the gang wait to return to it."""

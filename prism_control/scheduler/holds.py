@@ -20,7 +20,8 @@ from typing import Final
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.views import NodeView
-from prism_control.state.model import NO_RESOURCES, ResourceAmounts, SandboxRow
+from prism_control.state.model import SandboxRow
+from prism_control.state.specs import NO_RESOURCES, ResourceAmounts
 
 #: Nodes on which capacity is held at the same time, each for one sandbox. With one node, a project
 #: that has less than others would get only what becomes free there.

@@ -17,17 +17,11 @@ from prism_control.scheduler.holds import Holds
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import TakesRoom, UpdateSandbox
 from prism_control.state.machine import Machine
-from prism_control.state.model import (
-    NO_RESOURCES,
-    KeptRoom,
-    ResourceAmounts,
-    SandboxRow,
-    held_resources,
-    needed_resources,
-)
+from prism_control.state.model import SandboxRow, held_resources
 from prism_control.state.moves import BeginMove, FinishMove
 from prism_control.state.placed import minus, plus
-from prism_control.state.sandbox_handlers import resized
+from prism_control.state.specs import NO_RESOURCES, KeptRoom, ResourceAmounts, needed_resources
+from prism_control.state.update_handlers import resized
 
 
 class _Demand(NamedTuple):

@@ -18,7 +18,7 @@ from typing import Final, TypeAlias
 
 from prism_control.state.commands import LoseNode, ReviveNode, SuspectNode
 from prism_control.state.events import Event, NodeChanged, NodeRemoved, SandboxChanged
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.nodes import NodeRow, NodeState
 
 LivenessCommand: TypeAlias = SuspectNode | LoseNode | ReviveNode
 

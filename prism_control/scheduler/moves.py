@@ -11,19 +11,17 @@ from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     PREEMPTING,
-    NodeRow,
-    NodeState,
     SandboxRow,
     SandboxState,
     gang_of,
-    offers,
-    outlasts_drain,
-    plain_name,
+    keeps_files_in_drain,
 )
 from prism_control.state.move_handlers import Bundle, apart_gangs, bundles
 from prism_control.state.moves import MoveRow, is_at_rest
 from prism_control.state.node_groups import InstanceState
+from prism_control.state.nodes import NodeRow, NodeState, offers
 from prism_control.state.only_copies import is_build_cache, of_project
+from prism_control.state.specs import plain_name
 from prism_control.state.volumes import VolumeRow
 from prism_daemon_base.capabilities import Capability
 
@@ -119,7 +117,7 @@ class _Cluster:
         if len(bundle.sandboxes) > _SANDBOXES_MAX:
             return [], f"at most {_SANDBOXES_MAX} sandboxes can move together"
         is_idle = source.id in self.idle and not may_grow
-        resting = list(filter(outlasts_drain, bundle.sandboxes))
+        resting = list(filter(keeps_files_in_drain, bundle.sandboxes))
         # The image comes from the source, and a sandbox keeps the runtime that it has had.
         needed = set(map(shape_of_resting, resting))
         usual = {shape_of(row.last_use) for row in bundle.volumes if row.last_use is not None}
@@ -342,7 +340,7 @@ def _describe(bundle: Bundle) -> list[str]:
     """Return what is worth keeping of a bundle, such as "volume data"."""
     found = [
         f"sandbox {row.name}{of_project(row.project)}"
-        for row in filter(outlasts_drain, bundle.sandboxes)
+        for row in filter(keeps_files_in_drain, bundle.sandboxes)
     ]
     return found + [
         f"volume {plain_name(row.name)}{of_project(row.name.rpartition('/')[0])}"

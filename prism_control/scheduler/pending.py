@@ -11,11 +11,11 @@ from __future__ import annotations
 import heapq
 import itertools
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
-from prism_control.scheduler.views import QueueEntry, Shape
+from prism_control.scheduler.views import NodeView, QueueEntry, Shape
 from prism_control.state.commands import Explanation
-from prism_control.state.model import NO_NODE_CAN_RUN, PlacementRefusal
+from prism_control.state.model import NO_SUITABLE_NODE, PlacementRefusal
 
 #: Retry interval of a parked shape: it starts with the minimum and doubles up to the maximum.
 #: Retries are only a fallback, because freed capacity unparks every shape that it could fit.
@@ -32,6 +32,27 @@ _REEXPLAINED_MAX: Final = 100
 _STALE_MAX: Final = 64
 #: Maximum entries that one search for unexplained sandboxes examines.
 _SEARCHED_MAX: Final = 2000
+
+
+class Diagnosis(NamedTuple):
+    """Why sandboxes wait: the fields of an `Explanation`. Without a message: nothing is known."""
+
+    message: str = ""
+    refusals: tuple[PlacementRefusal, ...] = ()
+    reason: str = ""
+
+
+def no_suitable_node(details: str, refusals: tuple[PlacementRefusal, ...] = ()) -> Diagnosis:
+    """Return the diagnosis that no existing node can run the sandboxes, not even an empty one."""
+    return Diagnosis(f"no node can run it{details}", refusals, NO_SUITABLE_NODE)
+
+
+def diagnose_only_node(node: str, view: NodeView, shape: Shape, refusal: str) -> Diagnosis:
+    """Return the diagnosis for sandboxes that can only use one node, which `node` describes."""
+    refusals = (PlacementRefusal(view.row.id, view.row.name, refusal),) if refusal else ()
+    if view.could_run(shape):
+        return Diagnosis(f"waiting for {node}", refusals)
+    return no_suitable_node(f", not even {node}", refusals)
 
 
 class ShapeQueue:
@@ -63,8 +84,8 @@ class ShapeQueue:
         self.kept_out = False
         #: When room was last kept for them in vain, so that others are next; -1: it was not.
         self.turn_failed_ms = -1
-        #: The latest message and refusals. They may be replaced from `explain_ms` on.
-        self.explanation: tuple[str, tuple[PlacementRefusal, ...]] | None = None
+        #: The latest diagnosis. It may be replaced from `explain_ms` on.
+        self.explanation: Diagnosis | None = None
         self.explain_ms = 0
         #: Ids of the sandboxes whose row has the explanation, or an earlier one.
         self.explained: set[str] = set()
@@ -74,7 +95,7 @@ class ShapeQueue:
     @property
     def has_no_suitable_node(self) -> bool:
         """Whether the latest explanation says that no existing node can run the sandboxes."""
-        return self.explanation is not None and self.explanation[0].startswith(NO_NODE_CAN_RUN)
+        return self.explanation is not None and self.explanation.reason == NO_SUITABLE_NODE
 
     @property
     def is_gang(self) -> bool:
@@ -218,17 +239,15 @@ class PendingSandboxes:
         self._drop_stale(queue)
         self._make_ready(queue)
 
-    def set_explanation(
-        self, queue: ShapeQueue, message: str, refusals: tuple[PlacementRefusal, ...]
-    ) -> None:
+    def set_explanation(self, queue: ShapeQueue, diagnosis: Diagnosis) -> None:
         """Set the explanation of a shape; if it is new, some sandboxes will be updated with it.
 
         All are updated if it begins or ceases to say that no node can run them: waits depend on it.
         """
-        if queue.explanation != (message, refusals):
-            if queue.has_no_suitable_node != message.startswith(NO_NODE_CAN_RUN):
+        if queue.explanation != diagnosis:
+            if queue.has_no_suitable_node != (diagnosis.reason == NO_SUITABLE_NODE):
                 queue.explained.clear()
-            queue.explanation = (message, refusals)
+            queue.explanation = diagnosis
             alive = (entry[3] for entry in queue.entries if self._is_current(entry, queue))
             queue.explained.difference_update(itertools.islice(alive, _REEXPLAINED_MAX))
             queue.explain_cursor = 0

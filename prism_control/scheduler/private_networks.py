@@ -16,20 +16,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from prism_control.scheduler.pending import Diagnosis, diagnose_only_node
 from prism_control.scheduler.placement import Candidates, Uniform
 from prism_control.scheduler.shares import ProjectShares
 from prism_control.scheduler.views import NodeView, Shape, shape_of
-from prism_control.state.model import (
-    NO_NODE_CAN_RUN,
-    NO_RESOURCES,
-    PlacementRefusal,
-    ResourceAmounts,
-    SandboxRow,
-    held_resources,
-    is_placed,
-    plain_name,
-)
+from prism_control.state.model import SandboxRow, held_resources, is_placed
 from prism_control.state.placed import minus, plus
+from prism_control.state.specs import NO_RESOURCES, ResourceAmounts, plain_name
 
 #: For so long, a network can keep room that another project needs.
 _KEPT_MS: Final = 120_000
@@ -199,7 +192,7 @@ class PrivateNetworks:
                 return view
         return None
 
-    def explain(self, shape: Shape) -> tuple[str, tuple[PlacementRefusal, ...]] | None:
+    def explain(self, shape: Shape) -> Diagnosis | None:
         """Return why the network's node cannot take a sandbox; None if it has no node yet."""
         network = self._network(shape)
         view = None if network is None else self._nodes.get(network.node_id)
@@ -209,11 +202,8 @@ class PrivateNetworks:
         reason = view.refusal(shape)
         view.allocate(network.kept, 1)
         name = plain_name(shape.private.name)
-        beginning = "waiting for" if view.could_run(shape) else f"{NO_NODE_CAN_RUN}, not even"
-        return (
-            f"{beginning} node {view.row.name}, on which the private network {name} is",
-            (PlacementRefusal(view.row.id, view.row.name, reason),) if reason else (),
-        )
+        node = f"node {view.row.name}, on which the private network {name} is"
+        return diagnose_only_node(node, view, shape, reason)
 
     def nodes_of(self, shape: Shape) -> set[str]:
         """Return the id of the node of a sandbox's network, if it has one."""

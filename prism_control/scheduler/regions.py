@@ -14,20 +14,17 @@ from prism_contract.image_names import SNAPSHOT
 from prism_contract.limits import GIB
 from prism_contract.names import HOST_IMAGE
 from prism_control.state.machine import Machine
-from prism_control.state.model import (
+from prism_control.state.model import NO_SUITABLE_NODE
+from prism_control.state.node_groups import NodeGroupRow
+from prism_control.state.nodes import (
     EGRESS_LABEL,
     EGRESS_READY,
     PULLS_IMAGES_LABEL,
     NodeState,
-    Pairs,
-    ResourceAmounts,
     RuntimeRow,
-    Spec,
-    has_no_suitable_node,
-    needed_resources,
 )
-from prism_control.state.node_groups import NodeGroupRow
 from prism_control.state.projects import Placement
+from prism_control.state.specs import Pairs, ResourceAmounts, Spec, needed_resources
 
 #: By resource: "cpu" in millicores, "memory" and "disk" in bytes, "slots", and kinds of devices.
 Amounts: TypeAlias = dict[str, int]
@@ -164,7 +161,7 @@ def summarize(machine: Machine) -> list[Offer]:
     offers.sort(key=lambda offer: -offer.free.get("memory", 0))
     offers = sorted(offers[:OFFERS_MAX], key=lambda offer: offer.price)
     some = list(itertools.islice(machine.waiting(), _WAITING_MAX))
-    specs = Counter(row.spec for row in some if not has_no_suitable_node(row))
+    specs = Counter(row.spec for row in some if row.wait_reason != NO_SUITABLE_NODE)
     for spec, count in specs.items():
         _take(offers, needs_of(spec), count * machine.waiting_count // len(some))
     return offers

@@ -12,14 +12,14 @@ from prism_contract.downloads import owned_downloads, parse_version
 from prism_contract.limits import MIB, NODE_ORIGINALS_MAX
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.machine import Machine
-from prism_control.state.model import (
+from prism_control.state.node_groups import InstanceState
+from prism_control.state.nodes import (
     PULLS_IMAGES_LABEL,
     SNAPSHOTS_LABEL,
     NodeRow,
     NodeState,
     object_store_of,
 )
-from prism_control.state.node_groups import InstanceState
 from prism_control.state.objects import Kind, SavedRow
 from prism_control.state.recordings import superseded
 

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeState, SandboxRow, SandboxState, object_store_of
-from prism_control.state.saving_handlers import rests
+from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.nodes import NodeState, object_store_of
+from prism_control.state.saving_handlers import is_saved_on_node
 
 #: A sandbox gets a copy when it has been saved for this time. Many go on sooner, and a copy that is
 #: being made delays that.
@@ -25,7 +26,7 @@ def needing_copy(machine: Machine, now_ms: int) -> list[SandboxRow]:
         for row in machine.in_state(state)
         if row.saved is not None
         and row.saved.copy not in machine.catalogue.rows
-        and rests(row)
+        and is_saved_on_node(row)
         and row.node_id in ready
         and row.id not in moving
         and now_ms - row.end_ms >= COPY_AFTER_MS

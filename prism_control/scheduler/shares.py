@@ -14,9 +14,10 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from prism_control.scheduler.views import NodeView
 from prism_control.state.commands import CreateSandbox
-from prism_control.state.model import NodeState, ResourceAmounts, counts
+from prism_control.state.nodes import NodeState
 from prism_control.state.placed import add, to_amounts
 from prism_control.state.projects import WEIGHT_DEFAULT
+from prism_control.state.specs import ResourceAmounts, counts
 
 
 class ProjectShares:

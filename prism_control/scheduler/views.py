@@ -8,33 +8,32 @@ from typing import Final, NamedTuple, TypeAlias
 from prism_contract.downloads import Mode, owned_downloads
 from prism_contract.image_names import SNAPSHOT, forked_from, short_name, without_owner
 from prism_contract.names import HOST_IMAGE
-from prism_control.state.model import (
+from prism_control.state.model import SandboxRow, SandboxState, gang_of, start_image
+from prism_control.state.node_groups import NodeGroupRow
+from prism_control.state.nodes import (
     EGRESS_LABEL,
     EGRESS_READY,
     IMAGE_LABEL,
-    NO_RESOURCES,
     NODE_LABEL,
     PRIVATE_NETWORKS_LABEL,
     PULLS_IMAGES_LABEL,
     SHARED_VOLUMES_LABEL,
     SNAPSHOTS_LABEL,
-    Counts,
-    Gang,
     NodeRow,
     NodeState,
+)
+from prism_control.state.specs import (
+    NO_RESOURCES,
+    Counts,
+    Gang,
     OnNodeLoss,
     Pairs,
     PrivateNetwork,
     ResourceAmounts,
-    SandboxRow,
-    SandboxState,
     Spec,
     counts,
-    gang_of,
     needed_resources,
-    start_image,
 )
-from prism_control.state.node_groups import NodeGroupRow
 from prism_daemon_base.capabilities import Capability, can_resume, explain_lack, needed_capabilities
 
 _MIB: Final = 1024 * 1024

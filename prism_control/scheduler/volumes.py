@@ -9,13 +9,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from prism_control.scheduler.pending import Diagnosis, diagnose_only_node, no_suitable_node
 from prism_control.scheduler.views import NodeView, Shape
-from prism_control.state.model import (
-    NO_NODE_CAN_RUN,
-    SHARED_VOLUMES_LABEL,
-    PlacementRefusal,
-    plain_name,
-)
+from prism_control.state.nodes import SHARED_VOLUMES_LABEL
+from prism_control.state.specs import plain_name
 from prism_control.state.volumes import VolumeRow
 
 
@@ -86,9 +83,7 @@ class VolumeNodes:
         """Whether a node has all volumes of a shape, or can get them."""
         return not shape.volumes or self.nodes_of(shape) <= {view.row.id}
 
-    def explain(
-        self, shape: Shape, nodes: Mapping[str, NodeView]
-    ) -> tuple[str, tuple[PlacementRefusal, ...]] | None:
+    def explain(self, shape: Shape, nodes: Mapping[str, NodeView]) -> Diagnosis | None:
         """Return why the nodes that have volumes of a shape cannot take it.
 
         Returns:
@@ -101,16 +96,11 @@ class VolumeNodes:
             places = ", ".join(
                 f"{plain_name(row.name)} on {row.node_name}" for row in rows.values()
             )
-            return f"{NO_NODE_CAN_RUN}: its volumes are on different nodes: {places}", ()
+            return no_suitable_node(f": its volumes are on different nodes: {places}")
         ((node_id, row),) = rows.items()
         node = f"node {row.node_name}, which has the files of volume {plain_name(row.name)}"
         view = nodes.get(node_id)
         if view is None:
-            return f"{NO_NODE_CAN_RUN}: {node}, does not exist any more", ()
-        beginning = "waiting for" if view.could_run(shape) else f"{NO_NODE_CAN_RUN}, not even"
-        where = f"{beginning} {node}"
+            return no_suitable_node(f": {node}, does not exist any more")
         reason = view.refusal(shape)
-        if not reason:
-            return where, ()
-        refusal = PlacementRefusal(view.row.id, view.row.name, reason)
-        return f"{where}: it {reason}", (refusal,)
+        return diagnose_only_node(f"{node}: it {reason}" if reason else node, view, shape, reason)

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import SHARED, add_owner, short_name, split_owner, without_owner
 from prism_contract.limits import MIB
-from prism_control.state.model import Original, Originals
+from prism_control.state.nodes import Original, Originals
 from prism_control.state.objects import OF_SANDBOXES, Kind, Lease, NodeReport, SavedRow, Series
 from prism_control.state.stored import StoredCopies
 from prism_daemon_base.objects import (

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from prism_contract.image_names import SHARED, project_of_owner, short_name
-from prism_control.state.model import is_beginning, looks_up_name, mounted_by
+from prism_control.state.model import has_unresolved_image, is_pending_or_starting
 from prism_control.state.objects import (
     BeginSave,
     EndLeases,
@@ -23,6 +23,7 @@ from prism_control.state.objects import (
     SetContentDigest,
 )
 from prism_control.state.results import Applied, Leased, RefusalKind, Refused, Result
+from prism_control.state.specs import mounted_by
 from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tables import Tables
 
@@ -112,7 +113,7 @@ def remove_names(tables: Tables, command: RemoveNames) -> Applied | Refused:
 def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
     """Look up the names again that meant no object when some sandboxes were created."""
     for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
-        if looks_up_name(row):
+        if has_unresolved_image(row):
             spec = tables.with_image_object(row.spec)
             if spec.image_object:
                 tables.update_sandbox(row, spec=spec, pin=spec.image_object)
@@ -134,7 +135,7 @@ def pin_mounts(tables: Tables, command: PinMounts) -> Result:
                 for each in row.spec.image_mounts
             )
             spec = tables.with_mounted_objects(replace(row.spec, image_mounts=mounts))
-            if is_beginning(row) and mounted_by(spec) != mounted_by(row.spec):
+            if is_pending_or_starting(row) and mounted_by(spec) != mounted_by(row.spec):
                 tables.update_sandbox(row, spec=tables.intern(spec))
         return Applied()
 

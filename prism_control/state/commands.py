@@ -19,21 +19,10 @@ from msgspec import Struct
 
 from prism_contract.errors import PrismError
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
-from prism_control.state.model import (
-    NO_ORIGINALS,
-    Egress,
-    KeptRoom,
-    ObservedState,
-    Originals,
-    Pairs,
-    PlacementRefusal,
-    RegistryLogin,
-    ResourceAmounts,
-    RuntimeRow,
-    Spec,
-)
+from prism_control.state.model import ObservedState, PlacementRefusal
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
+from prism_control.state.nodes import NO_ORIGINALS, Originals, RuntimeRow
 from prism_control.state.objects import (
     BeginSave,
     EndLeases,
@@ -47,7 +36,8 @@ from prism_control.state.objects import (
 from prism_control.state.projects import CreateProject, DeleteProject, UpdateProject
 from prism_control.state.regions import LeaveRegions, PassOn, PutRegions, RegionAccess, SetRegionUse
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
-from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
+from prism_control.state.secrets import PutSecret, ReencryptSecret, RegistryLogin, RemoveSecret
+from prism_control.state.specs import Egress, KeptRoom, Pairs, ResourceAmounts, Spec
 from prism_control.state.stored import BeginUpload, FinishUpload, ForgetFolders
 from prism_control.state.tokens import PutToken, RemoveToken
 from prism_control.state.usage import RecordUsage
@@ -191,11 +181,13 @@ class Explanation(Struct, frozen=True, array_like=True, gc=False):
         sandbox_ids: The sandboxes to which it applies.
         message: A summary for users.
         refusals: The reason of each node; at most REFUSALS_MAX are kept.
+        reason: As `SandboxRow.wait_reason`.
     """
 
     sandbox_ids: tuple[str, ...]
     message: str
     refusals: tuple[PlacementRefusal, ...]
+    reason: str = ""
 
 
 class Preemption(Struct, frozen=True, array_like=True, gc=False):

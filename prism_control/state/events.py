@@ -10,10 +10,12 @@ from msgspec import Struct
 
 from prism_contract.errors import CompactedError
 from prism_contract.limits import MIB
-from prism_control.state.model import NodeRow, SandboxRow, SandboxState, Spec
+from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.moves import MoveRow
+from prism_control.state.nodes import NodeRow
 from prism_control.state.projects import ProjectRow
 from prism_control.state.sizes import spec_bytes
+from prism_control.state.specs import Spec
 from prism_control.state.volumes import VolumeRow
 
 #: Number of changes that are kept, at about 300 bytes each. This is enough for a watcher that is

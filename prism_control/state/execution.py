@@ -20,6 +20,7 @@ from prism_control.state import (
     sandbox_handlers,
     saving_handlers,
     secret_handlers,
+    update_handlers,
     volume_handlers,
 )
 from prism_control.state.commands import Command
@@ -82,7 +83,7 @@ _USER_HANDLERS: Final[dict[type, Callable[[Tables, Any], Ok | Refused]]] = {
     commands.DeleteSandbox: sandbox_handlers.delete,
     commands.StopSandbox: sandbox_handlers.stop,
     commands.StartSandbox: sandbox_handlers.start,
-    commands.UpdateSandbox: sandbox_handlers.update,
+    commands.UpdateSandbox: update_handlers.update,
     commands.PauseSandbox: sandbox_handlers.pause,
     commands.ResumeSandbox: sandbox_handlers.resume,
     PassOn: region_handlers.pass_on,

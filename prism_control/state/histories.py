@@ -16,19 +16,11 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import SNAPSHOT, add_owner, step_name
 from prism_control.state.catalogue import OWNER_BYTES_MAX
-from prism_control.state.model import (
-    FailedRestore,
-    NodeState,
-    OnNodeLoss,
-    Recovery,
-    SandboxRow,
-    SandboxState,
-    is_placed,
-    mounted_by,
-    object_store_of,
-)
+from prism_control.state.model import FailedRestore, Recovery, SandboxRow, SandboxState, is_placed
+from prism_control.state.nodes import NodeState, object_store_of
 from prism_control.state.objects import NO_STEPS, HistoryVersion, SavedRow, SaveHistories
 from prism_control.state.results import HistoriesSaved
+from prism_control.state.specs import OnNodeLoss, mounted_by
 from prism_control.state.tables import Tables
 
 #: Histories leave this much of their project's room in the catalogue to images and snapshots.

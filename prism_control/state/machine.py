@@ -25,20 +25,14 @@ from prism_control.state.commands import Proposal
 from prism_control.state.events import Event
 from prism_control.state.execution import LISTS, execute, find_request
 from prism_control.state.joining import JoinTable
-from prism_control.state.model import (
-    NodeRow,
-    RegistryLogin,
-    ResourceAmounts,
-    SandboxRow,
-    SandboxState,
-    Spec,
-)
+from prism_control.state.model import STOPPING_STATES, SandboxRow, SandboxState
 from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import (
     InstanceCounts,
     InstanceRow,
     NodeGroupRow,
 )
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import SavedRow
 from prism_control.state.only_copies import OnlyCopies
 from prism_control.state.prefixes import MATCHES_MAX, single_match
@@ -62,9 +56,11 @@ from prism_control.state.results import (
 from prism_control.state.search import ALL_SANDBOXES, SandboxFilter
 from prism_control.state.secrets import (
     TICKET_KEY,
+    RegistryLogin,
     SecretRow,
 )
 from prism_control.state.snapshot import SnapshotView, decode_snapshot
+from prism_control.state.specs import ResourceAmounts, Spec
 from prism_control.state.tables import Tables
 from prism_control.state.tokens import TokenTable
 from prism_control.state.usage import UsageTable
@@ -153,8 +149,11 @@ class Machine:
 
     @property
     def counts(self) -> dict[SandboxState, int]:
-        """Number of sandboxes by state. DELETED counts the tombstones that are still kept."""
-        return {state: len(self._tables.by_state[state]) for state in SandboxState}
+        """Number of sandboxes by public state. DELETED counts the tombstones that are kept."""
+        found = {state.public: 0 for state in SandboxState}
+        for state in SandboxState:
+            found[state.public] += len(self._tables.by_state[state])
+        return found
 
     def sandbox(self, reference: str, project: str = "") -> SandboxRow | None:
         """Return a sandbox of a project by id (also if DELETED), or by exact name if it is not."""
@@ -355,9 +354,8 @@ class Machine:
 
     def giving_way(self) -> list[SandboxRow]:
         """Return the sandboxes that are ending because others take their places."""
-        tables = self._tables
-        ending = (*tables.by_state[SandboxState.STOPPING], *tables.by_state[SandboxState.DELETING])
-        return [row for key in ending if (row := tables.sandboxes[key]).displaced_by]
+        ending = (*STOPPING_STATES, SandboxState.DELETING)
+        return [row for state in ending for row in self.in_state(state) if row.displaced_by]
 
     def sandboxes(self) -> Iterator[SandboxRow]:
         """Return an iterator over all sandboxes, including tombstones, in the order of creation."""

@@ -11,10 +11,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from prism_control.state.model import KeptRoom, NodeState, SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow, is_at_rest
+from prism_control.state.nodes import NodeState
 from prism_control.state.only_copies import is_build_cache
 from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.specs import KeptRoom
 from prism_control.state.tables import Tables
 from prism_control.state.volumes import VolumeRow
 from prism_daemon_base.capabilities import can_resume

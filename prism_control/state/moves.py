@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from prism_control.state.model import KeptRoom, NodeRow, SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.nodes import NodeRow
+from prism_control.state.specs import KeptRoom
 
 
 class MoveRow(Struct, frozen=True, array_like=True, gc=False):

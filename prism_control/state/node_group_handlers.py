@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_control.state.model import NO_RESOURCES, NodeRow, Pairs
 from prism_control.state.node_groups import (
     NOTES_MAX,
     ChangeInstances,
@@ -24,8 +23,10 @@ from prism_control.state.node_groups import (
     RemoveNodeGroup,
 )
 from prism_control.state.node_handlers import give_up
+from prism_control.state.nodes import NodeRow
 from prism_control.state.only_copies import OnlyCopies, only_copy_of
 from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.specs import NO_RESOURCES, Pairs
 from prism_control.state.tables import Tables
 
 #: Options that say where a provider looks for the machines of a group.

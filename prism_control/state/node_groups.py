@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from prism_control.state.model import NO_RESOURCES, Pairs, ResourceAmounts, RuntimeRow
+from prism_control.state.nodes import RuntimeRow
+from prism_control.state.specs import NO_RESOURCES, Pairs, ResourceAmounts
 
 #: How many notes of a group are kept: about an hour in which its numbers change all the time.
 NOTES_MAX: Final = 360

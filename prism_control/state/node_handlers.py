@@ -28,30 +28,30 @@ from prism_control.state.commands import (
     UnknownCommandError,
 )
 from prism_control.state.joining import GROUP_ADMISSION, AdmitAgent, locked_out_message
+from prism_control.state.loss_handlers import lose_sandbox, reschedule
 from prism_control.state.model import (
-    CERTIFIED_LABEL,
-    IMAGE_LABEL,
     NODE_DRAINED,
+    RESTARTING_STATES,
     DesiredState,
-    NodeRow,
-    NodeState,
-    Pairs,
-    ResourceAmounts,
-    RuntimeRow,
     SandboxRow,
     SandboxState,
-    is_moving,
     is_placed,
-    is_restoring,
-    is_saving,
-    outlasts_drain,
+    keeps_files_in_drain,
+    starts_from_saved_copy,
 )
 from prism_control.state.node_groups import InstanceState
+from prism_control.state.nodes import CERTIFIED_LABEL, IMAGE_LABEL, NodeRow, NodeState, RuntimeRow
 from prism_control.state.only_copies import OnlyCopies, only_copy_of
-from prism_control.state.report_handlers import apply_registration, lose_sandbox, reschedule
+from prism_control.state.report_handlers import apply_registration
 from prism_control.state.results import Applied, NodeOk, RefusalKind, Refused
 from prism_control.state.sandbox_handlers import GRACE_MS_DEFAULT, remove
-from prism_control.state.saving_handlers import BEING_SAVED, begin_save, can_be_saved, rests
+from prism_control.state.saving_handlers import (
+    BEING_SAVED,
+    begin_save,
+    can_be_saved,
+    is_saved_on_node,
+)
+from prism_control.state.specs import Pairs, ResourceAmounts
 from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 from prism_control.state.volume_handlers import drop_build_caches
@@ -270,11 +270,11 @@ def move(tables: Tables, command: MoveSandboxes) -> Applied:
     node = tables.nodes.get(command.node_id)
     if node is None or not node.cordoned:
         return Applied()
-    deadline_passed = 0 < node.drain_ms <= tables.now_ms
+    is_overdue = 0 < node.drain_ms <= tables.now_ms
     for key in command.sandbox_ids:
         row = tables.sandboxes.get(key)
         if row is not None and row.node_id == node.id and is_placed(row):
-            _move(tables, row, deadline_passed)
+            _move(tables, row, is_overdue)
     return Applied()
 
 
@@ -302,27 +302,28 @@ def raise_version(tables: Tables, command: RaiseVersion) -> Applied:
     return Applied()
 
 
-def _move(tables: Tables, row: SandboxRow, deadline_passed: bool) -> None:
-    if is_moving(row) or is_saving(row) or rests(row) or is_restoring(row):
+def _move(tables: Tables, row: SandboxRow, is_overdue: bool) -> None:
+    if row.state in RESTARTING_STATES or is_saved_on_node(row) or starts_from_saved_copy(row):
         return
     message = f"its node {row.node_name!r} was drained"
     movable = next_state(row.state, Cause.RESCHEDULE) is not None
     is_kept = can_be_saved(row, tables.nodes[row.node_id])
     if movable and is_kept and row.state is not SandboxState.QUEUED:
-        wakes = row.desired is not DesiredState.PAUSED
-        begin_save(tables, row, wakes=wakes, reason=NODE_DRAINED, message=message + BEING_SAVED)
+        stays_paused = row.desired is DesiredState.PAUSED
+        cause = Cause.EVICT_AND_SAVE_PAUSED if stays_paused else Cause.EVICT_AND_SAVE
+        begin_save(tables, row, cause, reason=NODE_DRAINED, message=message + BEING_SAVED)
     elif row.spec.reschedules and row.state is SandboxState.QUEUED:
         reschedule(tables, row, SandboxState.PENDING, NODE_DRAINED, message)  # nothing must end
     elif row.spec.reschedules and movable:
         tables.update_sandbox(
             row,
-            state=SandboxState.STOPPING,
+            state=next_state(row.state, Cause.EVICT),
             desired=DesiredState.STOPPED,
             grace_ms=GRACE_MS_DEFAULT,
             reason=NODE_DRAINED,
             message=f"{message}; it ends there, to be placed again",
         )
-    elif deadline_passed and row.state is not SandboxState.DELETING and not outlasts_drain(row):
+    elif is_overdue and row.state is not SandboxState.DELETING and not keeps_files_in_drain(row):
         remove(tables, row, GRACE_MS_DEFAULT, NODE_DRAINED, message)
 
 

@@ -11,7 +11,8 @@ from typing import Final
 from msgspec import Struct
 
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
-from prism_control.state.model import Originals, Pairs
+from prism_control.state.nodes import Originals
+from prism_control.state.specs import Pairs
 
 _ROW_BYTES: Final = 1024
 

@@ -12,9 +12,10 @@ from typing import Final
 from prism_contract.downloads import parse_version
 from prism_contract.image_names import BUILD_CACHE_VOLUME, OTHER_DATA, SHARED, SNAPSHOT, split_owner
 from prism_control.state.catalogue import Status
-from prism_control.state.model import NodeRow, NodeState, Original, object_store_of, plain_name
 from prism_control.state.node_groups import InstanceState
+from prism_control.state.nodes import NodeRow, NodeState, Original, object_store_of
 from prism_control.state.objects import Kind
+from prism_control.state.specs import plain_name
 from prism_control.state.tables import Tables
 from prism_control.state.volumes import VolumeRow
 from prism_daemon_base.objects import unknown_name

@@ -4,16 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from prism_control.state.model import (
-    NO_RESOURCES,
-    Counts,
-    KeptRoom,
-    NodeRow,
-    ResourceAmounts,
-    SandboxRow,
-    counts,
-    held_resources,
-)
+from prism_control.state.model import SandboxRow, held_resources
+from prism_control.state.nodes import NodeRow
+from prism_control.state.specs import NO_RESOURCES, Counts, KeptRoom, ResourceAmounts, counts
 
 
 class PlacedSandboxes:

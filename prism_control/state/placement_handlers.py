@@ -9,26 +9,25 @@ from typing import Final
 
 from prism_control.state.commands import AssignSandboxes, Explanation, Placement, Preemption
 from prism_control.state.model import (
+    NO_SUITABLE_NODE,
     PREEMPTED,
     PREEMPTING,
     PULLING_IMAGE,
     REFUSALS_MAX,
     DesiredState,
-    NodeRow,
-    NodeState,
-    OnPreemption,
     SandboxRow,
     SandboxState,
     gang_of,
-    is_restoring,
     is_waiting,
-    needed_resources,
+    starts_from_saved_copy,
 )
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.results import Assigned
 from prism_control.state.sandbox_handlers import can_start_again, has_room, remove
 from prism_control.state.saving_handlers import BEING_SAVED, about_to_run, begin_save, can_be_saved
+from prism_control.state.specs import OnPreemption, needed_resources
 from prism_control.state.tables import Tables
-from prism_control.state.transitions import Cause, next_state
+from prism_control.state.transitions import Cause, next_state, state_after_preemption
 from prism_control.state.volume_handlers import bind, can_use
 
 #: Time that programs have to end when another sandbox takes the place of theirs.
@@ -120,7 +119,7 @@ def _preempt(tables: Tables, preemption: Preemption) -> bool:
             and (row.node_id == preemption.node_id or gang_of(row))
             and row.spec.priority < winner.spec.priority
             and next_state(row.state, Cause.PREEMPT) is not None
-            and not is_restoring(row)  # a stop would lose what it has not got yet
+            and not starts_from_saved_copy(row)  # a stop would lose what it has not got yet
         ):
             _give_way(tables, row, winner)
             names.append(row.name if row.project == winner.project else "one of another project")
@@ -155,12 +154,12 @@ def _give_way(tables: Tables, row: SandboxRow, winner: SandboxRow) -> None:
     # The members of a gang must not differ in whether they begin anew.
     begins_anew = gang_of(row) and row.spec.on_preemption is OnPreemption.REQUEUE
     if can_be_saved(row, tables.nodes[row.node_id]) and not begins_anew:
-        wakes = row.desired is not DesiredState.PAUSED or bool(gang_of(row))
-        begin_save(tables, row, wakes=wakes, message=text + BEING_SAVED, **changes)
+        stays_paused = row.desired is DesiredState.PAUSED and not gang_of(row)
+        cause = Cause.EVICT_AND_SAVE_PAUSED if stays_paused else Cause.EVICT_AND_SAVE
+        begin_save(tables, row, cause, message=text + BEING_SAVED, **changes)
         return
-    tables.update_sandbox(
-        row, state=SandboxState.STOPPING, desired=DesiredState.STOPPED, message=text, **changes
-    )
+    state = state_after_preemption(row.spec)
+    tables.update_sandbox(row, state=state, desired=DesiredState.STOPPED, message=text, **changes)
 
 
 def _explain(tables: Tables, explanation: Explanation) -> None:
@@ -171,5 +170,10 @@ def _explain(tables: Tables, explanation: Explanation) -> None:
             continue
         if row.reason == PREEMPTING:  # the place has not become free, and it waits for any other
             row = tables.update_sandbox(row, reason="", preemption="", claimed_node_id="")
+        reason = explanation.reason
+        if reason == NO_SUITABLE_NODE and row.state is SandboxState.QUEUED:
+            reason = ""  # it has a node, so calls must go on waiting for it
         if row.placement != refusals or row.message != explanation.message:
-            tables.update_sandbox(row, message=explanation.message, placement=refusals)
+            tables.update_sandbox(
+                row, message=explanation.message, placement=refusals, wait_reason=reason
+            )

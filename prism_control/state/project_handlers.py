@@ -8,7 +8,6 @@ from msgspec.structs import astuple, replace
 
 from prism_contract.limits import GIB, MIB, project_limit
 from prism_control.state.catalogue_handlers import remove_owner
-from prism_control.state.model import Spec
 from prism_control.state.projects import (
     NO_QUOTA,
     UNCHANGED,
@@ -22,6 +21,7 @@ from prism_control.state.projects import (
     counted,
 )
 from prism_control.state.results import Applied, ProjectOk, RefusalKind, Refused
+from prism_control.state.specs import Spec
 from prism_control.state.tables import Tables
 from prism_control.state.tokens import PutToken
 from prism_daemon_base.isolation import is_isolated

@@ -12,8 +12,8 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from prism_control.state.model import Spec
 from prism_control.state.prefixes import PrefixIndex
+from prism_control.state.specs import Spec
 
 #: Share of the cluster that a project gets under contention, relative to that of others.
 WEIGHT_DEFAULT: Final = 1

@@ -1,4 +1,4 @@
-"""Applies to the tables what agents report about their sandboxes, and the loss of sandboxes.
+"""Applies to the tables what agents report about their sandboxes.
 
 `transitions.TRANSITIONS` says which state follows a report, and `_RULES` here what else happens.
 
@@ -19,29 +19,36 @@ from prism_control.state.commands import (
     Report,
     ReportSandboxes,
 )
+from prism_control.state.loss_handlers import is_meant_to_run, lose_sandbox, reschedule
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     LEASE_EXPIRED,
     LIMITS_NOT_HELD,
     NODE_DRAINED,
     PAUSE_FAILURES,
+    RESTARTING_STATES,
+    SAVING_STATES,
     DesiredState,
-    NodeRow,
-    NodeState,
     ObservedState,
-    OnNodeLoss,
     SandboxRow,
     SandboxState,
     SavedMemory,
-    is_moving,
-    is_restoring,
-    is_saving,
-    will_return,
+    starts_from_saved_copy,
 )
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.results import Applied
-from prism_control.state.saving_handlers import BEING_SAVED, copy_advice, fall_back_on_copy, rests
+from prism_control.state.saving_handlers import (
+    BEING_SAVED,
+    copy_advice,
+    is_saved_on_node,
+)
+from prism_control.state.specs import OnNodeLoss
 from prism_control.state.tables import Tables
-from prism_control.state.transitions import CAUSE_OF_REPORT, Cause, next_state
+from prism_control.state.transitions import (
+    CAUSE_OF_REPORT,
+    next_state,
+    state_after_preemption,
+)
 
 #: Reasons that a running sandbox has for some time.
 _PASSING: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
@@ -110,13 +117,14 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
             return
         # The control plane has lost the write that has resumed it, so its copy is outdated.
         woken = {"state": SandboxState.STARTING, "desired": DesiredState.RUNNING}
-        changes = woken if rests(row) else {}
+        changes = woken if is_saved_on_node(row) else {}
         row = tables.update_sandbox(row, start_count=report.start_count, saved=None, **changes)
     if report.state is ObservedState.SAVED and row.desired is DesiredState.STOPPED:
         report = replace(report, state=ObservedState.STOPPED)  # the node will drop the memory
     state = next_state(row.state, CAUSE_OF_REPORT[report.state])
     if state is None:
-        if is_saving(row) and _pause_failed(row, report) and report.start_count == row.start_count:
+        is_current = report.start_count == row.start_count
+        if row.state in SAVING_STATES and _pause_failed(row, report) and is_current:
             _save_failed(tables, row, report)
         return
     for fits, action in _RULES[_news(row, report, state)]:
@@ -143,14 +151,18 @@ class _News(enum.IntEnum):
 def _news(row: SandboxRow, report: Report, state: SandboxState) -> _News:
     if row.state is SandboxState.LOST:
         return _News.FOUND
-    if report.start_count < row.start_count and state is not SandboxState.DELETED:
+    if report.start_count < row.start_count and report.state is not ObservedState.DELETED:
         return _News.EARLIER_START
     if state is row.state and row.acknowledged and report.runtime in ("", row.runtime):
         return _News.SAME_STATE
-    return _News.ENDED if state in _ENDED else _News.CHANGED
+    return _News.ENDED if state in _ENDED or state is SandboxState.PENDING else _News.CHANGED
 
 
 # ── Conditions ───────────────────────────────────────────────────────────────────────────────────
+
+
+def _state_in(*states: SandboxState) -> _Condition:
+    return lambda row, report: row.state in states
 
 
 def _has_new_reason(row: SandboxRow, report: Report) -> bool:
@@ -167,21 +179,12 @@ def _pause_failed(row: SandboxRow, report: Report) -> bool:
 
 def _lease_expired(row: SandboxRow, report: Report) -> bool:
     """Return whether the node ends the sandbox so that another node may start it."""
-    return report.reason == LEASE_EXPIRED and row.spec.reschedules and _was_to_run(row)
+    return report.reason == LEASE_EXPIRED and row.spec.reschedules and is_meant_to_run(row)
 
 
 def _goes_back_after_reboot(row: SandboxRow, report: Report) -> bool:
     is_restored = row.spec.on_node_loss is OnNodeLoss.RESTORE
-    return report.reason == _NODE_REBOOTED and is_restored and _was_to_run(row)
-
-
-def _was_to_run(row: SandboxRow) -> bool:
-    """Return whether the policy RESCHEDULE applies: nobody has asked for the sandbox's end."""
-    return next_state(row.state, Cause.RESCHEDULE) is not None or (is_saving(row) and row.wakes)
-
-
-def _is_saving(row: SandboxRow, report: Report) -> bool:
-    return is_saving(row)
+    return report.reason == _NODE_REBOOTED and is_restored and is_meant_to_run(row)
 
 
 def _is_saved(row: SandboxRow, report: Report) -> bool:
@@ -191,20 +194,6 @@ def _is_saved(row: SandboxRow, report: Report) -> bool:
 def _is_still_saved(row: SandboxRow, report: Report) -> bool:
     """Return whether a node ends the doubt whether a sandbox has run since it was saved."""
     return _is_saved(row, report) and row.saved is not None and row.saved.may_have_run
-
-
-def _is_moving(row: SandboxRow, report: Report) -> bool:
-    return is_moving(row)
-
-
-def _will_return(row: SandboxRow, report: Report) -> bool:
-    return will_return(row)
-
-
-def _gave_way(row: SandboxRow, report: Report) -> bool:
-    """Return whether the sandbox has stopped for the cluster, and is to start again."""
-    returns = row.wakes if row.desired is DesiredState.SAVED else row.displaced_by != ""
-    return returns and report.state in (ObservedState.STOPPED, ObservedState.SAVED)
 
 
 # ── Actions. `state` is the next state by `transitions.TRANSITIONS`. ─────────────────────────────
@@ -250,14 +239,15 @@ def _record_state(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
 
 def _record_leaving(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Record that a sandbox stops for a drain or a preemption, and keep that explanation."""
-    reason = row.reason if is_moving(row) else report.reason or row.reason
+    is_rescheduled = state is SandboxState.STOPPING_TO_RESCHEDULE
+    reason = row.reason if is_rescheduled else report.reason or row.reason
     message = report.message or row.message
     _record_state(tables, row, replace(report, reason=reason, message=message), state)
 
 
 def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Record an end. The reason of a command, such as a TTL, stays unless the agent has one."""
-    has_failed = state is SandboxState.FAILED and _was_to_run(row)
+    has_failed = state is SandboxState.FAILED and is_meant_to_run(row)
     if has_failed and row.recovery and histories.needs_earlier_step(tables, row):
         reschedule(tables, row, SandboxState.PENDING, row.recovery.cause, row.recovery.message)
         return
@@ -270,7 +260,7 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
         message = f"its node {row.node_name!r} deleted it before the control plane was recovered"
         report = replace(report, reason=NODE_FORGOT, message=message)
     # If it could not go on from its copy, that copy is all that is left.
-    keeps_copy = is_restoring(row) and state is SandboxState.FAILED
+    keeps_copy = starts_from_saved_copy(row) and state is SandboxState.FAILED
     advice = copy_advice(row) if keeps_copy else ""
     tables.update_sandbox(
         row,
@@ -288,11 +278,11 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
 
 def _record_saved(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Record that the programs are saved. If they have not gone on, the agent says why."""
-    waits = _gave_way(row, report)
+    waits = state is SandboxState.QUEUED
     why = row.message.removesuffix(BEING_SAVED) if row.reason else ""
     tables.update_sandbox(
         row,
-        state=SandboxState.QUEUED if waits else state,
+        state=state,
         desired=DesiredState.SAVED,
         runtime=_runtime(row, report),
         reason=report.reason or (row.reason if waits else ""),
@@ -302,7 +292,6 @@ def _record_saved(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         displaced_by=row.displaced_by if waits else "",
         memory_format=intern(report.memory_format),
         saved=SavedMemory(),
-        wakes=waits,
     )
 
 
@@ -315,7 +304,8 @@ def _save_failed(tables: Tables, row: SandboxRow, report: Report) -> None:
     message = report.message[:_MESSAGE_LENGTH_MAX]
     if row.displaced_by:
         text = f"{row.preemption}; {message}, so its programs end"
-        tables.update_sandbox(row, desired=DesiredState.STOPPED, message=text, preemption=text)
+        state, desired = state_after_preemption(row.spec), DesiredState.STOPPED
+        tables.update_sandbox(row, state=state, desired=desired, message=text, preemption=text)
         return
     state = SandboxState.PAUSED if report.state is ObservedState.PAUSED else SandboxState.READY
     tables.update_sandbox(
@@ -327,11 +317,6 @@ def _save_failed(tables: Tables, row: SandboxRow, report: Report) -> None:
         # Otherwise the drain would try it again and again.
         memory_format="" if row.reason == NODE_DRAINED else row.memory_format,
     )
-
-
-def _queue(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
-    """Let a sandbox wait with its files until its node has room again."""
-    _record_end(tables, row, report, SandboxState.QUEUED)
 
 
 def _move(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
@@ -363,15 +348,16 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         return
     # Carry out commands from before the loss that the node has not received.
     must_end = row.desired in (DesiredState.STOPPED, DesiredState.SAVED)
-    if _gave_way(row, report):
+    stopping = _stopping_state(row)
+    if stopping in RESTARTING_STATES and state in (SandboxState.STOPPED, SandboxState.SAVED):
         state = SandboxState.QUEUED
     elif state is not SandboxState.DELETED:
         if not must_end and report.start_count < row.start_count:
             state = SandboxState.STARTING
         elif must_end and state not in _ENDED:
-            state = SandboxState.STOPPING
+            state = stopping
     is_ready = state is SandboxState.READY
-    is_ending = must_end and state is SandboxState.STOPPING
+    is_ending = must_end and state is stopping
     desired = row.desired if is_ending else _DESIRED_AFTER.get(state, row.desired)
     saved = row.saved if state is SandboxState.STARTING else None
     if _is_saved(row, report) and state in _ENDED:
@@ -386,10 +372,19 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
         reason=report.reason,
         message=report.message[:_MESSAGE_LENGTH_MAX],
         last_seen_ms=0,
+        state_before_loss=None,
         ready_ms=row.ready_ms or (tables.now_ms if is_ready else 0),
         end_ms=tables.now_ms if state in _ENDED else 0,
         acknowledged=True,
     )
+
+
+def _stopping_state(row: SandboxRow) -> SandboxState:
+    """Return the state in which a LOST sandbox stops, if its node has missed that command."""
+    if row.desired is not DesiredState.SAVED:
+        return state_after_preemption(row.spec) if row.displaced_by else SandboxState.STOPPING
+    was_to_go_on = row.state_before_loss in (SandboxState.SAVING_TO_QUEUE, SandboxState.QUEUED)
+    return SandboxState.SAVING_TO_QUEUE if was_to_go_on else SandboxState.SAVING
 
 
 def _runtime(row: SandboxRow, report: Report) -> str:
@@ -417,16 +412,15 @@ _RULES: Final[Mapping[_News, Sequence[tuple[_Condition | None, _Action]]]] = {
     _News.CHANGED: [
         # It starts elsewhere only after its end, so that there are never two running copies.
         (_lease_expired, _ignore),
-        (_is_saving, _ignore),
-        (_will_return, _record_leaving),
+        (_state_in(*SAVING_STATES), _ignore),
+        (_state_in(*RESTARTING_STATES), _record_leaving),
         (_OTHERWISE, _record_state),
     ],
     _News.ENDED: [
-        (_is_moving, _move),
+        (_state_in(SandboxState.STOPPING_TO_RESCHEDULE), _move),
         (_lease_expired, _start_elsewhere),
         (_goes_back_after_reboot, _go_back),
         (_is_saved, _record_saved),
-        (_gave_way, _queue),
         (_OTHERWISE, _record_end),
     ],
 }
@@ -457,58 +451,3 @@ def _handle_missing(tables: Tables, row: SandboxRow) -> None:
     elif row.acknowledged:
         message = f"its node {row.node_name!r} came back without it"
         lose_sandbox(tables, row, NODE_FORGOT, message, tables.now_ms)
-
-
-def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, seen_ms: int) -> None:
-    """Mark a sandbox that its node no longer has as LOST, or reschedule it."""
-    if is_moving(row):
-        reschedule(tables, row, SandboxState.PENDING, reason, message)
-        return
-    if fall_back_on_copy(tables, row, message):
-        return
-    if row.spec.reschedules and _was_to_run(row):
-        reschedule(tables, row, SandboxState.PENDING, reason, message)
-        return
-    state = next_state(row.state, Cause.LOSE)
-    if state is row.state:  # FAILED: it had already ended. Its files are lost with the node
-        tables.update_sandbox(row, node_id="")
-        return
-    deleted = state is SandboxState.DELETED
-    tables.update_sandbox(
-        row,
-        state=state,
-        # If the node returns with the sandbox, it continues in the desired state.
-        desired=DesiredState.DELETED if deleted else row.desired,
-        reason=row.reason if deleted else reason,
-        message=row.message if deleted else message + copy_advice(row),
-        last_seen_ms=row.last_seen_ms if deleted else seen_ms,
-        end_ms=tables.now_ms,
-    )
-
-
-def reschedule(
-    tables: Tables, row: SandboxRow, state: SandboxState, reason: str, message: str
-) -> None:
-    """Make a sandbox PENDING again, with the next generation."""
-    if row.spec.on_node_loss is OnNodeLoss.RESTORE:
-        row = histories.go_back(tables, row, reason, message)
-    elif row.restore is not None:  # it begins anew, so it has no files to keep
-        row = restores.adopt(tables, row, row.restore)
-    tables.update_sandbox(
-        row,
-        state=state,
-        desired=DesiredState.RUNNING,
-        generation=row.generation + 1,
-        start_count=1,
-        node_id="",
-        node_name="",
-        runtime="",
-        reason=reason,
-        interrupted_by=reason,
-        message=f"{message}; it waits to be placed again",
-        schedule_ms=0,
-        ready_ms=0,
-        acknowledged=False,
-        memory_format="",
-        saved=None,
-    )

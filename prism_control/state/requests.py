@@ -7,9 +7,9 @@ from collections import deque
 from typing import Final
 
 from prism_contract.limits import MIB
-from prism_control.state.model import Spec
 from prism_control.state.results import RequestRow
 from prism_control.state.sizes import spec_bytes
+from prism_control.state.specs import Spec
 
 #: Request ids are kept for this time, unless one of the following two limits is exceeded.
 REQUEST_KEPT_MS: Final = 3600 * 1000

@@ -8,8 +8,10 @@ from typing import ClassVar, Final, TypeAlias
 from msgspec import Struct
 
 from prism_contract import errors
-from prism_control.state.model import NodeRow, SandboxRow, Spec, new_sandbox
+from prism_control.state.model import SandboxRow, new_sandbox
+from prism_control.state.nodes import NodeRow
 from prism_control.state.projects import ProjectRow
+from prism_control.state.specs import Spec
 
 
 class RefusalKind(enum.IntEnum):

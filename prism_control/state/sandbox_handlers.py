@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_contract.limits import GRACE_S_DEFAULT, LABELS_MAX, MIB
+from prism_contract.limits import GRACE_S_DEFAULT
 from prism_control.state.commands import (
     CreateSandbox,
     DeleteSandbox,
@@ -20,31 +20,24 @@ from prism_control.state.commands import (
     ResumeSandbox,
     StartSandbox,
     StopSandbox,
-    UpdateSandbox,
 )
 from prism_control.state.model import (
     DATA_UNAVAILABLE,
     HOLDS_ALL_RESOURCES,
-    NO_RESOURCES,
     PAUSE_FAILURES,
+    RESTARTING_STATES,
+    SAVING_STATES,
     DesiredState,
-    KeptRoom,
-    NodeRow,
-    ResourceAmounts,
     Restore,
     SandboxRow,
     SandboxState,
-    Spec,
     has_saved_memory,
     is_placed,
-    is_restoring,
-    is_saving,
     is_waiting,
-    needed_resources,
     new_sandbox,
-    pairs,
-    will_return,
+    starts_from_saved_copy,
 )
+from prism_control.state.nodes import NodeRow
 from prism_control.state.placed import minus
 from prism_control.state.project_handlers import (
     check_isolation,
@@ -55,9 +48,15 @@ from prism_control.state.project_handlers import (
 )
 from prism_control.state.projects import NO_QUOTA, counted
 from prism_control.state.results import Applied, Ok, RefusalKind, Refused
-from prism_control.state.saving_handlers import about_to_run, begin_save, rests
+from prism_control.state.saving_handlers import about_to_run, begin_save, is_saved_on_node
 from prism_control.state.secret_handlers import check as check_secrets
 from prism_control.state.sizes import ROW_BYTES, spec_bytes
+from prism_control.state.specs import (
+    NO_RESOURCES,
+    KeptRoom,
+    ResourceAmounts,
+    needed_resources,
+)
 from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state
 from prism_control.state.volume_handlers import check_start, resolve
@@ -115,10 +114,11 @@ def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     """Delete a sandbox; immediately if it is not placed on a node."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
-        return _not_found(command.sandbox)
+        return not_found(command.sandbox)
     grace_ms = 0 if command.force else command.grace_ms
     # Of a sandbox that has not ended for good, the reason is the request.
-    is_over = _cleared_pause_failure(row) or will_return(row) or is_waiting(row) or is_saving(row)
+    is_interrupted = row.state in RESTARTING_STATES or row.state in SAVING_STATES
+    is_over = _cleared_pause_failure(row) or is_interrupted or is_waiting(row)
     reason, message = ("", "") if is_over else (row.reason, row.message)
     return Ok(remove(tables, row, grace_ms, reason, message))
 
@@ -127,17 +127,18 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     """Request that the processes of a sandbox are stopped."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
-        return _not_found(command.sandbox)
+        return not_found(command.sandbox)
     state = next_state(row.state, Cause.STOP)
     if state is None:
-        return _wrong_state(row, "stopped")
-    if is_restoring(row) or not is_placed(row):
+        return wrong_state(row, "stopped")
+    if starts_from_saved_copy(row) or not is_placed(row):
         text = f"sandbox {row.name!r} has lost its node: resume it, and stop it when it runs"
         return Refused(RefusalKind.WRONG_STATE, text, "sandbox")
     if (refused := _check_counted(tables, row, is_saved=False)) is not None:
         return refused
     # It does not start again by itself, and its saved programs are dropped.
-    if will_return(row) or row.state is SandboxState.QUEUED or row.desired is DesiredState.SAVED:
+    would_start = row.state in RESTARTING_STATES or row.state is SandboxState.QUEUED
+    if would_start or row.desired is DesiredState.SAVED:
         fresh = tables.update_sandbox(
             row,
             state=state,
@@ -166,14 +167,14 @@ def start(tables: Tables, command: StartSandbox) -> Ok | Refused:
     """Request that a STOPPED or SAVED sandbox is started again."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
-        return _not_found(command.sandbox)
+        return not_found(command.sandbox)
     return _start(tables, row, command.kept)
 
 
 def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refused:
     state = next_state(row.state, Cause.START)
     if state is None:
-        return _wrong_state(row, "started")
+        return wrong_state(row, "started")
     if state is row.state:  # it is QUEUED
         return Ok(row)
     # It was created before this region has learned of the project's isolation.
@@ -196,10 +197,7 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
             text = f"waits until it has left its node {row.node_name!r}, which is drained"
         elif row.saved is not None:
             text = "waits until a node has room"
-        queued = tables.update_sandbox(
-            row, state=SandboxState.QUEUED, reason="", message=text, wakes=True
-        )
-        return Ok(queued)
+        return Ok(tables.update_sandbox(row, state=SandboxState.QUEUED, reason="", message=text))
     return Ok(
         tables.update_sandbox(
             row,
@@ -218,10 +216,10 @@ def restore(tables: Tables, command: RestoreSandbox) -> Ok | Refused:
     """Request that a sandbox starts again with the files of a snapshot; see `restores`."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
-        return _not_found(command.sandbox)
+        return not_found(command.sandbox)
     state = next_state(row.state, Cause.RESTORE)
     if state is None or not is_placed(row):
-        return _wrong_state(row, "restored")
+        return wrong_state(row, "restored")
     saved = tables.catalogue.rows.get(command.pin)
     if saved is None or not saved.is_named or saved.owner != tables.image_owner(row.project):
         return Refused(RefusalKind.NOT_FOUND, "the snapshot was removed meanwhile", "snapshot")
@@ -294,117 +292,6 @@ def has_room(tables: Tables, node: NodeRow, need: ResourceAmounts) -> bool:
     )
 
 
-def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
-    """Change the labels, deadline, limits or network rules of a sandbox."""
-    row = tables.sandbox(command.sandbox, command.project)
-    if row is None or row.state is SandboxState.DELETED:
-        return _not_found(command.sandbox)
-    if row.state is SandboxState.DELETING:
-        return _wrong_state(row, "changed")
-    labels = dict(row.spec.labels)
-    labels.update(command.labels)
-    kept = pairs({key: value for key, value in labels.items() if value})
-    if len(kept) > LABELS_MAX:
-        return Refused(
-            RefusalKind.INVALID,
-            f"labels: sandbox {row.name!r} would have {len(kept)}; at most {LABELS_MAX}",
-            "labels",
-        )
-    expire_ms = tables.now_ms + command.ttl_ms if command.ttl_ms else row.expire_ms
-    spec = replace(row.spec, labels=kept)
-    if command.has_limits:
-        spec = resized(spec, command)
-        index = tables.project_indexes[row.project]
-        refused = (
-            _reservation_refusal(row, spec)
-            or _limits_refusal(tables, row, spec, command.kept)
-            or check_quota(
-                index.quota, tables.used_everywhere(row.project), row.project, spec, row.spec
-            )
-        )
-        if refused is not None:
-            return refused
-    if command.egress is not None:
-        if row.spec.egress is None:
-            text = "was created without access to other machines, and cannot get it later"
-            return Refused(RefusalKind.WRONG_STATE, f"sandbox {row.name!r} {text}", "network")
-        spec = replace(spec, egress=command.egress)
-    if spec == row.spec and expire_ms == row.expire_ms:
-        return Ok(row)
-    refused = check_row_bytes(tables, row.project, spec_bytes(spec) - spec_bytes(row.spec))
-    return refused or Ok(tables.update_sandbox(row, spec=tables.intern(spec), expire_ms=expire_ms))
-
-
-def resized(spec: Spec, command: UpdateSandbox) -> Spec:
-    """Return a spec with the limits of an update."""
-    return replace(
-        spec,
-        cpu_millicores=command.cpu_millicores or spec.cpu_millicores,
-        memory_bytes=command.memory_bytes or spec.memory_bytes,
-        # A disk cannot shrink. Quotas and moves rely on a limit that is not below its size.
-        disk_bytes=max(command.disk_bytes, spec.disk_bytes),
-        processes_max=command.processes_max or spec.processes_max,
-        reserved_cpu_millicores=command.reserved_cpu_millicores
-        or _at_most(spec.reserved_cpu_millicores, command.cpu_millicores),
-        reserved_memory_bytes=command.reserved_memory_bytes
-        or _at_most(spec.reserved_memory_bytes, command.memory_bytes),
-    )
-
-
-def _at_most(reserved: int | None, new_limit: int) -> int | None:
-    return min(reserved, new_limit) if reserved is not None and new_limit else reserved
-
-
-def _reservation_refusal(row: SandboxRow, spec: Spec) -> Refused | None:
-    """Return the refusal if `spec` reserves more than its limits allow to use; otherwise None."""
-    for what, field, reserved, limit in (
-        ("CPU", "reserved_cpu_millicores", spec.reserved_cpu_millicores, spec.cpu_millicores),
-        ("memory", "reserved_memory_bytes", spec.reserved_memory_bytes, spec.memory_bytes),
-    ):
-        if reserved is not None and reserved > limit:
-            return Refused(
-                RefusalKind.INVALID,
-                f"limits.{field}: sandbox {row.name!r} cannot reserve {_amount(what, reserved)} "
-                f"with a {what} limit of {_amount(what, limit)}: raise the limit too",
-                f"limits.{field}",
-            )
-    return None
-
-
-def _limits_refusal(
-    tables: Tables, row: SandboxRow, spec: Spec, kept: KeptRoom | None
-) -> Refused | None:
-    """Return why a sandbox cannot get the limits of `spec`; None if it can.
-
-    The limits of a sandbox that waits for a place cannot change, because the scheduler may be
-    placing it.
-    """
-    node = tables.nodes.get(row.node_id)
-    may_change = HOLDS_ALL_RESOURCES[row.state] or row.state is SandboxState.STOPPED
-    if not may_change or node is None or row.saved is not None or is_saving(row):
-        return _wrong_state(row, "given other limits")
-    # Only limits that increase count: the node may have returned with less than is allocated.
-    more = minus(needed_resources(spec), needed_resources(row.spec))
-    unused, free = tables.placed.free(node), tables.placed.free(node, kept)
-    if row.state is SandboxState.STOPPED:  # it takes the rest when it starts
-        free = replace(unused, disk_bytes=free.disk_bytes)
-    for what, added, left, with_kept in (
-        ("CPU", more.cpu_millicores, free.cpu_millicores, unused.cpu_millicores),
-        ("memory", more.memory_bytes, free.memory_bytes, unused.memory_bytes),
-        ("disk", more.disk_bytes, free.disk_bytes, unused.disk_bytes),
-    ):
-        if added > left:
-            text = f"{_amount(what, added)} more of {what}: {_amount(what, left)} is free"
-            if added <= with_kept:
-                text += ", and the rest is kept for other sandboxes: try again in a few minutes"
-            return Refused(RefusalKind.NO_CAPACITY, f"node {node.name!r} has no room for {text}")
-    return None
-
-
-def _amount(what: str, value: int) -> str:
-    return f"{value}m" if what == "CPU" else f"{value // MIB} MiB"
-
-
 def pause(tables: Tables, command: PauseSandbox) -> Ok | Refused:
     """Request that the processes of a sandbox are frozen or saved. The node reports the result."""
     row = tables.sandbox(command.sandbox, command.project)
@@ -415,11 +302,12 @@ def pause(tables: Tables, command: PauseSandbox) -> Ok | Refused:
 
 def _pause_to_disk(tables: Tables, row: SandboxRow) -> Ok | Refused:
     if row.state is SandboxState.DELETED:
-        return _not_found(row.id)
+        return not_found(row.id)
     if row.state is SandboxState.SAVED:
         return Ok(row)
-    if not (next_state(row.state, Cause.SAVE) or is_saving(row) or rests(row)):
-        return _wrong_state(row, "paused")
+    state = next_state(row.state, Cause.SAVE)
+    if state is None or (row.state is SandboxState.QUEUED and not is_saved_on_node(row)):
+        return wrong_state(row, "paused")
     if not row.memory_format:
         text = (
             f"the programs of sandbox {row.name!r} cannot be saved: that needs the runtime vm, no "
@@ -429,22 +317,22 @@ def _pause_to_disk(tables: Tables, row: SandboxRow) -> Ok | Refused:
         return Refused(RefusalKind.WRONG_STATE, text, "to_disk")
     if (refused := _check_counted(tables, row, is_saved=True)) is not None:
         return refused
-    if is_saving(row):
-        return Ok(tables.update_sandbox(row, wakes=False) if row.wakes else row)
-    if rests(row):  # it stops waiting for a place
+    if row.state in SAVING_STATES:
+        return Ok(row if state is row.state else tables.update_sandbox(row, state=state))
+    if row.state is SandboxState.QUEUED:  # it stops waiting for a place
         cleared = dict.fromkeys(("reason", "message", "displaced_by", "claimed_node_id"), "")
-        saved = SandboxState.SAVED
-        return Ok(tables.update_sandbox(row, state=saved, wakes=False, placement=(), **cleared))
+        return Ok(tables.update_sandbox(row, state=state, placement=(), **cleared))
     return Ok(
-        begin_save(tables, row, wakes=False, reason="", message="its programs are being saved")
+        begin_save(tables, row, Cause.SAVE, reason="", message="its programs are being saved")
     )
 
 
 def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
     """Request that the frozen or saved processes of a sandbox go on."""
     row = tables.sandbox(command.sandbox, command.project)
-    if row is not None and is_saving(row):
-        return Ok(row if row.wakes else tables.update_sandbox(row, wakes=True))
+    if row is not None and row.state in SAVING_STATES:
+        state = next_state(row.state, Cause.RESUME)
+        return Ok(row if state is row.state else tables.update_sandbox(row, state=state))
     if row is not None and row.state is SandboxState.SAVED:
         return _start(tables, row, command.kept)
     if row is not None and has_saved_memory(row):  # it is about to go on
@@ -461,10 +349,10 @@ def _set_desired(
 ) -> Ok | Refused:
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
-        return _not_found(command.sandbox)
+        return not_found(command.sandbox)
     state = next_state(row.state, cause)
     if state is None:
-        return _wrong_state(row, what)
+        return wrong_state(row, what)
     if row.desired is desired:
         return Ok(row)
     return Ok(
@@ -540,13 +428,15 @@ def _require_next_state(row: SandboxRow, cause: Cause) -> SandboxState:
     return state
 
 
-def _not_found(reference: str) -> Refused:
+def not_found(reference: str) -> Refused:
+    """Return the refusal for a sandbox that does not exist."""
     return Refused(RefusalKind.NOT_FOUND, f"no sandbox {reference!r}", "sandbox")
 
 
-def _wrong_state(row: SandboxRow, what: str) -> Refused:
+def wrong_state(row: SandboxRow, what: str) -> Refused:
+    """Return the refusal for a sandbox that cannot be `what`, such as "paused", in its state."""
     return Refused(
         RefusalKind.WRONG_STATE,
-        f"sandbox {row.name!r} is {row.state.name} and cannot be {what}",
+        f"sandbox {row.name!r} is {row.state.public.name} and cannot be {what}",
         "sandbox",
     )

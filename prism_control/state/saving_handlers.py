@@ -12,30 +12,27 @@ from msgspec.structs import replace
 from prism_control.state import catalogue_handlers
 from prism_control.state.model import (
     DesiredState,
-    NodeRow,
-    NodeState,
     SandboxRow,
     SandboxState,
     SavedMemory,
     is_placed,
-    is_restoring,
-    object_store_of,
-    offers,
+    starts_from_saved_copy,
 )
+from prism_control.state.nodes import NodeRow, NodeState, object_store_of, offers
 from prism_control.state.results import Applied, RefusalKind, Refused, Result
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
 from prism_control.state.tables import Tables
+from prism_control.state.transitions import TRANSITIONS, Cause
 from prism_daemon_base.capabilities import Capability
 
 #: End of the message of a sandbox that is saved for a drain or a preemption.
 BEING_SAVED: Final = "; its programs are being saved"
 
 
-def begin_save(tables: Tables, row: SandboxRow, *, wakes: bool, **changes: object) -> SandboxRow:
-    """Let the node of a sandbox save its programs. `wakes`: they go on as soon as they can."""
-    return tables.update_sandbox(
-        row, state=SandboxState.STOPPING, desired=DesiredState.SAVED, wakes=wakes, **changes
-    )
+def begin_save(tables: Tables, row: SandboxRow, cause: Cause, **changes: object) -> SandboxRow:
+    """Let the node of a sandbox save its programs."""
+    state = TRANSITIONS[row.state][cause]
+    return tables.update_sandbox(row, state=state, desired=DesiredState.SAVED, **changes)
 
 
 def about_to_run(row: SandboxRow) -> SavedMemory | None:
@@ -43,7 +40,7 @@ def about_to_run(row: SandboxRow) -> SavedMemory | None:
     return None if row.saved is None else replace(row.saved, may_have_run=True)
 
 
-def rests(row: SandboxRow) -> bool:
+def is_saved_on_node(row: SandboxRow) -> bool:
     """Return whether the programs of a sandbox are saved on its node, which does not start it."""
     is_idle = row.state is SandboxState.SAVED or row.state is SandboxState.QUEUED
     return is_idle and row.saved is not None and is_placed(row)
@@ -53,7 +50,7 @@ def put_copy(tables: Tables, command: PutCopy) -> Result:
     """Record a snapshot as the copy of a saved sandbox."""
     row = tables.sandboxes.get(command.sandbox_id)
     wanted = command.generation, command.start_count
-    saved = row.saved if row is not None and rests(row) else None
+    saved = row.saved if row is not None and is_saved_on_node(row) else None
     if row is None or saved is None or (row.generation, row.start_count) != wanted:
         return Refused(RefusalKind.WRONG_STATE, "the sandbox is not saved any more")
 
@@ -88,7 +85,7 @@ def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
 
     The node cannot start it afterwards, because only the leader's word starts a saved sandbox.
     """
-    if row.saved is None or row.saved.may_have_run or not rests(row):
+    if row.saved is None or row.saved.may_have_run or not is_saved_on_node(row):
         return False
     if not _is_elsewhere(tables, row.saved.copy, row.node_id):
         return False
@@ -138,4 +135,8 @@ def copy_advice(row: SandboxRow) -> str:
 def can_be_saved(row: SandboxRow, node: NodeRow) -> bool:
     """Return whether the cluster saves the programs of a sandbox that must leave its place."""
     # They could not leave a node that moves no disks.
-    return bool(row.memory_format) and not is_restoring(row) and offers(node, Capability.VOLUMES)
+    return (
+        bool(row.memory_format)
+        and not starts_from_saved_copy(row)
+        and offers(node, Capability.VOLUMES)
+    )

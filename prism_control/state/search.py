@@ -7,7 +7,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from prism_control.state.model import SandboxRow, SandboxState, Spec
+from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.specs import Spec
 
 #: A page ends after it has read this number of rows. This takes some milliseconds, in which the
 #: event loop is blocked.

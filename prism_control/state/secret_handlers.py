@@ -10,10 +10,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin
-from prism_control.state.model import SandboxState, Spec, plain_name
+from prism_control.state.model import SandboxState
 from prism_control.state.project_handlers import no_project
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
+from prism_control.state.specs import Spec, plain_name
 from prism_control.state.tables import Tables
 
 #: Secrets of one project. Each takes up to 43 KiB of memory on each control node.

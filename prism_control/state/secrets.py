@@ -1,4 +1,4 @@
-"""The row of a secret, and the commands that change secrets.
+"""The rows of secrets and of registry logins, and the commands that change secrets.
 
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """
@@ -74,3 +74,22 @@ class ReencryptSecret(Struct, frozen=True, array_like=True, gc=False, tag=27):
     registry: str
     update_ms: int
     value: str
+
+
+class RegistryLogin(Struct, frozen=True, array_like=True, gc=False):
+    """The credentials for an image registry, with which all nodes pull images.
+
+    Attributes:
+        registry: Its address, as HOST or HOST:PORT.
+        project: The project that has this login; empty: the cluster.
+    """
+
+    registry: str
+    username: str
+    password: str
+    create_ms: int = 0
+    project: str = ""
+
+    def __repr__(self) -> str:
+        """Return a text without the password, because it can get into a log."""
+        return f"RegistryLogin({self.registry!r}, {self.username!r}, {self.project!r})"

@@ -6,7 +6,7 @@ from typing import Final
 
 from msgspec import msgpack
 
-from prism_control.state.model import Spec
+from prism_control.state.specs import Spec
 
 #: A row with its indexes, without its spec.
 ROW_BYTES: Final = 2048

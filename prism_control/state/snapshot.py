@@ -22,21 +22,16 @@ from msgspec.structs import force_setattr, replace
 from prism_contract.errors import PrismError
 from prism_control.state.commands import VERSION
 from prism_control.state.joining import Admission, JoinToken
-from prism_control.state.model import (
-    NodeRow,
-    Original,
-    PlacementRefusal,
-    RegistryLogin,
-    SandboxRow,
-    Spec,
-)
+from prism_control.state.model import PlacementRefusal, SandboxRow
 from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
+from prism_control.state.nodes import NodeRow, Original
 from prism_control.state.objects import Lease, NodeReport, SavedRow, Series
 from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.results import Created, RequestRow
-from prism_control.state.secrets import SecretRow
+from prism_control.state.secrets import RegistryLogin, SecretRow
+from prism_control.state.specs import Spec
 from prism_control.state.stored import Folder, StoredCopy
 from prism_control.state.tokens import AccessState
 from prism_control.state.usage import NodeTotals, UsageRow

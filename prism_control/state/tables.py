@@ -36,30 +36,24 @@ from prism_control.state.events import (
 from prism_control.state.joining import JoinTable
 from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
-    NO_ORIGINALS,
-    NodeRow,
-    NodeState,
-    Original,
-    Originals,
-    RegistryLogin,
     SandboxRow,
     SandboxState,
-    Spec,
     holds_all_resources,
     is_placed,
-    may_begin_anew,
     pins_of,
 )
 from prism_control.state.moves import MoveRow, is_at_rest
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
+from prism_control.state.nodes import NO_ORIGINALS, NodeRow, NodeState, Original, Originals
 from prism_control.state.placed import PlacedSandboxes
 from prism_control.state.projects import ProjectAmounts, ProjectIndex, ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
 from prism_control.state.requests import RequestTable
 from prism_control.state.search import CreationOrder, SandboxFilter
-from prism_control.state.secrets import SecretRow
+from prism_control.state.secrets import RegistryLogin, SecretRow
 from prism_control.state.sizes import ROW_BYTES, spec_bytes
 from prism_control.state.snapshot import SnapshotView
+from prism_control.state.specs import Spec, may_be_rescheduled
 from prism_control.state.tokens import OPERATOR, TokenRow, TokenTable
 from prism_control.state.usage import UsageTable
 from prism_control.state.volumes import VolumeRow
@@ -288,6 +282,8 @@ class Tables:
     def update_sandbox(self, row: SandboxRow, **changes: object) -> SandboxRow:
         """Change fields of a row, and give it the next revision."""
         fresh = replace(row, revision=self.revision + 1, **changes)
+        if row.wait_reason and fresh.message != row.message and "wait_reason" not in changes:
+            fresh = replace(fresh, wait_reason="")  # it belongs to the scheduler's message
         has_others = row.saved or fresh.saved or row.restore or fresh.restore
         if fresh.pin or has_others or fresh.spec.image_mounts:
             fresh = self._update_pins(row, fresh)
@@ -327,7 +323,7 @@ class Tables:
         The node keeps that data for it from then on, whatever happens to the snapshot.
         """
         snapshot = self.catalogue.rows.get(row.pin)
-        if snapshot is None or not snapshot.is_snapshot or may_begin_anew(row.spec):
+        if snapshot is None or not snapshot.is_snapshot or may_be_rescheduled(row.spec):
             return False
         is_maker = snapshot.node_id == row.node_id and row.pin in self.catalogue.awaited
         has_all = is_maker or row.node_id in self.catalogue.holders(snapshot)

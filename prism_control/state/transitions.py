@@ -1,12 +1,18 @@
-"""The transition table of sandboxes. A transition that is not in the table is not possible."""
+"""The transition table of sandboxes. A command or a report that is not in the table is refused.
+
+In a few cases the next state also depends on other fields, and the handler decides: a start without
+room on the node (QUEUED), a save that has failed, a saved sandbox that has only its copy left, and
+a LOST sandbox that had been told to stop or to start.
+"""
 
 from __future__ import annotations
 
 import enum
-from types import MappingProxyType
+from collections.abc import Mapping
 from typing import Final
 
 from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.specs import OnPreemption, Spec
 
 
 class Cause(enum.IntEnum):
@@ -41,8 +47,14 @@ class Cause(enum.IntEnum):
     SAVE = enum.auto()
     #: A user has requested a resume.
     RESUME = enum.auto()
-    #: A sandbox with a higher priority takes its place.
+    #: A sandbox with a higher priority takes its place. It keeps its files.
     PREEMPT = enum.auto()
+    #: A preemption or a drain ends it, so that it is placed again without its files.
+    EVICT = enum.auto()
+    #: A preemption or a drain saves its programs, which are to go on.
+    EVICT_AND_SAVE = enum.auto()
+    #: A preemption or a drain saves its programs, which a user has paused.
+    EVICT_AND_SAVE_PAUSED = enum.auto()
     #: A user has requested the files of a snapshot.
     RESTORE = enum.auto()
 
@@ -50,141 +62,103 @@ class Cause(enum.IntEnum):
 _S = SandboxState
 _C = Cause
 
-#: A transition to the same state means that the command or report is valid but changes nothing. A
-#: STOPPING or DELETING sandbox ignores reports of its earlier states, because the agent sent them
-#: before it received the command. A LOST sandbox can only be deleted, or recovered when its node
-#: returns with it.
-TRANSITIONS: Final = MappingProxyType(
-    {
-        (_S.PENDING, _C.PLACE): _S.SCHEDULED,
-        (_S.PENDING, _C.REMOVE): _S.DELETED,
-        #
-        (_S.SCHEDULED, _C.STOP): _S.STOPPING,
-        (_S.SCHEDULED, _C.DELETE): _S.DELETING,
-        (_S.SCHEDULED, _C.LOSE): _S.LOST,
-        (_S.SCHEDULED, _C.RESCHEDULE): _S.PENDING,
-        (_S.SCHEDULED, _C.REPORT_STARTING): _S.STARTING,
-        (_S.SCHEDULED, _C.REPORT_READY): _S.READY,
-        (_S.SCHEDULED, _C.REPORT_PAUSED): _S.PAUSED,
-        (_S.SCHEDULED, _C.REPORT_STOPPING): _S.STOPPING,
-        (_S.SCHEDULED, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.SCHEDULED, _C.REPORT_SAVED): _S.SAVED,
-        (_S.SCHEDULED, _C.REPORT_FAILED): _S.FAILED,
-        (_S.SCHEDULED, _C.REPORT_DELETED): _S.DELETED,
-        (_S.SCHEDULED, _C.PREEMPT): _S.STOPPING,
-        #
-        (_S.STARTING, _C.PREEMPT): _S.STOPPING,
-        (_S.STARTING, _C.STOP): _S.STOPPING,
-        (_S.STARTING, _C.DELETE): _S.DELETING,
-        (_S.STARTING, _C.LOSE): _S.LOST,
-        (_S.STARTING, _C.RESCHEDULE): _S.PENDING,
-        (_S.STARTING, _C.REPORT_STARTING): _S.STARTING,
-        (_S.STARTING, _C.REPORT_READY): _S.READY,
-        (_S.STARTING, _C.REPORT_PAUSED): _S.PAUSED,
-        (_S.STARTING, _C.REPORT_STOPPING): _S.STOPPING,
-        (_S.STARTING, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.STARTING, _C.REPORT_SAVED): _S.SAVED,
-        (_S.STARTING, _C.REPORT_FAILED): _S.FAILED,
-        (_S.STARTING, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.READY, _C.PREEMPT): _S.STOPPING,
-        (_S.READY, _C.RESTORE): _S.STARTING,
-        (_S.READY, _C.STOP): _S.STOPPING,
-        (_S.READY, _C.SAVE): _S.STOPPING,
-        (_S.READY, _C.DELETE): _S.DELETING,
-        (_S.READY, _C.LOSE): _S.LOST,
-        (_S.READY, _C.RESCHEDULE): _S.PENDING,
-        # The state changes only when the node reports that the processes are frozen or thawed.
-        (_S.READY, _C.PAUSE): _S.READY,
-        (_S.READY, _C.RESUME): _S.READY,
-        (_S.READY, _C.REPORT_READY): _S.READY,
-        (_S.READY, _C.REPORT_PAUSED): _S.PAUSED,
-        (_S.READY, _C.REPORT_STOPPING): _S.STOPPING,
-        (_S.READY, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.READY, _C.REPORT_SAVED): _S.SAVED,
-        (_S.READY, _C.REPORT_FAILED): _S.FAILED,
-        (_S.READY, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.PAUSED, _C.PAUSE): _S.PAUSED,
-        (_S.PAUSED, _C.RESUME): _S.PAUSED,
-        (_S.PAUSED, _C.REPORT_READY): _S.READY,
-        (_S.PAUSED, _C.REPORT_PAUSED): _S.PAUSED,
-        (_S.PAUSED, _C.PREEMPT): _S.STOPPING,
-        (_S.PAUSED, _C.RESTORE): _S.STARTING,
-        (_S.PAUSED, _C.STOP): _S.STOPPING,
-        (_S.PAUSED, _C.SAVE): _S.STOPPING,
-        (_S.PAUSED, _C.DELETE): _S.DELETING,
-        (_S.PAUSED, _C.LOSE): _S.LOST,
-        (_S.PAUSED, _C.RESCHEDULE): _S.PENDING,
-        (_S.PAUSED, _C.REPORT_STOPPING): _S.STOPPING,
-        (_S.PAUSED, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.PAUSED, _C.REPORT_SAVED): _S.SAVED,
-        (_S.PAUSED, _C.REPORT_FAILED): _S.FAILED,
-        (_S.PAUSED, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.STOPPING, _C.STOP): _S.STOPPING,
-        (_S.STOPPING, _C.DELETE): _S.DELETING,
-        (_S.STOPPING, _C.LOSE): _S.LOST,
-        (_S.STOPPING, _C.REPORT_STOPPING): _S.STOPPING,
-        (_S.STOPPING, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.STOPPING, _C.REPORT_SAVED): _S.SAVED,
-        (_S.STOPPING, _C.REPORT_FAILED): _S.FAILED,
-        (_S.STOPPING, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.STOPPED, _C.STOP): _S.STOPPED,
-        (_S.STOPPED, _C.START): _S.STARTING,
-        (_S.STOPPED, _C.RESTORE): _S.STARTING,
-        (_S.STOPPED, _C.DELETE): _S.DELETING,
-        (_S.STOPPED, _C.LOSE): _S.LOST,
-        (_S.STOPPED, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.STOPPED, _C.REPORT_FAILED): _S.FAILED,
-        (_S.STOPPED, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.QUEUED, _C.PLACE): _S.STARTING,
-        (_S.QUEUED, _C.START): _S.QUEUED,
-        (_S.QUEUED, _C.STOP): _S.STOPPED,
-        (_S.QUEUED, _C.DELETE): _S.DELETING,
-        (_S.QUEUED, _C.LOSE): _S.LOST,
-        (_S.QUEUED, _C.RESCHEDULE): _S.PENDING,
-        (_S.QUEUED, _C.REPORT_STOPPED): _S.QUEUED,
-        (_S.QUEUED, _C.REPORT_SAVED): _S.QUEUED,
-        (_S.QUEUED, _C.REPORT_FAILED): _S.FAILED,
-        (_S.QUEUED, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.SAVED, _C.SAVE): _S.SAVED,
-        (_S.SAVED, _C.START): _S.STARTING,
-        (_S.SAVED, _C.STOP): _S.STOPPED,
-        (_S.SAVED, _C.RESTORE): _S.STARTING,
-        (_S.SAVED, _C.DELETE): _S.DELETING,
-        (_S.SAVED, _C.REMOVE): _S.DELETED,
-        (_S.SAVED, _C.LOSE): _S.LOST,
-        (_S.SAVED, _C.REPORT_SAVED): _S.SAVED,
-        (_S.SAVED, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.SAVED, _C.REPORT_FAILED): _S.FAILED,
-        (_S.SAVED, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.FAILED, _C.DELETE): _S.DELETING,
-        (_S.FAILED, _C.REMOVE): _S.DELETED,
-        (_S.FAILED, _C.LOSE): _S.FAILED,
-        (_S.FAILED, _C.REPORT_FAILED): _S.FAILED,
-        (_S.FAILED, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.LOST, _C.REMOVE): _S.DELETED,
-        (_S.LOST, _C.REPORT_STARTING): _S.STARTING,
-        (_S.LOST, _C.REPORT_READY): _S.READY,
-        (_S.LOST, _C.REPORT_PAUSED): _S.PAUSED,
-        (_S.LOST, _C.REPORT_STOPPING): _S.STOPPING,
-        (_S.LOST, _C.REPORT_STOPPED): _S.STOPPED,
-        (_S.LOST, _C.REPORT_SAVED): _S.SAVED,
-        (_S.LOST, _C.REPORT_FAILED): _S.FAILED,
-        (_S.LOST, _C.REPORT_DELETED): _S.DELETED,
-        #
-        (_S.DELETING, _C.DELETE): _S.DELETING,
-        (_S.DELETING, _C.LOSE): _S.DELETED,
-        (_S.DELETING, _C.REPORT_DELETED): _S.DELETED,
-    }
-)
+# Groups of transitions that several states share.
 
+#: The sandbox is on a node.
+_ON_NODE: Final = {_C.DELETE: _S.DELETING, _C.LOSE: _S.LOST, _C.REPORT_DELETED: _S.DELETED}
+#: The node reports that the sandbox has no processes any more.
+_ENDS: Final = {
+    _C.REPORT_STOPPED: _S.STOPPED,
+    _C.REPORT_SAVED: _S.SAVED,
+    _C.REPORT_FAILED: _S.FAILED,
+}
+#: The same for a sandbox that is to start again with its files.
+_ENDS_TO_QUEUE: Final = _ENDS | {_C.REPORT_STOPPED: _S.QUEUED, _C.REPORT_SAVED: _S.QUEUED}
+#: The node reports that the sandbox has processes.
+_RUNS: Final = {
+    _C.REPORT_READY: _S.READY,
+    _C.REPORT_PAUSED: _S.PAUSED,
+    _C.REPORT_STOPPING: _S.STOPPING,
+}
+#: The sandbox is to run on its node.
+_ACTIVE: Final = {
+    **_ON_NODE,
+    **_RUNS,
+    **_ENDS,
+    _C.STOP: _S.STOPPING,
+    _C.RESCHEDULE: _S.PENDING,
+    _C.PREEMPT: _S.STOPPING_TO_QUEUE,
+    _C.EVICT: _S.STOPPING_TO_RESCHEDULE,
+    _C.EVICT_AND_SAVE: _S.SAVING_TO_QUEUE,
+    _C.EVICT_AND_SAVE_PAUSED: _S.SAVING,
+}
+_STARTED: Final = _ACTIVE | {_C.RESTORE: _S.STARTING, _C.SAVE: _S.SAVING}
+#: The node is stopping the sandbox. After a user's stop, it does not start again by itself.
+_STOPS: Final = _ON_NODE | _ENDS | {_C.STOP: _S.STOPPING}
+_SAVES: Final = _STOPS | {_C.SAVE: _S.SAVING, _C.RESUME: _S.SAVING_TO_QUEUE}
+
+#: The next state, by state and cause. A transition to the same state means that the command or
+#: report is valid but changes nothing. A sandbox that is stopping or DELETING ignores reports of
+#: its earlier states, because the agent sent them before it received the command. A LOST sandbox
+#: can only be deleted, or recovered when its node returns with it.
+TRANSITIONS: Final[Mapping[SandboxState, Mapping[Cause, SandboxState]]] = {
+    _S.PENDING: {_C.PLACE: _S.SCHEDULED, _C.REMOVE: _S.DELETED},
+    _S.SCHEDULED: {**_ACTIVE, _C.REPORT_STARTING: _S.STARTING},
+    _S.STARTING: {**_ACTIVE, _C.REPORT_STARTING: _S.STARTING},
+    # The state changes only when the node reports that the processes are frozen or thawed.
+    _S.READY: {**_STARTED, _C.PAUSE: _S.READY, _C.RESUME: _S.READY},
+    _S.PAUSED: {**_STARTED, _C.PAUSE: _S.PAUSED, _C.RESUME: _S.PAUSED},
+    _S.STOPPING: {**_STOPS, _C.REPORT_STOPPING: _S.STOPPING},
+    _S.STOPPING_TO_QUEUE: {**_STOPS, **_ENDS_TO_QUEUE, _C.REPORT_STOPPING: _S.STOPPING_TO_QUEUE},
+    _S.STOPPING_TO_RESCHEDULE: {
+        **_STOPS,
+        **dict.fromkeys((*_ENDS, _C.REPORT_DELETED, _C.LOSE), _S.PENDING),
+        _C.REPORT_STOPPING: _S.STOPPING_TO_RESCHEDULE,
+    },
+    _S.SAVING: {**_SAVES, _C.REPORT_STOPPING: _S.SAVING},
+    _S.SAVING_TO_QUEUE: {
+        **_SAVES,
+        **_ENDS_TO_QUEUE,
+        _C.REPORT_STOPPING: _S.SAVING_TO_QUEUE,
+        _C.RESCHEDULE: _S.PENDING,
+    },
+    _S.STOPPED: {
+        **_ON_NODE,
+        _C.STOP: _S.STOPPED,
+        _C.START: _S.STARTING,
+        _C.RESTORE: _S.STARTING,
+        _C.REPORT_STOPPED: _S.STOPPED,
+        _C.REPORT_FAILED: _S.FAILED,
+    },
+    _S.QUEUED: {
+        **_ON_NODE,
+        **_ENDS_TO_QUEUE,
+        _C.PLACE: _S.STARTING,
+        _C.START: _S.QUEUED,
+        _C.STOP: _S.STOPPED,
+        _C.SAVE: _S.SAVED,  # only if its programs are saved
+        _C.RESCHEDULE: _S.PENDING,
+    },
+    _S.SAVED: {
+        **_ON_NODE,
+        **_ENDS,
+        _C.SAVE: _S.SAVED,
+        _C.START: _S.STARTING,
+        _C.STOP: _S.STOPPED,
+        _C.RESTORE: _S.STARTING,
+        _C.REMOVE: _S.DELETED,
+    },
+    _S.FAILED: {**_ON_NODE, _C.LOSE: _S.FAILED, _C.REMOVE: _S.DELETED, _C.REPORT_FAILED: _S.FAILED},
+    _S.LOST: {
+        **_RUNS,
+        **_ENDS,
+        _C.REPORT_STARTING: _S.STARTING,
+        _C.REPORT_DELETED: _S.DELETED,
+        _C.REMOVE: _S.DELETED,
+    },
+    _S.DELETING: {**_ON_NODE, _C.LOSE: _S.DELETED},
+    _S.DELETED: {},
+}
 
 CAUSE_OF_REPORT: Final[dict[ObservedState, Cause]] = {
     ObservedState.STARTING: Cause.REPORT_STARTING,
@@ -200,4 +174,10 @@ CAUSE_OF_REPORT: Final[dict[ObservedState, Cause]] = {
 
 def next_state(state: SandboxState, cause: Cause) -> SandboxState | None:
     """Return the state after a transition; None if the table does not have it."""
-    return TRANSITIONS.get((state, cause))
+    return TRANSITIONS[state].get(cause)
+
+
+def state_after_preemption(spec: Spec) -> SandboxState:
+    """Return the state of a preempted sandbox while its processes end without being saved."""
+    cause = Cause.EVICT if spec.on_preemption is OnPreemption.REQUEUE else Cause.PREEMPT
+    return TRANSITIONS[SandboxState.READY][cause]

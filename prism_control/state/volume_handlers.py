@@ -12,20 +12,20 @@ from msgspec.structs import replace
 
 from prism_contract.limits import project_limit
 from prism_contract.names import HOST_IMAGE
-from prism_control.state.model import (
+from prism_control.state.model import SandboxRow
+from prism_control.state.nodes import NodeRow
+from prism_control.state.only_copies import is_build_cache
+from prism_control.state.project_handlers import format_amount, no_project, over_quota
+from prism_control.state.projects import NO_QUOTA, ProjectIndex
+from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.specs import (
     Egress,
-    NodeRow,
     OnNodeLoss,
-    SandboxRow,
     Spec,
     VolumeMount,
     needed_resources,
     plain_name,
 )
-from prism_control.state.only_copies import is_build_cache
-from prism_control.state.project_handlers import format_amount, no_project, over_quota
-from prism_control.state.projects import NO_QUOTA, ProjectIndex
-from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.tables import Tables
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
 from prism_daemon_base.isolation import overhead_bytes

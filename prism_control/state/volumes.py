@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from prism_control.state.model import Spec
+from prism_control.state.specs import Spec
 
 
 class VolumeRow(Struct, frozen=True, array_like=True, gc=False):

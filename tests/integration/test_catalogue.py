@@ -84,7 +84,7 @@ class Cluster:
             found = self.control.call("GetSnapshot", name=image.removeprefix("snapshot://"))
         else:
             found = self.control.call("GetImage", image=image)
-        names = [copy.node_name for copy in found.copies if not copy.is_away]
+        names = [copy.node_name for copy in found.copies if not copy.is_unreachable]
         return names if len(names) == found.redundancy.reachable else []
 
     async def version(self, image: str, node: str) -> str:
@@ -168,7 +168,7 @@ async def test_lists_show_what_is_on_a_node_that_is_away(tmp_path: Path) -> None
         for command in ("image ls", f"image info {BASE}", "snapshot ls", "snapshot info ready"):
             said = cluster.run(command)
             assert "none reachable" in said
-            assert "one (away)" in said
+            assert "one (unreachable)" in said
         assert "none reachable" in cluster.run("volume ls")
         (snapshot,) = await cluster.prism.snapshots.list()
         assert (snapshot.copies, snapshot.copies_wanted) == (0, 2)

@@ -20,7 +20,8 @@ from typing import TYPE_CHECKING, Any, Final
 from prism_control.scheduler.core import Scheduler
 from prism_control.state import commands as c
 from prism_control.state.machine import Machine
-from prism_control.state.model import ObservedState, ResourceAmounts, SandboxState, Spec
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.specs import ResourceAmounts, Spec
 from tests.unit.control.state.builders import register
 
 if TYPE_CHECKING:

@@ -18,7 +18,6 @@ from typing import Final, NamedTuple, Protocol
 from prism_control.scaling.policy import Scaler
 from prism_control.scheduler.views import Shape
 from prism_control.state.machine import Machine
-from prism_control.state.model import ResourceAmounts
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -26,6 +25,7 @@ from prism_control.state.node_groups import (
     NodeGroupRow,
     PutNodeGroup,
 )
+from prism_control.state.specs import ResourceAmounts
 from tests.sim.day import HOUR, MINUTE, SECOND, Day, Team, noon, p95_s
 from tests.unit.control.state.builders import register
 

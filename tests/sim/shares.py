@@ -15,8 +15,10 @@ from random import Random
 from prism_control.scheduler.core import Scheduler
 from prism_control.state import commands as c
 from prism_control.state.machine import Machine
-from prism_control.state.model import ObservedState, ResourceAmounts, RuntimeRow, Spec
+from prism_control.state.model import ObservedState
+from prism_control.state.nodes import RuntimeRow
 from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.specs import ResourceAmounts, Spec
 
 GIB = 1 << 30
 #: One node: CPU, memory, disk, slots.

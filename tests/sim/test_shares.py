@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from prism_control.state.model import ResourceAmounts
+from prism_control.state.specs import ResourceAmounts
 from tests.sim.shares import GIB, SharedCluster, Team, ideal_shares, random_teams
 
 #: How far a share may be below the ideal one, as a part of it. Sandboxes cannot be divided.

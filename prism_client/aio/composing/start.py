@@ -234,7 +234,7 @@ class _Start:
             if not self._node_id:
                 request = image_pb2.GetImageRequest(image=image)
                 found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-                copies = [each for each in found.copies if not each.is_away]
+                copies = [each for each in found.copies if not each.is_unreachable]
                 copies.sort(key=lambda each: each.create_time.ToNanoseconds())
                 self._node_id = copies[-1].node_id if copies else ""
 

@@ -24,7 +24,7 @@ from prism_control.api.access.hidden import value_remover
 from prism_control.api.access.last_uses import LastUses
 from prism_control.api.access.wrong_tokens import WrongTokens
 from prism_control.state.joining import locked_out_message
-from prism_control.state.model import plain_name
+from prism_control.state.specs import plain_name
 from prism_control.state.tokens import TokenRow, TokenTable
 from prism_daemon_base import tickets, tokens
 from prism_daemon_base.caller import (

@@ -40,8 +40,8 @@ from prism_control.api.context import (
 from prism_control.api.forward import Context, accept_missing, forwarded_metadata
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.model import plain_name
 from prism_control.state.secrets import TICKET_KEY, PutSecret, SecretRow
+from prism_control.state.specs import plain_name
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow
 from prism_daemon_base import caller, tickets, tokens
 from prism_daemon_base.caller import Role

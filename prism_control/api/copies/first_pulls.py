@@ -16,7 +16,7 @@ from prism_contract.image_names import split_owner
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.sources import Found, find_by_digest, with_neighbours
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.nodes import NodeRow, NodeState
 
 #: Images that are remembered, the most recently needed ones. Each takes about 1 KiB.
 _IMAGES_MAX: Final = 50_000

@@ -31,7 +31,7 @@ from prism_control.api.context import ApiContext
 from prism_control.api.copies import sources
 from prism_control.api.copies.regions import OtherRegions, Search, Sender
 from prism_control.api.projects.quota import StoredQuota
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import FinishSave, Kind, SavedRow
 
 

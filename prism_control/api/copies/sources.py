@@ -31,7 +31,7 @@ from prism_control.api.agent_calls import (
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.forward import Context
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, object_store_of
+from prism_control.state.nodes import NodeRow, object_store_of
 from prism_control.state.objects import Kind, SavedRow, SetContentDigest
 
 #: The description of an image or a snapshot, and a node that can send it.

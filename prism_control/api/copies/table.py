@@ -17,7 +17,7 @@ from prism_control.api.copies.regions import OtherRegions
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.recordings import versions_of
 from prism_control.state.machine import Machine
-from prism_control.state.model import is_beginning, start_image
+from prism_control.state.model import is_pending_or_starting, start_image
 
 
 class CopyTable:
@@ -56,14 +56,14 @@ class CopyTable:
         """
         sandboxes = machine.sandboxes_on(node_id)
         waiting = [(key, image) for key, (node, image) in self._pulls.items() if node == node_id]
-        waiting += ((row.id, start_image(row)) for row in sandboxes if is_beginning(row))
+        waiting += ((row.id, start_image(row)) for row in sandboxes if is_pending_or_starting(row))
         waiting += ((row.id, row.restore.pin) for row in sandboxes if row.restore is not None)
         waiting += ((row.id, row.pin or row.spec.image) for row in sandboxes if with_started)
         waiting += (
             (row.id, mount.pin or mount.image)
             for row in sandboxes
             for mount in row.spec.image_mounts
-            if mount.pin or is_beginning(row)
+            if mount.pin or is_pending_or_starting(row)
         )
         # A sandbox reads its recording for as long as it runs.
         for text, key in {row.spec.downloads: row.id for row in sandboxes}.items():
@@ -80,4 +80,8 @@ class CopyTable:
     def _waits(self, node_id: str, key: str) -> bool:
         """Return whether a sandbox or a pull still waits for its data on a node."""
         row = self._api.machine().sandbox_by_id(key)
-        return key in self._pulls if row is None else is_beginning(row) and row.node_id == node_id
+        return (
+            key in self._pulls
+            if row is None
+            else is_pending_or_starting(row) and row.node_id == node_id
+        )

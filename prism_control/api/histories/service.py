@@ -37,7 +37,8 @@ from prism_control.api.histories.steps import (
 from prism_control.api.waiter import DEADLINE_MARGIN_S, SandboxWaiter, gone_error, recovery_error
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState, SandboxRow, is_beginning, object_store_of
+from prism_control.state.model import SandboxRow, is_pending_or_starting
+from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import Kind, SavedRow
 
 #: Values of one key, and labels, that CountHistories returns.
@@ -155,7 +156,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         row = find_exact_sandbox(await latest_machine(api, context), request.sandbox)
         if not row.spec.history_ms:
             raise _no_history(row.name)
-        if is_beginning(row):
+        if is_pending_or_starting(row):
             row = await SandboxWaiter(api).wait_ready(row.id, end_s)
         if (gone := gone_error(row)) is not None:
             raise gone

@@ -18,7 +18,8 @@ from prism_control.api.context import ApiContext, commit, wait_for_writes
 from prism_control.api.copies.sources import not_found
 from prism_control.state.histories import parts
 from prism_control.state.machine import Machine
-from prism_control.state.model import PULLS_IMAGES_LABEL, NodeRow, NodeState, SandboxRow, is_placed
+from prism_control.state.model import SandboxRow, is_placed
+from prism_control.state.nodes import PULLS_IMAGES_LABEL, NodeRow, NodeState
 from prism_control.state.objects import Kind, SavedRow
 from prism_daemon_base.objects import known_as, object_reference
 

@@ -23,7 +23,7 @@ from prism_control.api.agent_calls import (
 )
 from prism_control.api.context import ApiContext
 from prism_control.api.copies.first_pulls import FirstPulls
-from prism_control.state.model import NodeRow
+from prism_control.state.nodes import NodeRow
 
 logger = logging.getLogger(__name__)
 

@@ -42,8 +42,8 @@ from prism_control.api.images.references import (
 )
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow
 from prism_control.state.node_groups import InstanceState
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave, Kind, SavedRow
 from prism_daemon_base.objects import known_as
 

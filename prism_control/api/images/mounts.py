@@ -25,7 +25,8 @@ from prism_control.api.copies import sources
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.histories.steps import save_step
 from prism_control.api.images.references import nearest_name
-from prism_control.state.model import NodeRow, is_beginning
+from prism_control.state.model import is_pending_or_starting
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave, Kind, PinMounts
 from prism_daemon_base.objects import replaced_mount
 
@@ -51,7 +52,7 @@ class MountPins:
             (row.id, mount)
             for row in self._api.machine().sandboxes_on(reader.id)
             for mount in row.spec.image_mounts
-            if is_beginning(row) and short_name(mount.image) == name
+            if is_pending_or_starting(row) and short_name(mount.image) == name
         ]
         if not mounts:
             plain = shorten(without_owner(name))

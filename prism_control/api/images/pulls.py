@@ -42,7 +42,7 @@ from prism_control.api.images.references import agent_of, confirm, nearest_name,
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
-from prism_control.state.model import PULLS_IMAGES_LABEL, NodeRow
+from prism_control.state.nodes import PULLS_IMAGES_LABEL, NodeRow
 from prism_control.state.objects import FinishSave, Kind, SavedRow
 from prism_daemon_base.objects import known_as, object_reference
 

@@ -20,7 +20,7 @@ from prism_control.api import records
 from prism_control.api.context import ApiContext
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
 
 #: The leader compares a missing name with so many neighbours on each side, in alphabetical order
@@ -141,7 +141,7 @@ def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[im
                 references=references,
                 create_time=timestamp(row.create_ms),
                 in_use=not row.is_named,  # otherwise it would be gone
-                is_away=node.state is not NodeState.READY,
+                is_unreachable=node.state is not NodeState.READY,
             )
         show(image, owner)
         images.append(image)

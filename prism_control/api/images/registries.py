@@ -24,7 +24,7 @@ from prism_control.api.forward import Context, accept_missing
 from prism_control.encoding.rows import timestamp
 from prism_control.encoding.secret_cipher import login_name
 from prism_control.state.commands import RemoveRegistryLogin, SetRegistryLogin
-from prism_control.state.model import RegistryLogin
+from prism_control.state.secrets import RegistryLogin
 from prism_daemon_base import caller
 
 _USERNAME_BYTES_MAX: Final = 256

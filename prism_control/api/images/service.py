@@ -6,25 +6,21 @@ The leader serves all calls that store or remove something, because it records t
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any, Final
 
 from prism.image.v1 import image_pb2, image_pb2_grpc
 
-from prism_contract.downloads import parse_version
 from prism_contract.errors import (
     InvalidArgumentError,
     NotFoundError,
     PermissionDeniedError,
-    PrismError,
     WrongStateError,
 )
 from prism_contract.image_names import (
     SHARED,
-    SNAPSHOT,
     add_owner,
-    check_digest,
     parse_image,
     snapshot_name,
 )
@@ -57,6 +53,16 @@ from prism_control.api.copies.sources import find_object, unreachable
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
 from prism_control.api.images.imports import Imports
+from prism_control.api.images.lookup import (
+    check_image,
+    find_rows,
+    image_not_found,
+    is_recording,
+    list_position,
+    merge_images,
+    rows_on_node,
+    with_snapshot_hint,
+)
 from prism_control.api.images.pulls import Pulls
 from prism_control.api.images.references import (
     agent_of,
@@ -70,7 +76,7 @@ from prism_control.api.images.references import (
 from prism_control.api.projects.quota import Room, StoredQuota
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave, SavedRow
 from prism_daemon_base import caller
 from prism_daemon_base.objects import known_as, object_reference
@@ -127,16 +133,16 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         rows = [*machine.catalogue.of_owner(owner), *machine.catalogue.of_owner(SHARED)]
         node_id = _node_id(machine, request.node)
         saved = from_rows(
-            machine, _on_node(machine, (it for it in rows if it.is_named), node_id), owner
+            machine, rows_on_node(machine, (it for it in rows if it.is_named), node_id), owner
         )
-        merged = _merge([*(image for answer in answers for image in answer), *saved], node_id)
+        merged = merge_images([*(image for answer in answers for image in answer), *saved], node_id)
         if request.with_unnamed:
             listed = {image.digest for image in merged}
             rows = [row for row in machine.catalogue.of_owner(owner) if row.id not in listed]
-            unnamed = _on_node(machine, (row for row in rows if not row.is_named), node_id)
-            merged = _merge([*merged, *from_rows(machine, unnamed, owner)], node_id)
-        images = (it for it in merged if _position(it) > after and not _is_recording(it))
-        page, token = validation.cut_page(images, size, _position)
+            unnamed = rows_on_node(machine, (row for row in rows if not row.is_named), node_id)
+            merged = merge_images([*merged, *from_rows(machine, unnamed, owner)], node_id)
+        images = (it for it in merged if list_position(it) > after and not is_recording(it))
+        page, token = validation.cut_page(images, size, list_position)
         return image_pb2.ListImagesResponse(images=page, next_page_token=token, failures=failures)
 
     async def GetImage(
@@ -146,7 +152,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         image = await self._ask_nodes(request, context)
         if not image.config_json and image.redundancy.in_object_store and not request.node:
             machine = self._api.machine()
-            for row in _rows_of(machine, image_owner(machine), request.image)[:1]:
+            for row in find_rows(machine, image_owner(machine), request.image)[:1]:
                 for found, _ in await find_object(self._api, row):
                     image.config_json = found.config.decode(errors="replace")
         return image
@@ -155,7 +161,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         self, request: image_pb2.GetImageRequest, context: Context
     ) -> image_pb2.Image:
         """Return an image as the catalogue and the nodes with a copy describe it."""
-        request.image = _check_image(request.image)
+        request.image = check_image(request.image)
         timeout_s = min(time_left_s(context), AGENT_TIMEOUT_S)
 
         async def ask(node: NodeRow) -> image_pb2.Image:
@@ -172,7 +178,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             return image
 
         machine, owner = await self._read(context)
-        rows = _rows_of(machine, owner, request.image)
+        rows = find_rows(machine, owner, request.image)
         name = add_owner(owner, request.image)
         wanted = machine.catalogue.reference_of(name) or name
         if request.node:
@@ -182,16 +188,18 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         else:
             found, failures = await ask_nodes(machine, "", ask)
         if not found and not rows:
-            raise _not_found(request.image, failures)
+            raise image_not_found(request.image, failures)
         # The nodes may have pulled the reference at different times: return the usual image.
-        merged = _merge([*found, *from_rows(machine, rows, owner)], _node_id(machine, request.node))
+        merged = merge_images(
+            [*found, *from_rows(machine, rows, owner)], _node_id(machine, request.node)
+        )
         return max(merged, key=lambda image: len(image.copies))
 
     async def DeleteImage(
         self, request: image_pb2.DeleteImageRequest, context: Context
     ) -> image_pb2.DeleteImageResponse:
         """Remove an image from one node or from the cluster."""
-        request.image = _check_image(request.image)
+        request.image = check_image(request.image)
         return await self._api.forwarder.call(
             request, context, lambda request, _left_s: self._remove(request, context)
         )
@@ -235,7 +243,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 reason="IMAGE_IN_USE",
             )
         if not removed and not others:
-            raise _not_found(request.image, failures)
+            raise image_not_found(request.image, failures)
         return image_pb2.DeleteImageResponse(node_names=removed, failures=others)
 
     async def _remove_saved(
@@ -283,7 +291,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         async with self._room(machine, first.image, shared=first.shared) as room:
             first.image, first.size_bytes_max = add_owner(owner, first.image), room.bytes_max
             images, failures = await self._imports.serve(first, requests, context)
-        return image_pb2.ImportImageResponse(images=_merge(images), failures=failures)
+        return image_pb2.ImportImageResponse(images=merge_images(images), failures=failures)
 
     async def PrepareImport(  # type: ignore[override]  # leaves messages encoded
         self, request: image_pb2.PrepareImportRequest, context: Context
@@ -320,9 +328,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         row = await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
         node = machine.node(row.node_id)
         if node is None:
-            raise WrongStateError(
-                f"sandbox {shorten(row.name)} is {row.state.name} and on no node, so it has no disk"
-            )
+            text = f"sandbox {shorten(row.name)} is {row.state.public.name} and on no node"
+            raise WrongStateError(f"{text}, so it has no disk")
         request = image_pb2.CommitSandboxRequest()
         request.CopyFrom(given)
         name = add_owner(owner, given.image)
@@ -393,7 +400,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             request = image_pb2.GetImageRequest(image=image, node=node)
             found = await self._ask_nodes(request, context)
         except (NotFoundError, InvalidArgumentError) as error:
-            raise _with_snapshot_hint(self._api.machine(), image, error) from None
+            raise with_snapshot_hint(self._api.machine(), image, error) from None
         machine = self._api.machine()
         if not found.config_json:  # only the catalogue has answered
             if found.redundancy.in_object_store:
@@ -401,8 +408,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                     f"image {image}: only the object store has it now: first let a node get it, "
                     f"with `prismctl image pull {image}`"
                 )
-            rows = _rows_of(machine, image_owner(machine), image)
-            raise unreachable(machine, rows[0]) if rows else _not_found(image, ())
+            rows = find_rows(machine, image_owner(machine), image)
+            raise unreachable(machine, rows[0]) if rows else image_not_found(image, ())
         # A node that has answered says when it has last used the image.
         copy = max(
             found.copies,
@@ -447,95 +454,7 @@ def _node_id(machine: Machine, node: str) -> str:
     return find_node(machine, node).id if node else ""
 
 
-def _rows_of(machine: Machine, owner: str, image: str) -> list[SavedRow]:
-    """Return the rows that a reference or a digest means: its owner's, or else shared ones."""
-    return rows_named(machine, owner, image) or rows_named(machine, SHARED, image)
-
-
-def _on_node(machine: Machine, rows: Iterable[SavedRow], node_id: str) -> list[SavedRow]:
-    """Return the rows of images; if a request names a node, those of which it has a copy."""
-    return [
-        row
-        for row in rows
-        if not row.is_snapshot and (not node_id or node_id in machine.catalogue.holders(row))
-    ]
-
-
 def _is_named(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:
     """Return whether an agent has sent the image of some rows, if there are any."""
     digest = f"sha256:{hashlib.sha256(image.config_json.encode()).hexdigest()}"
     return not rows or image.digest == digest == rows[0].id
-
-
-def _is_recording(image: image_pb2.Image) -> bool:
-    """Return whether an image is only a version of a recording, which has its own list."""
-    return bool(image.references) and all(parse_version(each)[0] for each in image.references)
-
-
-def _check_image(image: str) -> str:
-    """Check that a text is a reference or a digest. Return it in a form that can have an owner."""
-    if not image.startswith("sha256:"):
-        parse_image(image)
-    elif "/" in image:
-        check_digest(image)
-    return f"{image}:latest" if image == HOST_IMAGE else image
-
-
-def _merge(images: Iterable[image_pb2.Image], node_id: str = "") -> list[image_pb2.Image]:
-    """Return the images of nodes and of the catalogue, each once, in order of their references.
-
-    Of several descriptions of one copy, the first counts. With a node, only its copies are kept.
-    """
-    merged: dict[str, image_pb2.Image] = {}
-    for image in images:
-        known = merged.setdefault(image.digest, image)
-        if known is not image:
-            nodes = {copy.node_id for copy in known.copies}
-            known.copies.extend(copy for copy in image.copies if copy.node_id not in nodes)
-            for field in ("references", "shared_references"):
-                names, others = getattr(known, field), getattr(image, field)
-                names[:] = sorted({*names, *others})
-            if image.HasField("create_time") and not known.HasField("create_time"):
-                known.create_time.CopyFrom(image.create_time)
-            # Each reference has copies of its own. The one in most danger counts.
-            if image.HasField("redundancy") and not (
-                known.HasField("redundancy")
-                and known.redundancy.reachable <= image.redundancy.reachable
-            ):
-                known.redundancy.CopyFrom(image.redundancy)
-    for image in merged.values():
-        copies = [copy for copy in image.copies if node_id in ("", copy.node_id)]
-        del image.copies[:]
-        image.copies.extend(sorted(copies, key=lambda copy: copy.node_name))
-    return sorted(merged.values(), key=_position)
-
-
-def _position(image: image_pb2.Image) -> str:
-    """Return the position of an image in a list. It is unique, because the digest is."""
-    return f"{image.references[0] if image.references else ''} {image.digest}"
-
-
-def _with_snapshot_hint(machine: Machine, image: str, error: PrismError) -> PrismError:
-    """Return the error for a missing image. If the name is that of a snapshot, say what helps."""
-    name = image.removeprefix(SNAPSHOT)
-    # With a slash, it could name the snapshot of another project.
-    if "/" in name or not machine.catalogue.named(add_owner(image_owner(machine), SNAPSHOT + name)):
-        return error
-    return NotFoundError(
-        f"image: {name} is a snapshot, not an image: to make an image of it, run `prismctl create "
-        f"--snapshot {name} --name copy` and `prismctl sandbox commit copy NAME:TAG`",
-        field="image",
-        reason="IMAGE_NOT_FOUND",
-    )
-
-
-def _not_found(image: str, failures: Sequence[image_pb2.NodeFailure]) -> PrismError:
-    """Return the error if no node has an image, or if some did not answer."""
-    silent = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
-    if silent:
-        return WrongStateError(
-            f"image {image} was not found, but node {silent[0].node_name} failed: "
-            f"{silent[0].message}",
-            reason="IMAGE_UNKNOWN",
-        )
-    return NotFoundError(f"image {image} is on no node", field="image", reason="IMAGE_NOT_FOUND")

@@ -25,7 +25,8 @@ from prism_control.api.images.forgeries import Forgeries
 from prism_control.api.images.mounts import MountPins
 from prism_control.api.images.references import nearest_name
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, is_beginning, looks_up_name
+from prism_control.state.model import has_unresolved_image, is_pending_or_starting
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import PinSandboxes, SavedRow
 from prism_daemon_base.objects import is_object
 
@@ -84,11 +85,11 @@ class ImageTransferServicer(
             row
             for row in machine.sandboxes_on(reader.id)
             if short_name(row.spec.image) == name
-            if looks_up_name(row) or (is_beginning(row) and row.spec.image_object)
+            if has_unresolved_image(row) or (is_pending_or_starting(row) and row.spec.image_object)
         ]
         if not waiting:
             raise _denied(reader, name)
-        if unpinned := tuple(row.id for row in waiting if looks_up_name(row)):
+        if unpinned := tuple(row.id for row in waiting if has_unresolved_image(row)):
             pulls = self._copies.first_pulls
             if after_registry and (found := await pulls.find_latest(machine, reader, name)):
                 found[0][0].is_cache = True  # no registry would send the rest

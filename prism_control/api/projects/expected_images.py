@@ -9,7 +9,9 @@ from typing import Final, TypeAlias
 
 from prism_contract.image_names import short_name
 from prism_control.state.machine import Machine
-from prism_control.state.model import IMAGE_LABEL, Pairs, SandboxState
+from prism_control.state.model import SandboxState
+from prism_control.state.nodes import IMAGE_LABEL
+from prism_control.state.specs import Pairs
 
 #: How long the image of a create counts that has not created its sandbox yet.
 _CREATE_S: Final = 60.0

@@ -41,7 +41,7 @@ from prism_control.api.projects.expected_images import ExpectedImages
 from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command, CreateSandbox
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave, Kind, SavedRow
 from prism_control.state.project_handlers import format_amount, over_quota
 from prism_control.state.projects import NO_QUOTA, Quota

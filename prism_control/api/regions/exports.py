@@ -34,7 +34,7 @@ from prism_control.api.copies.regions import PROJECT_ID, check_policy
 from prism_control.api.forward import Context
 from prism_control.api.snapshots.messages import from_row, without_owners
 from prism_control.state.machine import Machine
-from prism_control.state.model import NODE_LABEL
+from prism_control.state.nodes import NODE_LABEL
 from prism_control.state.objects import SavedRow
 from prism_daemon_base import caller, tokens
 

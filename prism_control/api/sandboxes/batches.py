@@ -27,8 +27,9 @@ from prism_control.batching.admission import Admission
 from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGang, CreateSandbox, Member
 from prism_control.state.machine import Machine
-from prism_control.state.model import Gang, SandboxRow, Spec, plain_name
+from prism_control.state.model import SandboxRow
 from prism_control.state.results import GangOk, Refused
+from prism_control.state.specs import Gang, Spec, plain_name
 from prism_daemon_base import caller, tracing
 
 #: Size limit of a request. The response repeats each spec with its defaults filled in, and must fit

@@ -46,14 +46,14 @@ from prism_control.api.waiter import SandboxWaiter, gone_error, state_error
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
-    NodeRow,
+    RESTARTING_STATES,
+    STOPPING_STATES,
     SandboxRow,
     SandboxState,
-    is_away,
-    is_recovering,
-    is_saving,
-    will_return,
+    is_recovering_from_history,
+    is_saved_or_saving,
 )
+from prism_control.state.nodes import NodeRow
 from prism_daemon_base import caller
 from prism_grpc_server.call import ServerCall
 from prism_grpc_server.call_limiter import CallLimiter
@@ -76,7 +76,7 @@ _ON_NODE: Final = frozenset(
     {
         SandboxState.READY,
         SandboxState.PAUSED,
-        SandboxState.STOPPING,
+        *STOPPING_STATES,
         SandboxState.STOPPED,
         SandboxState.QUEUED,
         SandboxState.SAVED,
@@ -115,7 +115,7 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
         me, port = caller.identity.get(), getattr(named, "port", 0)
         me.check_port(named.sandbox, port)  # a ticket must not tell anything about other sandboxes
         row = await self._locate(named.sandbox, states, context)
-        if name == "AttachExec" and is_away(row):
+        if name == "AttachExec" and is_saved_or_saving(row):
             row = await self._wake(row, context, only_waits=named.is_repeated)
         me.check_port(row.id, port)  # a name can look like an id
         named.sandbox = row.id
@@ -331,7 +331,9 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         row = self._api.machine().sandbox(reference, current_project())
         # Calls that need its programs or its files wake a saved sandbox.
         wakes = SandboxState.SAVED not in states
-        is_usable = row is not None and row.state in states and not (wakes and is_away(row))
+        is_usable = (
+            row is not None and row.state in states and not (wakes and is_saved_or_saving(row))
+        )
         if row is None or row.id != reference or not is_usable:
             try:
                 machine = await self._read_machine(sandbox_pb2.CONSISTENCY_LINEARIZABLE, context)
@@ -346,16 +348,17 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
             row = find_exact_sandbox(machine, reference)
         if (gone := gone_error(row)) is not None:
             raise gone
-        if wakes and is_away(row):
+        if wakes and is_saved_or_saving(row):
             row = await self._wake(row, context)
-        if is_recovering(row) and row.state not in states:
+        if is_recovering_from_history(row) and row.state not in states:
             row = await self._wake(row, context)  # its next node says what has happened
         if row.state in _STARTING - states and states & _RUNNING:
             if await self._usages(row):
                 return row  # it runs already, but its agent's report is not committed yet
             row = await self._waiter.wait_if_starting(row, time_left_s(context))
-        if row.state not in states and not (will_return(row) and states >= _STARTING):
-            raise state_error(row, " or ".join(sorted(each.name for each in states - _STARTING)))
+        if row.state not in states and not (row.state in RESTARTING_STATES and states >= _STARTING):
+            needed = {each.public.name for each in states - _STARTING}
+            raise state_error(row, " or ".join(sorted(needed)))
         return row
 
     async def _wake(
@@ -378,7 +381,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         with self._waiting_execs.admit(caller.client.get(), _WAITING_CALL_BYTES, row.project):
             if only_waits:
                 return await self._waiter.wait_while_saved(row.id, deadline_s)
-            if row.state is SandboxState.SAVED or (is_saving(row) and not row.wakes):
+            if row.state in (SandboxState.SAVED, SandboxState.SAVING):
                 # For a ticket, the gateway decides.
                 if NO_WAKE in row.spec.labels or caller.identity.get().only_port is not None:
                     raise state_error(row, "READY")

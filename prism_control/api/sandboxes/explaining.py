@@ -10,22 +10,21 @@ from prism_control.api.waiter import condition_of
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_resting
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
-    NO_RESOURCES,
-    NODE_LABEL,
+    NO_SUITABLE_NODE,
+    NODE_GROUP_CANNOT_GROW,
     PREEMPTED,
     PREEMPTING,
     REFUSALS_MAX,
-    THE_NODE_GROUP,
     SandboxRow,
     SandboxState,
     SavedMemory,
-    has_no_suitable_node,
     has_saved_memory,
     is_placed,
     is_waiting,
-    plain_name,
 )
+from prism_control.state.nodes import NODE_LABEL
 from prism_control.state.placement_handlers import PREEMPTION_NOTICE_MS
+from prism_control.state.specs import NO_RESOURCES, plain_name
 from prism_daemon_base.capabilities import Capability
 
 #: Waiting sandboxes that one explanation looks at. If there are more, it estimates.
@@ -102,10 +101,10 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
     if row.reason == PREEMPTING:
         yield f"Their programs have {PREEMPTION_NOTICE_MS // 1000} seconds to end."
         return
-    if has_no_suitable_node(row):
+    if row.wait_reason == NO_SUITABLE_NODE:
         yield "It starts when a node joins that can run it."
         return
-    if row.message.startswith(THE_NODE_GROUP):
+    if row.wait_reason == NODE_GROUP_CANNOT_GROW:
         yield "It starts when that changes, or when a node joins that can run it."
         return
     before = _count_before(machine, row)

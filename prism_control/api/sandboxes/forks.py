@@ -27,7 +27,8 @@ from prism_control.api.snapshots.saving import find_original, save_disk
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.encoding.rows import sandbox_proto, spec_proto
 from prism_control.state.commands import CreateGang, CreateSandbox, Member
-from prism_control.state.model import NodeRow, SandboxRow
+from prism_control.state.model import SandboxRow
+from prism_control.state.nodes import NodeRow
 from prism_control.state.results import GangOk, Ok
 
 #: The response repeats the spec for each fork, and must fit into a message of 4 MiB.

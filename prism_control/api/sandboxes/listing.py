@@ -32,7 +32,7 @@ _PAGE_BYTES_MAX: Final = limits.MESSAGE_BYTES_MAX // 2
 _PREPARED_MAX: Final = 4
 #: After this time a search returns what it has found, so that people see the first results.
 _SEARCH_S_MAX: Final = 0.25
-_STATES: Final = {int(state): state for state in SandboxState}
+_STATES: Final = frozenset(int(state.public) for state in SandboxState)
 
 
 class _Query(NamedTuple):
@@ -144,7 +144,7 @@ def _query_of(request: sandbox_pb2.ListSandboxesRequest, after: int) -> _Query:
     labels = names.validate_labels(dict(request.label_selector), "label_selector")
     wanted = SandboxFilter(
         visible_project(all_projects=request.all_projects),
-        frozenset(_STATES[state] for state in request.states),
+        frozenset(state for state in SandboxState if int(state.public) in request.states),
         request.node,
         frozenset(labels.items()),
         request.name_part,

@@ -8,7 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract import egress
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import validate_name
-from prism_control.state.model import Egress, EgressRow, PrivateNetwork, ResourceAmounts
+from prism_control.state.specs import Egress, EgressRow, PrivateNetwork, ResourceAmounts
 
 _Ports: TypeAlias = Sequence[sandbox_pb2.PortRange]
 _Protocol: TypeAlias = sandbox_pb2.TransportProtocol.ValueType

@@ -28,8 +28,10 @@ from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, agent_text
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
-from prism_control.state.model import NODE_LABEL, OnNodeLoss, SandboxRow, Spec, is_placed, pairs
+from prism_control.state.model import SandboxRow, is_placed
+from prism_control.state.nodes import NODE_LABEL
 from prism_control.state.results import Ok, Refused, Result
+from prism_control.state.specs import OnNodeLoss, Spec, pairs
 from prism_daemon_base.isolation import ISOLATIONS
 
 #: Approximate size of a command without a spec.
@@ -190,8 +192,8 @@ def _find_neighbour(reference: str, project: str, machine: Machine) -> SandboxRo
         raise NotFoundError(f"near: no sandbox is called {reference!r}", field="near")
     if not is_placed(other):
         raise WrongStateError(
-            f"near: sandbox {other.name} is {other.state.name}, and has no node",
-            metadata={"sandbox": other.name, "state": other.state.name},
+            f"near: sandbox {other.name} is {other.state.public.name}, and has no node",
+            metadata={"sandbox": other.name, "state": other.state.public.name},
         )
     return other
 
@@ -317,7 +319,7 @@ def row_of(result: Result, command: Command, machine: Machine) -> SandboxRow:
             # The state is no part of the replicated message. Users forget a sandbox that FAILED.
             holder = machine.sandbox(command.name, command.project)
             if holder is not None and holder.id in error.message:
-                error.message += f", which is {holder.state.name}"
+                error.message += f", which is {holder.state.public.name}"
         if isinstance(error, WrongStateError) and isinstance(command, _CHANGES_OF_STATE):
             row = machine.sandbox(command.sandbox, command.project)
             # Clients say what to do about the state. But no state lets a container be saved.

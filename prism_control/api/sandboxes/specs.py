@@ -16,7 +16,7 @@ from prism_control.api.sandboxes.network import parse_network, parse_private_net
 from prism_control.api.secrets import parse_secrets
 from prism_control.api.validation import fingerprint, format_size, parse_duration_ms
 from prism_control.encoding.rows import duration
-from prism_control.state.model import (
+from prism_control.state.specs import (
     Counts,
     Egress,
     ImageMount,

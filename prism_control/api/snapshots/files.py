@@ -25,7 +25,7 @@ from prism_control.api.histories.steps import find_step, start_before_recovery
 from prism_control.api.snapshots.saving import find_original
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import SavedRow
 from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 

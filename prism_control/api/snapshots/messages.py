@@ -7,8 +7,9 @@ from prism_contract.image_names import without_owner
 from prism_control.api import records
 from prism_control.api.context import ApiContext
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState, plain_name
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import Kind, SavedRow
+from prism_control.state.specs import plain_name
 
 
 def snapshots_of(api: ApiContext, node: NodeRow) -> "snapshot_pb2_grpc.SnapshotServiceAsyncStub":
@@ -23,8 +24,8 @@ def from_row(machine: Machine, row: SavedRow) -> pb.Snapshot:
     if row.kind is not Kind.FORK:
         snapshot.redundancy.CopyFrom(records.redundancy(machine, row))
     for node in records.holders(machine, row):
-        is_away = node.state is not NodeState.READY
-        snapshot.copies.add(node_id=node.id, node_name=node.name, is_away=is_away)
+        is_unreachable = node.state is not NodeState.READY
+        snapshot.copies.add(node_id=node.id, node_name=node.name, is_unreachable=is_unreachable)
     return snapshot
 
 

@@ -13,7 +13,8 @@ from prism_control.api.context import ApiContext, find_exact_sandbox
 from prism_control.api.snapshots.messages import snapshots_of
 from prism_control.api.waiter import SandboxWaiter, condition_of
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave
 from prism_daemon_base.objects import known_as, object_reference
 
@@ -31,7 +32,7 @@ async def find_original(
     sandbox = await SandboxWaiter(api).wait_if_starting(sandbox, left_s)
     node = machine.node(sandbox.node_id)
     if node is None or sandbox.state in (SandboxState.LOST, SandboxState.DELETED):
-        text = f"sandbox {sandbox.name} is {sandbox.state.name}"
+        text = f"sandbox {sandbox.name} is {sandbox.state.public.name}"
         error = WrongStateError(f"{text}; a copy of its disk needs READY, PAUSED or STOPPED")
         raise condition_of(sandbox).explain(error)
     return sandbox, node

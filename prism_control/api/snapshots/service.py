@@ -44,10 +44,7 @@ from prism_control.api.snapshots.messages import (
 from prism_control.api.snapshots.saving import find_original, save_disk
 from prism_control.state.catalogue_handlers import snapshot_exists
 from prism_control.state.machine import Machine
-from prism_control.state.model import (
-    NODE_LABEL,
-    NodeRow,
-)
+from prism_control.state.nodes import NODE_LABEL, NodeRow
 from prism_daemon_base.objects import unknown_name
 
 _TTL_S_MAX: Final = 86_400.0

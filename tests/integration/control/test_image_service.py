@@ -16,7 +16,7 @@ from prism_agent.api.images import ImageService
 from prism_agent.data.images.store import ImageStore
 from prism_contract.rpc.channels import ChannelPool, open_channel
 from prism_control.api.images.service import ImageServicer
-from prism_control.state.model import PULLS_IMAGES_LABEL
+from prism_control.state.nodes import PULLS_IMAGES_LABEL
 from tests.calls import response_of
 from tests.image_builder import busybox_image
 from tests.registry import Registry, open_registries

@@ -14,7 +14,11 @@ from prism_contract.names import generate_id
 from prism_control.api.agent_calls import call_agent
 from prism_control.state.commands import Command, DeleteSandbox
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxState, is_beginning, is_recovering
+from prism_control.state.model import (
+    SandboxState,
+    is_pending_or_starting,
+    is_recovering_from_history,
+)
 from prism_daemon_base.notifier import Notifier
 from tests.sim.data.channels import Channel, stream
 from tests.sim.data.leader import LEADER, Leader
@@ -141,7 +145,9 @@ class SimCluster:
     async def wait_for_start(self, sandbox: str) -> None:
         def starting() -> object:
             row = self.machine.sandbox(sandbox)
-            return row and (is_beginning(row) or is_recovering(row)) and sandbox
+            return (
+                row and (is_pending_or_starting(row) or is_recovering_from_history(row)) and sandbox
+            )
 
         await self.wait("a start does not end", starting)
 

@@ -8,7 +8,7 @@ from random import Random
 from prism_contract.errors import PrismError
 from prism_control.state import commands
 from prism_control.state.machine import Machine
-from prism_control.state.model import is_recovering
+from prism_control.state.model import is_recovering_from_history
 from prism_control.state.saved_copies import DistrustCopies
 from prism_control.state.snapshot import encode_snapshot
 from tests.sim.data.clients import Clients, now_s
@@ -103,7 +103,9 @@ class Faults:
 
                 def recovering() -> object:
                     rows = map(cluster.machine.sandbox, (it.name for it in self._histories.all))
-                    return is_alone() and [row.name for row in rows if row and is_recovering(row)]
+                    return is_alone() and [
+                        row.name for row in rows if row and is_recovering_from_history(row)
+                    ]
 
                 await cluster.wait("a recovery needs the lost node", recovering, every_s=0.1)
                 if is_alone() and (now := self._histories.lacking_promises()) != failed:

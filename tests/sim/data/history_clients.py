@@ -14,7 +14,7 @@ from prism.sandbox.v1.sandbox_pb2 import ON_NODE_LOSS_RESTORE
 from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError, SandboxRestoredError
 from prism_contract.image_names import SNAPSHOT
 from prism_control.state import commands
-from prism_control.state.model import SandboxState, is_moving
+from prism_control.state.model import SandboxState
 from prism_control.state.objects import SaveHistories
 from tests.sim.data.channels import Channel
 from tests.sim.data.clients import Clients, now_s
@@ -118,7 +118,8 @@ class HistoryClients:
             yield
         except PrismError as error:
             row = self._cluster.machine.sandbox(history.name)
-            has_left = history.generation != generation or (row and is_moving(row))
+            is_leaving = row and row.state is SandboxState.STOPPING_TO_RESCHEDULE
+            has_left = history.generation != generation or is_leaving
             is_excused = has_left and isinstance(error, SandboxGoneError)
             if history.name not in self._ended and not is_excused:
                 text = f"{history.name} {error.reason}: {error}"

@@ -30,10 +30,19 @@ from prism_control.driver.replica import Replica
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import LeaderMetrics
 from prism_control.node.catalogue_keeper import CatalogueKeeper
-from prism_control.state import commands, model
+from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.events import Event, SandboxChanged
 from prism_control.state.machine import Machine
+from prism_control.state.model import SandboxRow
+from prism_control.state.nodes import (
+    IMAGE_LABEL,
+    OBJECT_STORE_LABEL,
+    PULLS_IMAGES_LABEL,
+    SNAPSHOTS_LABEL,
+    NodeState,
+)
+from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.notifier import Notifier
 from tests.sim.data.channels import Channels
 from tests.sim.data.node import Agent
@@ -42,7 +51,7 @@ from tests.sim.plane.loop import EPOCH_S
 
 LEADER = "leader"
 _METRICS = LeaderMetrics(CollectorRegistry())
-_CAPACITY = model.ResourceAmounts(10**7, 1 << 50, 1 << 50, 1000)
+_CAPACITY = ResourceAmounts(10**7, 1 << 50, 1 << 50, 1000)
 
 
 def registration(
@@ -165,7 +174,7 @@ class Leader(Process):
         while await self._must_place.wait():
             await self._read_barrier()
             self._must_place.clear()
-            ready = (it for it in self.machine.nodes() if it.state is model.NodeState.READY)
+            ready = (it for it in self.machine.nodes() if it.state is NodeState.READY)
             nodes = {it.name: it.id for it in ready if not it.cordoned}
             for row in self.machine.pending() if nodes else ():
                 node_id = nodes.get(dict(row.spec.labels)["node"], nodes[min(nodes)])
@@ -187,9 +196,9 @@ class Leader(Process):
     async def _serve(self, agent: Agent, changed: asyncio.Event) -> None:
         await agent.serves.wait()
         node, (names, originals), reports = agent.node, agent.images(), agent.reports()
-        labels = [(model.PULLS_IMAGES_LABEL, ""), (model.SNAPSHOTS_LABEL, "")]
-        labels += ((model.IMAGE_LABEL + each, "") for each in names)
-        labels += [(model.OBJECT_STORE_LABEL, node.bucket.name)] if node.bucket else []
+        labels = [(PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, "")]
+        labels += ((IMAGE_LABEL + each, "") for each in names)
+        labels += [(OBJECT_STORE_LABEL, node.bucket.name)] if node.bucket else []
         await delay()
         await self.submit(
             registration(node.id, node.name, agent.incarnation, labels, reports, originals)
@@ -215,7 +224,7 @@ class Leader(Process):
         def report_images(images: Any) -> None:
             self.submit(commands.SetNodeImages(*who, *images))
 
-        def assignments() -> list[tuple[model.SandboxRow, int]]:
+        def assignments() -> list[tuple[SandboxRow, int]]:
             rows = self.machine.sandboxes_on(node.id)
             return [(row, self.machine.catalogue.next_step(row.id)) for row in rows]
 

@@ -42,12 +42,11 @@ from prism_control.state.commands import Report
 from prism_control.state.model import (
     DesiredState,
     ObservedState,
-    Original,
-    Originals,
     SandboxRow,
-    is_moving,
+    SandboxState,
     start_image,
 )
+from prism_control.state.nodes import Original, Originals
 from prism_daemon_base.objects import object_reference
 from tests.sim.data.disk import MemoryPath
 from tests.sim.data.mounts import fetch_mounts, read_mounts
@@ -234,7 +233,7 @@ class Agent(Process):
         for key, sandbox in list(sandboxes.items()):
             row = assigned.get(key)
             is_over = row is None or row.desired is DesiredState.DELETED
-            must_end = is_over or is_moving(row)
+            must_end = is_over or row.state is SandboxState.STOPPING_TO_RESCHEDULE
             if key in self._starts and (must_end or start_image(row) != start_image(sandbox.row)):
                 self._starts.pop(key).cancel()
             before, sandbox.row = sandbox.row.desired, row or sandbox.row

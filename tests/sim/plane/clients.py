@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 from prism_contract.errors import PrismError
 from prism_control.state import commands
 from prism_control.state.commands import Command
-from prism_control.state.model import OnNodeLoss, Spec
 from prism_control.state.results import Ok, Refused
+from prism_control.state.specs import OnNodeLoss, Spec
 from tests.sim.plane.agent import ZONES
 from tests.sim.raft.invariants import ViolationError
 

@@ -38,7 +38,8 @@ from prism_control.state.commands import (
 )
 from prism_control.state.events import NodeChanged, SandboxChanged
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow, SandboxState
+from prism_control.state.nodes import NodeRow
 from prism_control.state.results import Result
 from tests.sim.plane.loop import wall_clock_offset_s
 from tests.sim.plane.storage import MemoryLog, MemorySnapshots

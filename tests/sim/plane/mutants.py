@@ -22,9 +22,10 @@ from prism_control.scheduler.core import Scheduler
 from prism_control.scheduler.liveness import Liveness
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import CreateSandbox, Proposal, RaiseVersion, decode
+from prism_control.state.loss_handlers import reschedule
 from prism_control.state.machine import Machine
-from prism_control.state.model import NODE_DRAINED, NodeState, SandboxState, SavedMemory
-from prism_control.state.report_handlers import reschedule
+from prism_control.state.model import NODE_DRAINED, SandboxState, SavedMemory
+from prism_control.state.nodes import NodeState
 from prism_control.state.requests import RequestTable
 from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tables import Tables
@@ -118,7 +119,10 @@ def _labels_are_not_compared(original: Any, self: NodeView, shape: Shape) -> boo
 def _drains_do_not_wait_for_the_old_copy(
     original: Any, self: Tables, row: Any, **changes: Any
 ) -> Any:
-    if changes.get("reason") != NODE_DRAINED or changes["state"] is not SandboxState.STOPPING:
+    if (
+        changes.get("reason") != NODE_DRAINED
+        or changes["state"].public is not SandboxState.STOPPING
+    ):
         return original(self, row, **changes)
     reschedule(self, row, SandboxState.PENDING, "NODE_DRAINED", "its node was drained")
     return self.sandboxes[row.id]

@@ -15,7 +15,8 @@ from prism_control.raft.types import Configuration, Member, MemberId
 from prism_control.scheduler.holds import KEPT_MESSAGE, TURN_MS
 from prism_control.scheduler.liveness import Liveness, LivenessConfig
 from prism_control.state.machine import Machine
-from prism_control.state.model import NodeRow, NodeState, SandboxRow, SandboxState, is_waiting
+from prism_control.state.model import SandboxRow, SandboxState, is_waiting
+from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.search import SandboxFilter
 from prism_control.state.snapshot import encode_snapshot
 from tests.sim.plane.agent import CAPACITY, SimAgent, current_agent

@@ -16,8 +16,9 @@ from prism_control.scheduler.moves import MovePlanner
 from prism_control.scheduler.saved_copies import needing_copy
 from prism_control.state.commands import PauseSandbox, ResumeSandbox, SetNodeImages
 from prism_control.state.machine import Machine
-from prism_control.state.model import Original, Originals, SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow
+from prism_control.state.nodes import Original, Originals
 from prism_control.state.objects import BeginSave, FinishSave, Kind, SavedRow
 from prism_control.state.results import Applied, Leased
 from prism_control.state.saved_copies import PutCopy

@@ -12,7 +12,7 @@ from prism_control.raft.core import Core
 from prism_control.raft.errors import InvalidRequestError, NotLeaderError, NotReadyError
 from prism_control.raft.membership.change import ConfigurationChange
 from prism_control.state import commands
-from prism_control.state.model import Spec
+from prism_control.state.specs import Spec
 from tests.sim.linearizability import UNKNOWN_END, Kind, Operation, TooHardError, is_linearizable
 from tests.sim.raft.invariants import ViolationError
 from tests.sim.raft.options import make_member

@@ -20,15 +20,10 @@ from prism_contract.errors import (
 from prism_control.dispatch.session import NodePace
 from prism_control.encoding.rows import node_proto
 from prism_control.state import commands
-from prism_control.state.model import (
-    NO_RESOURCES,
-    ObservedState,
-    RegistryLogin,
-    SecretUse,
-    VolumeMount,
-)
+from prism_control.state.model import ObservedState
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
-from prism_control.state.secrets import PutSecret, RemoveSecret, SecretRow
+from prism_control.state.secrets import PutSecret, RegistryLogin, RemoveSecret, SecretRow
+from prism_control.state.specs import NO_RESOURCES, SecretUse, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 from tests.unit.control.sessions import (
     NODE_ID,

@@ -114,14 +114,14 @@ class ImageCopy(_message.Message):
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     LAST_USE_TIME_FIELD_NUMBER: _builtins.int
     IN_USE_FIELD_NUMBER: _builtins.int
-    IS_AWAY_FIELD_NUMBER: _builtins.int
+    IS_UNREACHABLE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node."""
     node_name: _builtins.str
     """Name of the node."""
     in_use: _builtins.bool
     """Whether a sandbox on this node uses the image."""
-    is_away: _builtins.bool
+    is_unreachable: _builtins.bool
     """Whether the node does not answer now."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -144,11 +144,11 @@ class ImageCopy(_message.Message):
         create_time: _timestamp_pb2.Timestamp | None = ...,
         last_use_time: _timestamp_pb2.Timestamp | None = ...,
         in_use: _builtins.bool = ...,
-        is_away: _builtins.bool = ...,
+        is_unreachable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "last_use_time", b"last_use_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "in_use", b"in_use", "is_away", b"is_away", "last_use_time", b"last_use_time", "node_id", b"node_id", "node_name", b"node_name", "references", b"references"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "in_use", b"in_use", "is_unreachable", b"is_unreachable", "last_use_time", b"last_use_time", "node_id", b"node_id", "node_name", b"node_name", "references", b"references"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,23 +72,23 @@ class SnapshotCopy(_message.Message):
 
     NODE_ID_FIELD_NUMBER: _builtins.int
     NODE_NAME_FIELD_NUMBER: _builtins.int
-    IS_AWAY_FIELD_NUMBER: _builtins.int
+    IS_UNREACHABLE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node."""
     node_name: _builtins.str
     """Name of the node."""
-    is_away: _builtins.bool
+    is_unreachable: _builtins.bool
     """Whether the node does not answer now."""
     def __init__(
         self,
         *,
         node_id: _builtins.str = ...,
         node_name: _builtins.str = ...,
-        is_away: _builtins.bool = ...,
+        is_unreachable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_away", b"is_away", "node_id", b"node_id", "node_name", b"node_name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_unreachable", b"is_unreachable", "node_id", b"node_id", "node_name", b"node_name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -16,7 +16,8 @@ from prism_contract.rpc import channels, tls
 from prism_contract.rpc.tls import PeerRole
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.encoding.rows import node_proto
-from prism_control.state.model import CERTIFIED_LABEL, ResourceAmounts
+from prism_control.state.nodes import CERTIFIED_LABEL
+from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.notifier import Notifier
 from tests import certificates
 from tests.unit.control.sessions import (

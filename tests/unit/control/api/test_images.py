@@ -27,11 +27,8 @@ from prism_control.api.regions.exports import RegionTransferServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.state import commands as c
 from prism_control.state.catalogue import Status
-from prism_control.state.model import (
-    OBJECT_STORE_LABEL,
-    ObservedState,
-    SandboxState,
-)
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.nodes import OBJECT_STORE_LABEL
 from prism_control.state.objects import (
     Kind,
 )

@@ -6,8 +6,8 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_client.spec_texts import describe_secret, parse_secret
 from prism_contract.errors import InvalidArgumentError
 from prism_control.api.secrets import add_hosts, parse_hosts, parse_secrets
-from prism_control.state.model import SecretUse
 from prism_control.state.secrets import SecretRow
+from prism_control.state.specs import SecretUse
 from tests.unit.control.state.builders import create
 
 

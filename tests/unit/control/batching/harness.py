@@ -14,8 +14,8 @@ from prism_control.metrics import BatcherMetrics
 from prism_control.state import commands
 from prism_control.state.commands import Command, CreateSandbox
 from prism_control.state.machine import Machine
-from prism_control.state.model import Spec
 from prism_control.state.results import Result
+from prism_control.state.specs import Spec
 from prism_daemon_base import caller
 
 

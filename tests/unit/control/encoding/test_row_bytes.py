@@ -12,8 +12,8 @@ from prism_control.state.model import (
     Recovery,
     SandboxRow,
     SandboxState,
-    Spec,
 )
+from prism_control.state.specs import Spec
 from tests.unit.memory import items_in
 
 _INT64_MAX = 2**63 - 1

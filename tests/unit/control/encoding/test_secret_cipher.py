@@ -8,7 +8,7 @@ import pytest
 from prism_contract.errors import StartupError, WrongStateError
 from prism_control.encoding.secret_cipher import SecretCipher, login_name, read_keys
 from prism_control.raft.types import Member
-from prism_control.state.model import RegistryLogin
+from prism_control.state.secrets import RegistryLogin
 
 OLD, NEW = b"o" * 32, b"n" * 32
 OTHERS = [Member(2, "node2", "", ""), Member(3, "node3", "", "")]

@@ -11,7 +11,7 @@ from prism.agent.v1 import agent_pb2
 from prism_contract.errors import WrongStateError
 from prism_control.api import records
 from prism_control.node import collector
-from prism_control.state.model import OBJECT_STORE_LABEL
+from prism_control.state.nodes import OBJECT_STORE_LABEL
 from prism_control.state.objects import Kind
 from prism_daemon_base.objects import object_reference
 from tests.integration.agent.steps import wait_until

@@ -12,8 +12,9 @@ from prism_control.metrics import LeaderMetrics
 from prism_control.node import leader
 from prism_control.scaling.provider import Providers
 from prism_control.state import commands as c
-from prism_control.state.model import ResourceAmounts, SandboxState
+from prism_control.state.model import SandboxState
 from prism_control.state.results import Result
+from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.notifier import Notifier
 from tests.integration.agent.steps import wait_until
 from tests.unit.control.state.builders import Driver, create, register

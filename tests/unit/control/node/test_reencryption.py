@@ -8,8 +8,7 @@ import pytest
 from prism_control.encoding.secret_cipher import SecretCipher, login_name
 from prism_control.node.reencryption import keep_encrypted
 from prism_control.state import commands as c
-from prism_control.state.model import RegistryLogin
-from prism_control.state.secrets import TICKET_KEY, PutSecret, SecretRow
+from prism_control.state.secrets import TICKET_KEY, PutSecret, RegistryLogin, SecretRow
 from tests.unit.control.state.builders import Driver
 
 OLD, NEW = b"o" * 32, b"n" * 32

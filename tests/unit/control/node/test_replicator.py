@@ -20,6 +20,6 @@ async def test_a_removal_ends_a_copy_and_the_right_of_its_node() -> None:
         running = tasks.create_task(replicator.run())
         await wait_until(lambda: row.reference in leader.copies.needs(leader.machine, "n2"))
         leader.remove(row)
-        await wait_until(lambda: not replicator.is_moving(row.reference))
+        await wait_until(lambda: not replicator.is_replicating(row.reference))
         assert not leader.copies.needs(leader.machine, "n2")
         running.cancel()

@@ -27,9 +27,9 @@ from prism_control.regions.directory import (
     read_summary,
 )
 from prism_control.regions.exchange import RegionExchange
-from prism_control.state.model import ResourceAmounts
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.regions import PutRegions, RegionAccess, RegionRow
+from prism_control.state.specs import ResourceAmounts
 from prism_control.state.tokens import RemoveToken, TokenRow
 from tests.integration.harness import until
 from tests.unit.control.api.leader import Leader

@@ -11,12 +11,8 @@ from prism_control.api.leader_memory import LeaderMemory
 from prism_control.api.nodes import NodeServicer
 from prism_control.dispatch.originals import ReportedOriginals
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    OBJECT_STORE_LABEL,
-    Originals,
-    VolumeMount,
-)
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
+from prism_control.state.nodes import OBJECT_STORE_LABEL, Originals
 from prism_control.state.objects import (
     EndLeases,
     FinishSave,
@@ -24,6 +20,7 @@ from prism_control.state.objects import (
     SavedRow,
 )
 from prism_control.state.results import Refused
+from prism_control.state.specs import VolumeMount
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 from prism_daemon_base import caller

@@ -11,19 +11,7 @@ from prism_control.scaling.policy import Scaler
 from prism_control.scheduler.drains import DrainPlanner
 from prism_control.scheduler.views import shape_of
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    NODE_LABEL,
-    PRIVATE_NETWORKS_LABEL,
-    Gang,
-    NodeState,
-    ObservedState,
-    OnNodeLoss,
-    PrivateNetwork,
-    ResourceAmounts,
-    RuntimeRow,
-    SandboxState,
-    VolumeMount,
-)
+from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -32,7 +20,9 @@ from prism_control.state.node_groups import (
     PutNodeGroup,
     RemoveNodeGroup,
 )
+from prism_control.state.nodes import NODE_LABEL, PRIVATE_NETWORKS_LABEL, NodeState, RuntimeRow
 from prism_control.state.results import Refused
+from prism_control.state.specs import Gang, OnNodeLoss, PrivateNetwork, ResourceAmounts, VolumeMount
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import WITH_VOLUMES, create, register, spec
 

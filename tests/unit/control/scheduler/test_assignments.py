@@ -8,15 +8,9 @@ from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_control.encoding.rows import assignment_proto
 from prism_control.scheduler.assignments import AgentDispatch, Dispatch
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    DesiredState,
-    Egress,
-    EgressRow,
-    ObservedState,
-    ResourceAmounts,
-    SandboxState,
-)
+from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.specs import Egress, EgressRow, ResourceAmounts
 from tests.unit.control.state.builders import Driver, create, register, with_env
 
 CAPACITY = ResourceAmounts(10**6, 10**13, 10**13, 1000)

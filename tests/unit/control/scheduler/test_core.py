@@ -11,18 +11,10 @@ from prism_control.encoding.rows import sandbox_proto
 from prism_control.scheduler import explanations
 from prism_control.scheduler.core import Scheduler
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    IMAGE_LABEL,
-    PULLS_IMAGES_LABEL,
-    SNAPSHOTS_LABEL,
-    Egress,
-    ObservedState,
-    ResourceAmounts,
-    RuntimeRow,
-    SandboxState,
-    has_no_suitable_node,
-)
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.nodes import IMAGE_LABEL, PULLS_IMAGES_LABEL, SNAPSHOTS_LABEL, RuntimeRow
 from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.specs import Egress, ResourceAmounts
 from tests.unit.control.state.builders import MIB, Driver, create, register
 
 
@@ -224,7 +216,7 @@ def test_a_sandbox_that_fits_no_node_is_told_apart_from_one_that_waits(needs, re
     leader.run(create("never", **needs), create("waits"))
     leader.step()
     never, waits = leader.driver.sandbox("never"), leader.driver.sandbox("waits")
-    assert has_no_suitable_node(never)
+    assert never.wait_reason == "NO_SUITABLE_NODE"
     assert sandbox_proto(never).reason == "NO_SUITABLE_NODE"
     assert reason in never.placement[0].reason
     assert waits.state is SandboxState.PENDING
@@ -240,7 +232,7 @@ def test_all_sandboxes_of_a_shape_learn_at_once_that_a_suitable_node_has_joined(
     leader.run(register("gpu", labels=(("gpu", "a100"),)), create("late", **needs))
     assert len(leader.step(600).placements) == 8
     rows = [leader.driver.sandbox(f"s{number}") for number in range(150)]
-    assert not any(map(has_no_suitable_node, [*rows, leader.driver.sandbox("late")]))
+    assert not any(row.wait_reason for row in [*rows, leader.driver.sandbox("late")])
 
 
 def test_each_sandbox_is_explained_once_and_not_all_in_one_pass():

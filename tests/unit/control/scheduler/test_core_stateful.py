@@ -11,7 +11,8 @@ from hypothesis.stateful import RuleBasedStateMachine, rule
 
 from prism_control.scheduler.core import Scheduler
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, OnNodeLoss, ResourceAmounts
+from prism_control.state.model import ObservedState
+from prism_control.state.specs import OnNodeLoss, ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader, free
 from tests.unit.control.state.builders import MIB, create, register
 

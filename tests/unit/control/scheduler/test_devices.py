@@ -1,8 +1,10 @@
 """Placement of sandboxes that get devices for themselves."""
 
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, ResourceAmounts, RuntimeRow, SandboxState
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.nodes import RuntimeRow
 from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.specs import ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import MIB, create, register
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from prism_control.scheduler.drains import DrainPlanner
 from prism_control.state import commands as c
-from prism_control.state.model import OnNodeLoss, SandboxState
+from prism_control.state.model import SandboxState
+from prism_control.state.specs import OnNodeLoss
 from tests.unit.control.state.builders import Driver
 
 

@@ -8,15 +8,11 @@ from msgspec.structs import replace
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.holds import PATIENCE_MS
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    NODE_LABEL,
-    Gang,
-    ObservedState,
-    ResourceAmounts,
-    SandboxState,
-)
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.nodes import NODE_LABEL
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import GangOk, Refused
+from prism_control.state.specs import Gang, ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import create, register, spec
 

@@ -5,13 +5,9 @@ from msgspec.structs import replace
 
 from prism_control.scheduler.holds import PATIENCE_MS
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    NODE_LABEL,
-    PRIVATE_NETWORKS_LABEL,
-    PrivateNetwork,
-    ResourceAmounts,
-)
+from prism_control.state.nodes import NODE_LABEL, PRIVATE_NETWORKS_LABEL
 from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.specs import PrivateNetwork, ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.scheduler.test_gangs import ends, gang, seconds_until_placed
 from tests.unit.control.state.builders import MIB, create, register

@@ -10,9 +10,10 @@ from prism_control.batching.placements import Placements
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.scheduler.holds import PATIENCE_MS
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, PrivateNetwork, ResourceAmounts, SandboxState
+from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from prism_control.state.results import Applied, Ok, Refused, Result
+from prism_control.state.specs import PrivateNetwork, ResourceAmounts
 from tests.unit.control.batching.harness import Bench, settle
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.scheduler.test_gangs import ends, seconds_until_placed

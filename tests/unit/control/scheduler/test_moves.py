@@ -10,7 +10,7 @@ import pytest
 from prism_control.scheduler.core import Scheduler
 from prism_control.scheduler.moves import MovePlanner, Progress
 from prism_control.state import commands as c
-from prism_control.state.model import ObservedState, ResourceAmounts, RuntimeRow
+from prism_control.state.model import ObservedState
 from prism_control.state.model import SandboxState as S
 from prism_control.state.moves import FinishMove, MoveRow
 from prism_control.state.node_groups import (
@@ -20,6 +20,8 @@ from prism_control.state.node_groups import (
     NodeGroupRow,
     PutNodeGroup,
 )
+from prism_control.state.nodes import RuntimeRow
+from prism_control.state.specs import ResourceAmounts
 from tests.unit.control.state.builders import MIB, WITH_VOLUMES, Driver, create, register
 from tests.unit.control.state.test_moves import DATA, delete, moving, two_nodes
 

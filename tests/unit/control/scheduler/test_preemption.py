@@ -4,17 +4,13 @@ import random
 
 import pytest
 
+from prism_control.scheduler.claims import CLAIM_MS_MAX
 from prism_control.scheduler.holds import PATIENCE_MS
-from prism_control.scheduler.preemption import CLAIM_MS_MAX, VictimFinder
+from prism_control.scheduler.preemption import VictimFinder
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    ObservedState,
-    OnPreemption,
-    ResourceAmounts,
-    SandboxState,
-    gang_of,
-)
+from prism_control.state.model import ObservedState, SandboxState, gang_of
 from prism_control.state.projects import NO_QUOTA, CreateProject
+from prism_control.state.specs import OnPreemption, ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.scheduler.test_gangs import gang
 from tests.unit.control.state.builders import create, register
@@ -49,7 +45,7 @@ def test_the_place_is_kept_for_the_winner_until_the_others_have_ended():
     leader.step(10**9)
     leader.run(create("winner", priority=1))
     ((victim,),) = victims(leader).values()
-    assert leader.driver.sandbox(victim).state is SandboxState.STOPPING
+    assert leader.driver.sandbox(victim).state.public is SandboxState.STOPPING
     assert victims(leader, 1000) == {}  # one is enough
     leader.take_over()  # a new leader knows that too
     assert victims(leader, 1000) == {}
@@ -193,7 +189,7 @@ def test_a_project_loses_devices_beyond_its_share_and_nothing_else_for_them():
 
 
 def states(leader: Leader, *keys: str) -> set[str]:
-    return {leader.driver.sandbox(key).state.name for key in keys}
+    return {leader.driver.sandbox(key).state.public.name for key in keys}
 
 
 def nodes(count: int) -> Leader:
@@ -320,7 +316,7 @@ def test_no_gang_runs_in_part_whatever_comes_and_goes(seed: int):
         elif action == 3:
             leader.take_over()
         for row in list(machine.sandboxes()):
-            if row.state.name in ("STOPPING", "DELETING") and choose.random() < 0.4:
+            if row.state.public.name in ("STOPPING", "DELETING") and choose.random() < 0.4:
                 is_deleted = row.state is SandboxState.DELETING
                 leader.report(
                     ObservedState.DELETED if is_deleted else ObservedState.STOPPED, row.id
@@ -328,7 +324,7 @@ def test_no_gang_runs_in_part_whatever_comes_and_goes(seed: int):
         leader.step(choose.choice((1, 1000, 20_000)))
         runs: dict[str, set[bool]] = {}
         for row in machine.sandboxes():
-            if gang_of(row) and not row.state.name.startswith("DELET"):
+            if gang_of(row) and not row.state.public.name.startswith("DELET"):
                 is_running = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING)
                 runs.setdefault(gang_of(row), set()).add(is_running)
         assert all(len(each) == 1 for each in runs.values())

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    PRIVATE_NETWORKS_LABEL,
-    PrivateNetwork,
-    ResourceAmounts,
-    SandboxState,
-)
+from prism_control.state.model import SandboxState
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
+from prism_control.state.nodes import PRIVATE_NETWORKS_LABEL
+from prism_control.state.specs import PrivateNetwork, ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import MIB, create, register
 

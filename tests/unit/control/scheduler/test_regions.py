@@ -5,9 +5,10 @@ from collections import Counter
 import pytest
 
 from prism_control.scheduler.regions import Candidate, choose, count_room, needs_of, summarize
-from prism_control.state.model import Egress, ResourceAmounts, RuntimeRow
 from prism_control.state.node_groups import NodeGroupRow, PutNodeGroup
+from prism_control.state.nodes import RuntimeRow
 from prism_control.state.projects import Placement
+from prism_control.state.specs import Egress, ResourceAmounts
 from tests.unit.control.state.builders import MIB, Driver, create, register, spec
 
 USUAL = needs_of(spec())

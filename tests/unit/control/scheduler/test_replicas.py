@@ -15,13 +15,9 @@ from prism_control.scheduler.replicas import (
     replaced_versions,
 )
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    OBJECT_STORE_LABEL,
-    PULLS_IMAGES_LABEL,
-    SNAPSHOTS_LABEL,
-    SandboxState,
-)
+from prism_control.state.model import SandboxState
 from prism_control.state.node_groups import ChangeInstances, InstanceChange
+from prism_control.state.nodes import OBJECT_STORE_LABEL, PULLS_IMAGES_LABEL, SNAPSHOTS_LABEL
 from prism_control.state.objects import (
     Kind,
     SavedRow,

@@ -7,8 +7,8 @@ from collections import Counter
 from msgspec.structs import replace
 
 from prism_control.state import commands as c
-from prism_control.state.model import ResourceAmounts
 from prism_control.state.projects import NO_QUOTA, CreateProject, UpdateProject
+from prism_control.state.specs import ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import MIB, create, register
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from prism_control.state import commands as c
-from prism_control.state.model import NODE_LABEL, SHARED_VOLUMES_LABEL, VolumeMount
+from prism_control.state.nodes import NODE_LABEL, SHARED_VOLUMES_LABEL
+from prism_control.state.specs import VolumeMount
 from prism_control.state.volumes import CreateVolume
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import WITH_VOLUMES, create, register

@@ -14,20 +14,14 @@ from prism_control.state.catalogue import Status
 from prism_control.state.events import Event
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
-    NodeState,
     ObservedState,
-    Original,
-    Originals,
-    ResourceAmounts,
-    RuntimeRow,
     SandboxRow,
     SandboxState,
-    Spec,
-    counts,
     held_resources,
     is_placed,
     pins_of,
 )
+from prism_control.state.nodes import NodeState, Original, Originals, RuntimeRow
 from prism_control.state.objects import (
     OF_SANDBOXES,
     BeginSave,
@@ -39,6 +33,7 @@ from prism_control.state.objects import (
 from prism_control.state.projects import NO_QUOTA, CreateProject, ProjectAmounts
 from prism_control.state.results import Applied, Result
 from prism_control.state.snapshot import encode_snapshot
+from prism_control.state.specs import OnPreemption, ResourceAmounts, Spec, counts
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.objects import object_reference
@@ -175,6 +170,8 @@ class Driver:
         """Create a sandbox and bring it into a state on node n1."""
         if self.machine.node("n1") is None:
             self.run(register())
+        if state is SandboxState.STOPPING_TO_RESCHEDULE:
+            changes["on_preemption"] = OnPreemption.REQUEUE
         self.run(create(sandbox_id, **changes))
         steps = {
             SandboxState.PENDING: (),
@@ -182,6 +179,10 @@ class Driver:
             SandboxState.STARTING: ("place", ObservedState.STARTING),
             SandboxState.READY: ("place", ObservedState.READY),
             SandboxState.STOPPING: ("place", ObservedState.READY, ObservedState.STOPPING),
+            SandboxState.STOPPING_TO_QUEUE: ("place", ObservedState.READY, "preempt"),
+            SandboxState.STOPPING_TO_RESCHEDULE: ("place", ObservedState.READY, "preempt"),
+            SandboxState.SAVING: ("place", "save"),
+            SandboxState.SAVING_TO_QUEUE: ("place", "save", "resume"),
             SandboxState.STOPPED: ("place", ObservedState.READY, ObservedState.STOPPED),
             SandboxState.QUEUED: ("place", ObservedState.READY, "preempt", ObservedState.STOPPED),
             SandboxState.SAVED: ("place", ObservedState.READY, ObservedState.SAVED),
@@ -200,6 +201,11 @@ class Driver:
                 self.run(
                     c.AssignSandboxes(preemptions=(c.Preemption("winner", 1, "n1", (sandbox_id,)),))
                 )
+            elif step == "save":
+                self.report(ObservedState.READY, sandbox_id, memory_format="k")
+                self.run(c.PauseSandbox("", b"", sandbox_id, to_disk=True))
+            elif step == "resume":
+                self.run(c.ResumeSandbox("", b"", sandbox_id))
             elif step == "lose":
                 self.run(c.LoseNode("n1", "i1", self.now_ms - 5))
             else:
@@ -243,7 +249,7 @@ def check(machine: Machine) -> None:
             sum(count for each in specs for _, count in each.devices),
             len(volumes),
         )
-    assert +Counter(machine.counts) == Counter(row.state for row in rows)
+    assert +Counter(machine.counts) == Counter(row.state.public for row in rows)
     assert [row.create_revision for row in rows] == sorted(row.create_revision for row in rows)
     assert {row.id for row in machine.pending()} == {
         row.id for row in rows if row.state in (SandboxState.PENDING, SandboxState.QUEUED)

@@ -6,18 +6,13 @@ from msgspec.structs import replace
 from prism_control.state import catalogue
 from prism_control.state import commands as c
 from prism_control.state.catalogue import Status
-from prism_control.state.model import (
-    ObservedState,
-    OnNodeLoss,
-    OnPreemption,
-    Original,
-    Originals,
-    SandboxState,
-)
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.nodes import Original, Originals
 from prism_control.state.objects import EndLeases, PinSandboxes, SavedRow
 from prism_control.state.projects import DeleteProject
 from prism_control.state.results import Refused
 from prism_control.state.saved_copies import DistrustCopies
+from prism_control.state.specs import OnNodeLoss, OnPreemption
 from tests.unit.control.state.builders import SERIES, Driver, create, register, restored
 
 

@@ -3,8 +3,9 @@
 from msgspec.structs import replace
 
 from prism_control.state import commands as c
-from prism_control.state.model import OnNodeLoss, SandboxState
+from prism_control.state.model import SandboxState
 from prism_control.state.objects import HistoryVersion, Kind, SavedRow, SaveHistories, Steps
+from prism_control.state.specs import OnNodeLoss
 from tests.unit.control.state.builders import Driver, register, restored
 
 

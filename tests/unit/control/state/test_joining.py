@@ -14,8 +14,9 @@ from prism_control.state.joining import (
     PutJoinToken,
 )
 from prism_control.state.machine import Machine
-from prism_control.state.model import CERTIFIED_LABEL, SandboxState
+from prism_control.state.model import SandboxState
 from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
+from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_control.state.results import Applied, Refused
 from prism_control.state.snapshot import encode_snapshot
 from tests.unit.control.state.builders import Driver, register

@@ -7,9 +7,9 @@ import pytest
 from prism_contract.errors import CompactedError
 from prism_control.state import commands as c
 from prism_control.state import events, project_handlers, requests, tables, volume_handlers
-from prism_control.state.model import Egress, EgressRow, VolumeMount
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.results import Applied, Ok, RefusalKind
+from prism_control.state.specs import Egress, EgressRow, VolumeMount
 from prism_control.state.volumes import CreateVolume
 from tests.unit.control.state.builders import MIB, Driver, create, register, restored, with_env
 

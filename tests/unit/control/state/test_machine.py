@@ -9,16 +9,11 @@ from prism_contract.errors import AmbiguousError, CompactedError, NotFoundError
 from prism_control.state import commands as c
 from prism_control.state import requests, tables
 from prism_control.state.events import EventRing, NodeRemoved
-from prism_control.state.model import (
-    DesiredState,
-    NodeState,
-    ObservedState,
-    OnNodeLoss,
-    ResourceAmounts,
-    SandboxState,
-)
+from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.node_handlers import LOST_NODE_KEPT_MS
+from prism_control.state.nodes import NodeState
 from prism_control.state.results import Assigned, RefusalKind, Refused
+from prism_control.state.specs import OnNodeLoss, ResourceAmounts
 from tests.unit.control.state.builders import (
     MIB,
     Driver,

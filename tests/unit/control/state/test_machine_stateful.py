@@ -9,12 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from prism_control.state import commands as c
 from prism_control.state import tables
 from prism_control.state.machine import Machine
-from prism_control.state.model import (
-    ObservedState,
-    OnNodeLoss,
-    PlacementRefusal,
-    SandboxState,
-)
+from prism_control.state.model import ObservedState, PlacementRefusal, SandboxState
 from prism_control.state.projects import (
     UNCHANGED,
     CreateProject,
@@ -22,6 +17,7 @@ from prism_control.state.projects import (
     Quota,
     UpdateProject,
 )
+from prism_control.state.specs import OnNodeLoss
 from prism_control.state.transitions import TRANSITIONS
 from tests.unit.control.state.builders import Driver, register, restored, spec
 
@@ -88,7 +84,7 @@ COMMANDS = st.one_of(
     st.builds(c.CordonNode, NODES, st.booleans()),
     st.builds(c.ExpireSandboxes, st.lists(IDS, max_size=3).map(tuple)),
 )
-ALLOWED = {(old, new) for (old, _), new in TRANSITIONS.items()}
+ALLOWED = {(old, new) for old, row in TRANSITIONS.items() for new in row.values()}
 
 
 class Members(RuleBasedStateMachine):

@@ -4,8 +4,9 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import SHARED, add_owner
 from prism_control.state import commands as c
-from prism_control.state.model import ImageMount, ObservedState, SandboxState, mounted_by
+from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.objects import PinMounts, SavedRow
+from prism_control.state.specs import ImageMount, mounted_by
 from tests.unit.control.state.builders import restored
 from tests.unit.control.state.test_catalogue import State
 

@@ -9,16 +9,11 @@ from msgspec.structs import replace
 
 from prism_control.state import commands as c
 from prism_control.state.events import MoveChanged
-from prism_control.state.model import (
-    Gang,
-    ObservedState,
-    PrivateNetwork,
-    VolumeMount,
-    is_placed,
-)
+from prism_control.state.model import ObservedState, is_placed
 from prism_control.state.model import SandboxState as S
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow
 from prism_control.state.results import Applied, Refused
+from prism_control.state.specs import Gang, PrivateNetwork, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume
 from tests.unit.control.state.builders import MIB, WITH_VOLUMES, Driver, create, register, restored
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from prism_control.state import commands as c
-from prism_control.state.model import RegistryLogin
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.secret_handlers import LOGINS_MAX, PROJECT_LOGINS_MAX
+from prism_control.state.secrets import RegistryLogin
 from tests.unit.control.state.builders import Driver
 
 

@@ -6,8 +6,9 @@ import pytest
 
 from prism_control.encoding.rows import assignment_proto
 from prism_control.state import commands as c
-from prism_control.state.model import DesiredState, ObservedState, OnNodeLoss, SandboxState
+from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.results import Ok, RefusalKind
+from prism_control.state.specs import OnNodeLoss
 from tests.unit.control.state.builders import Driver, create, register, restored
 
 S, O = SandboxState, ObservedState  # noqa: E741

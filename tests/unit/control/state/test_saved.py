@@ -23,17 +23,7 @@ from prism_control.scheduler.moves import MovePlanner
 from prism_control.scheduler.saved_copies import COPY_AFTER_MS, needing_copy
 from prism_control.scheduler.views import NodeView, shape_of
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    NO_RESOURCES,
-    NODE_LABEL,
-    PULLS_IMAGES_LABEL,
-    SNAPSHOTS_LABEL,
-    DesiredState,
-    OnNodeLoss,
-    OnPreemption,
-    ResourceAmounts,
-    RuntimeRow,
-)
+from prism_control.state.model import DesiredState
 from prism_control.state.model import ObservedState as O
 from prism_control.state.model import SandboxState as S
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
@@ -44,12 +34,14 @@ from prism_control.state.node_groups import (
     NodeGroupRow,
     PutNodeGroup,
 )
+from prism_control.state.nodes import NODE_LABEL, PULLS_IMAGES_LABEL, SNAPSHOTS_LABEL, RuntimeRow
 from prism_control.state.objects import (
     Kind,
 )
 from prism_control.state.projects import ProjectAmounts, Quota, UpdateProject
 from prism_control.state.results import RefusalKind, Refused
 from prism_control.state.saved_copies import DistrustCopies, PutCopy
+from prism_control.state.specs import NO_RESOURCES, OnNodeLoss, OnPreemption, ResourceAmounts
 from prism_daemon_base.capabilities import Capability
 from tests.unit.control.state.builders import (
     MIB,
@@ -344,7 +336,7 @@ def test_after_a_failed_save_a_sandbox_is_treated_like_any_other() -> None:
     driver = running()
     driver.run(PAUSE)
     tell(driver, O.READY)  # sent earlier
-    assert where(driver) == (S.STOPPING, "n1")
+    assert where(driver) == (S.SAVING, "n1")
     tell(driver, O.READY, **FAILURE)
     assert (driver.sandbox().state, driver.sandbox().reason) == (S.READY, "PAUSE_FAILED")
 

@@ -6,9 +6,10 @@ import pytest
 
 from prism_control.state import commands as c
 from prism_control.state import tables
-from prism_control.state.model import ResourceAmounts, SandboxRow, SandboxState
+from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject
 from prism_control.state.search import SandboxFilter
+from prism_control.state.specs import ResourceAmounts
 from tests.unit.control.state.builders import MIB, Driver, create, register
 
 READY, FAILED, LOST, DELETED = (

@@ -5,7 +5,6 @@ from __future__ import annotations
 from prism_control.driver.replica import Replica
 from prism_control.state import commands as c
 from prism_control.state.machine import Machine
-from prism_control.state.model import RegistryLogin, SecretUse
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject
 from prism_control.state.results import Applied, Ok, RefusalKind, Refused
 from prism_control.state.secret_handlers import SECRETS_MAX
@@ -14,9 +13,11 @@ from prism_control.state.secrets import (
     TICKET_KEY,
     PutSecret,
     ReencryptSecret,
+    RegistryLogin,
     RemoveSecret,
     SecretRow,
 )
+from prism_control.state.specs import SecretUse
 from tests.unit.control.state.builders import Driver, create, restored
 
 

@@ -11,13 +11,15 @@ from prism_control.state import commands as c
 from prism_control.state.machine import Machine
 from prism_control.state.model import PlacementRefusal, SandboxState
 from prism_control.state.snapshot import SnapshotError, encode_snapshot
-from tests.unit.control.state.builders import Driver, check, create, register, with_env
+from prism_control.state.specs import ResourceAmounts
+from tests.unit.control.state.builders import MIB, Driver, check, create, register, with_env
 
 
 @pytest.fixture
 def driver() -> Driver:
     driver = Driver()
-    driver.run(register("n1"), register("n2"), c.LoseNode("n2", "i1", 5))
+    room = ResourceAmounts(8000, 4096 * MIB, 8192 * MIB, 16)
+    driver.run(register("n1", capacity=room), register("n2"), c.LoseNode("n2", "i1", 5))
     for number, state in enumerate(SandboxState):
         if state not in (SandboxState.LOST, SandboxState.PAUSED):
             driver.create_in_state(state, f"s{number}", for_agent=with_env(50))

@@ -4,16 +4,9 @@ from __future__ import annotations
 
 from prism_contract.limits import LABELS_MAX
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    DesiredState,
-    Egress,
-    EgressRow,
-    ObservedState,
-    OnNodeLoss,
-    SandboxState,
-    pairs,
-)
+from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.results import NodeOk, Ok, RefusalKind
+from prism_control.state.specs import Egress, EgressRow, OnNodeLoss, pairs
 from tests.unit.control.state.builders import (
     MIB,
     Driver,
@@ -147,13 +140,16 @@ def test_a_drain_moves_sandboxes_and_deletes_the_rest_at_the_deadline():
     driver.run(MOVE)
     moving, stays = driver.sandbox("s1"), driver.sandbox("s2")
     assert (moving.state, moving.desired, moving.reason) == (
-        S.STOPPING, DesiredState.STOPPED, "NODE_DRAINED",
+        S.STOPPING_TO_RESCHEDULE, DesiredState.STOPPED, "NODE_DRAINED",
     )  # fmt: skip
     assert stays.state is S.READY
     # There are never two copies: it is placed again only when its node has reported its end.
     for observed in (ObservedState.READY, ObservedState.STOPPING):
         driver.report(observed)
-        assert (driver.sandbox().state, driver.sandbox().generation) == (S.STOPPING, 1)
+        assert (driver.sandbox().state, driver.sandbox().generation) == (
+            S.STOPPING_TO_RESCHEDULE,
+            1,
+        )
     driver.report(ObservedState.STOPPED)
     moved = driver.sandbox("s1")
     assert (moved.state, moved.generation, moved.node_id) == (S.PENDING, 2, "")

@@ -5,9 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from prism_control.state import commands as c
-from prism_control.state.model import OnNodeLoss, SandboxState, VolumeMount
+from prism_control.state.model import SandboxState
 from prism_control.state.projects import NO_QUOTA, CreateProject, DeleteProject, Quota
 from prism_control.state.results import Applied, Assigned, RefusalKind, Refused
+from prism_control.state.specs import OnNodeLoss, VolumeMount
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
 from tests.unit.control.state.builders import Driver, create, register, restored
 

@@ -8,10 +8,12 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import InvalidArgumentError
 from prism_control.state import commands
-from prism_control.state.model import ObservedState, RuntimeRow, SandboxState, needed_resources
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.nodes import RuntimeRow
 from prism_control.state.projects import NO_QUOTA, CreateProject, ProjectAmounts, UpdateProject
 from prism_control.state.regions import PutRegions, RegionAccess, SetRegionUse
 from prism_control.state.results import Ok, ProjectOk, RefusalKind, Refused
+from prism_control.state.specs import needed_resources
 from tests.unit.control.api.leader import CALL, Leader
 from tests.unit.control.api.sandboxes.test_forks import Forking
 from tests.unit.control.state.builders import MIB, Driver, create, register, restored, spec

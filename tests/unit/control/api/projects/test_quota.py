@@ -13,7 +13,8 @@ from prism_contract.errors import QuotaExceededError
 from prism_contract.image_names import add_owner, split_owner
 from prism_control.api.projects.expected_images import ExpectedImages
 from prism_control.state.commands import DeleteSandbox
-from prism_control.state.model import IMAGE_LABEL, SandboxState
+from prism_control.state.model import SandboxState
+from prism_control.state.nodes import IMAGE_LABEL
 from prism_control.state.objects import (
     Kind,
 )

@@ -2,13 +2,9 @@
 
 from prism_control.api.sandboxes.explaining import explain
 from prism_control.state import commands as c
-from prism_control.state.model import (
-    EGRESS_LABEL,
-    EGRESS_READY,
-    Egress,
-    ObservedState,
-    ResourceAmounts,
-)
+from prism_control.state.model import ObservedState
+from prism_control.state.nodes import EGRESS_LABEL, EGRESS_READY
+from prism_control.state.specs import Egress, ResourceAmounts
 from tests.unit.control.scheduler.test_core import Leader
 from tests.unit.control.state.builders import create, register
 

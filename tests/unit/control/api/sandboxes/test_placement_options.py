@@ -16,16 +16,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.specs import inherit
 from prism_control.scheduler.core import Scheduler
-from prism_control.state.model import (
-    PRIVATE_NETWORKS_LABEL,
-    SHARED_VOLUMES_LABEL,
-    ObservedState,
-    PrivateNetwork,
-    ResourceAmounts,
-    RuntimeRow,
-    VolumeMount,
-    has_no_suitable_node,
-)
+from prism_control.state.model import NO_SUITABLE_NODE, ObservedState
+from prism_control.state.nodes import PRIVATE_NETWORKS_LABEL, SHARED_VOLUMES_LABEL, RuntimeRow
+from prism_control.state.specs import PrivateNetwork, ResourceAmounts, VolumeMount
 from prism_control.state.volumes import CreateVolume
 from tests.unit.control.api.leader import CALL, Leader
 from tests.unit.control.state.builders import create, register
@@ -127,7 +120,7 @@ async def outcome(names: tuple[str, ...], count: int) -> tuple[tuple[str, ...], 
         assert leader.run_one(decision).refused == ()
     rows = [row for row in leader.machine.sandboxes() if row.id.startswith("sb-")]
     places = tuple(row.node_id for row in rows if row.node_id)
-    return places, all(has_no_suitable_node(row) for row in rows if not row.node_id)
+    return places, all(row.wait_reason == NO_SUITABLE_NODE for row in rows if not row.node_id)
 
 
 async def fault(names: tuple[str, ...], count: int) -> str:

@@ -1,0 +1,203 @@
+"""Sends to agents their assignments, and the logins, volumes and secrets that these need."""
+
+import asyncio
+import contextlib
+import logging
+from typing import Final
+
+from prism.agent.v1 import agent_pb2
+
+from prism_contract.errors import (
+    WrongStateError,
+)
+from prism_control.batching.admission import Admission
+from prism_control.dispatch.session import (
+    LeaderContext,
+    Session,
+    TokenBucket,
+    Write,
+    pause,
+)
+from prism_control.encoding.rows import (
+    assignment_proto,
+)
+from prism_control.encoding.secret_cipher import SecretCipher, login_name
+from prism_control.metrics import LeaderMetrics
+from prism_control.scheduler.assignments import needs_spec
+from prism_control.state.model import SandboxRow
+from prism_control.state.secrets import RegistryLogin
+from prism_daemon_base import tracing
+
+logger = logging.getLogger(__name__)
+
+#: Pause after a message of assignments, so that later ones share the next message. The longer pause
+#: applies when messages to the agent follow each other without a break.
+_PAUSE_S: Final = 0.005
+_PAUSE_BUSY_S: Final = 0.04
+#: Shorter waits are skipped. They are below the timer resolution of some event loops, where the
+#: timeout would expire too early and the sender would spin.
+_TIMER_RESOLUTION_S: Final = 0.0005
+
+
+class Sender:
+    """Writes to the sessions of all agents. The arguments are those of `Dispatcher`."""
+
+    def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher, admission: Admission) -> None:
+        self._admission = admission
+        self._metrics = metrics
+        self._cipher = cipher
+        self._unpaced = TokenBucket()
+
+    async def run(self, context: LeaderContext, session: Session, write: Write) -> None:
+        """Send the complete list of assignments first, and then each change.
+
+        Credentials come before the assignments that may need them. The list of volumes does too: so
+        the agent has no files yet of volumes that are newer than the list.
+        """
+        await self._admission.admit_assignments(session.agent.reported_count)
+        await self._send_logins(context, session, write)
+        await self._send_volumes(context, session, write, with_moves=False)
+        *parts, last = session.agent.complete()
+        for part in parts:
+            await self._send_assignments(context, session, part, write)
+        await self._send_assignments(context, session, last, write, complete=True)
+        # Only now, because the agent would delete sandboxes that a move has brought before.
+        session.needs_volumes |= bool(context.machine.moves())
+        loop = asyncio.get_running_loop()
+        busy = False
+        while session.error is None:
+            await self._send_logins(context, session, write)
+            await self._send_volumes(context, session, write)
+            while session.changed_secrets:
+                name = session.changed_secrets.pop()
+                if context.machine.secret(name):
+                    await self._send_secret(context, name, write)
+                else:  # no sandbox used it any more, so the agent can forget it
+                    session.secrets.discard(name)
+                    removed = agent_pb2.SecretValue(name=name)
+                    await write(agent_pb2.SessionResponse(secret=removed))
+            wait_s = session.send_at_s - loop.time()
+            if wait_s > _TIMER_RESOLUTION_S:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_s):
+                        await session.wake.wait()
+                continue
+            session.send_at_s = 0.0
+            assignments = session.agent.take()
+            if assignments:
+                await self._send_assignments(context, session, assignments, write)
+                if not self._unpaced.take(loop.time()):
+                    # Assignments that arrive during the pause share the next message. A message
+                    # costs as much as tens of assignments.
+                    await pause(session, _PAUSE_BUSY_S if busy else _PAUSE_S)
+                    busy = True
+            else:
+                busy = False
+                await session.wake.wait()
+
+    async def _send_logins(self, context: LeaderContext, session: Session, write: Write) -> None:
+        """Send the credentials for image registries that have changed.
+
+        Those of the cluster are always sent, with the list of the projects that have others. So the
+        agent removes those of all other projects.
+        """
+        machine = context.machine
+        while session.new_logins:
+            projects, session.new_logins = session.new_logins, set()
+            # Read once: there can be thousands, and they can change during a write.
+            logins = machine.logins_by_project()
+            of_cluster = logins.pop("", [])
+            owners = {project: machine.image_owner(project) for project in logins}
+            credentials = agent_pb2.RegistryCredentialsList(
+                credentials=self._decrypted(of_cluster), owners=owners.values()
+            )
+            await write(agent_pb2.SessionResponse(registry_credentials=credentials))
+            for project in projects & logins.keys():
+                of_project = agent_pb2.ProjectCredentials(
+                    owner=owners[project], credentials=self._decrypted(logins[project])
+                )
+                await write(agent_pb2.SessionResponse(project_credentials=of_project))
+
+    def _decrypted(self, logins: list[RegistryLogin]) -> list[agent_pb2.RegistryCredentials]:
+        """Return credentials for an agent, without those that this member cannot decrypt."""
+        credentials = []
+        for login in logins:
+            try:
+                password = self._cipher.decrypt(login_name(login), login.password)
+            except WrongStateError as error:
+                logger.error("agents do not get the login for %s: %s", login.registry, error)
+                continue
+            credentials.append(
+                agent_pb2.RegistryCredentials(
+                    registry=login.registry, username=login.username, password=password
+                )
+            )
+        return credentials
+
+    async def _send_volumes(
+        self, context: LeaderContext, session: Session, write: Write, *, with_moves: bool = True
+    ) -> None:
+        """Send the list of the node's volumes and moves if the agent must act on a change."""
+        while session.needs_volumes:
+            session.needs_volumes = False
+            node_id = session.agent.node_id
+            removed, session.removed_shared = session.removed_shared, []
+            volumes = context.machine.volumes()
+            cancelled, session.cancelled_moves = session.cancelled_moves, []
+            moves = [
+                it for it in context.machine.moves() if node_id in (it.source_id, it.target_id)
+            ]
+            moving = {name for move in moves for name in move.volumes}
+            found = agent_pb2.VolumeList(
+                volume_ids=(it.id for it in volumes if it.node_id == node_id or it.name in moving),
+                move_ids=(move.id for move in moves if with_moves),
+                cancelled_move_ids=cancelled,
+                shared_ids=(each.id for each in volumes if each.directory),
+                removed_shared_ids=removed,
+                index=context.machine.applied_index,
+            )
+            await write(agent_pb2.SessionResponse(volumes=found))
+
+    async def _send_assignments(
+        self,
+        context: LeaderContext,
+        session: Session,
+        assignments: list[SandboxRow],
+        write: Write,
+        *,
+        complete: bool = False,
+    ) -> None:
+        """Send assignments, after the secrets that they need and the agent does not know."""
+        for one in assignments:
+            session.projects.add(one.project)
+            for use in one.spec.secrets if needs_spec(one) else ():
+                if use.name not in session.secrets:
+                    session.secrets.add(use.name)
+                    await self._send_secret(context, use.name, write)
+        self._metrics.dispatch_size.observe(len(assignments))
+        ids = (one.id for one in assignments)
+        traces = {each: span for each in ids if (span := tracing.forget(each))}
+        batch = agent_pb2.AssignmentBatch(
+            term=context.term,
+            assignments=map(assignment_proto, assignments),
+            traces=traces,
+            complete=complete,
+            index=context.machine.applied_index,
+        )
+        for number, one in enumerate(assignments):
+            if one.spec.history_ms:
+                batch.assignments[number].next_step = context.machine.catalogue.next_step(one.id)
+        await write(agent_pb2.SessionResponse(assignments=batch))
+
+    async def _send_secret(self, context: LeaderContext, name: str, write: Write) -> None:
+        """Send the value of a secret, unless it was removed, has none, or cannot be decrypted."""
+        secret = context.machine.secret(name)
+        if secret is None or not secret.value:
+            return
+        try:
+            text = self._cipher.decrypt(name, secret.value)
+        except WrongStateError as error:
+            logger.error("an agent does not get the secret %s: %s", name, error)
+            return
+        value = agent_pb2.SecretValue(name=name, value=text, header=secret.header)
+        await write(agent_pb2.SessionResponse(secret=value))

@@ -1,0 +1,515 @@
+"""The machines of all node groups during one decision of `policy`, and its steps. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterator
+from typing import Final, NamedTuple, TypeAlias
+
+from prism_control.scaling.schedules import scheduled_minimum
+from prism_control.scheduler.pending import Diagnosis
+from prism_control.scheduler.placement import Uniform
+from prism_control.scheduler.views import NodeView, Shape, shape_of_resting, view_of_group
+from prism_control.state.machine import Machine
+from prism_control.state.model import NODE_GROUP_CANNOT_GROW, SandboxState
+from prism_control.state.node_groups import (
+    InstanceChange,
+    InstanceRow,
+    InstanceState,
+    NodeGroupRow,
+)
+from prism_control.state.nodes import NodeState, offers
+from prism_control.state.specs import ResourceAmounts
+from prism_daemon_base.capabilities import Capability
+
+#: Nobody waits longer than this for a machine, or three times as long as the last one needed.
+_PATIENCE_MS: Final = 90_000
+#: Saved sandboxes wait this long for a node with room to which no move begins. It may be short of
+#: space or memory, or its moves fail.
+_MOVE_PATIENCE_MS: Final = 30_000
+#: Machines in these states count for the largest size of a group.
+_RUNNING: Final = (InstanceState.WANTED, InstanceState.LEAVING)
+#: By the shape of saved sandboxes and the id of a node: since when it has room, but gets no move.
+Unmoved: TypeAlias = dict[tuple[Shape, str], int]
+
+
+class Amounts(NamedTuple):
+    """CPU, memory, disk and slots, to calculate with."""
+
+    cpu: int = 0
+    memory: int = 0
+    disk: int = 0
+    slots: int = 0
+
+    def plus(self, other: Amounts) -> Amounts:
+        """Return the sums."""
+        return Amounts(*(a + b for a, b in zip(self, other, strict=True)))
+
+    def minus(self, other: Amounts) -> Amounts:
+        """Return the differences, which can be negative."""
+        return Amounts(*(a - b for a, b in zip(self, other, strict=True)))
+
+    def covers(self, other: Amounts) -> bool:
+        """Return whether no amount is less than that of `other`."""
+        return all(a >= b for a, b in zip(self, other, strict=True))
+
+
+def _of(amounts: ResourceAmounts) -> Amounts:
+    return Amounts(amounts.cpu_millicores, amounts.memory_bytes, amounts.disk_bytes, amounts.slots)
+
+
+def _free(view: NodeView) -> Amounts:
+    free = view.cpu_free, view.memory_free, view.disk_free, view.slots_free
+    return Amounts(*(max(0, each) for each in free))
+
+
+def _count_saved(machine: Machine) -> dict[Shape, Counter[Shape]]:
+    """Count the saved sandboxes that wait on their nodes.
+
+    The outer key is what they need there. The inner key is what they need on another node, which
+    includes disk space.
+    """
+    saved: dict[Shape, Counter[Shape]] = {}
+    for row in machine.in_state(SandboxState.QUEUED):
+        if row.saved is not None:
+            whole = shape_of_resting(row)
+            saved.setdefault(whole._replace(disk_bytes=0, gang=None), Counter())[whole] += 1
+    return saved
+
+
+class Fleet:
+    """The machines of all groups during one decision."""
+
+    def __init__(
+        self,
+        machine: Machine,
+        now_ms: int,
+        uniform: Uniform,
+        unavailable: Collection[str],
+        cost_max: int,
+        unmoved: Unmoved,
+    ) -> None:
+        self._machine, self._now_ms, self._uniform = machine, now_ms, uniform
+        self._cost_max = cost_max
+        self._cost_limit = f"all groups together would cost more than {cost_max} an hour"
+        self.groups = {group.name: group for group in machine.node_groups()}
+        self.changes: dict[str, InstanceChange] = {}
+        #: Names of the nodes whose free room a group needs as soon as its other machines are there,
+        #: or a saved sandbox as soon as it has moved.
+        self._awaited: set[str] = set()
+        self._saved = _count_saved(machine)
+        self._unmoved_before = unmoved
+        self.unmoved: Unmoved = {}
+        self._move_targets = {move.target_id for move in machine.moves()}
+        #: By group: why it has no more machines, although sandboxes wait for them.
+        self.limits: dict[str, str] = {}
+        #: What was decided for the shapes that wait, in words.
+        self._outlooks: dict[Shape, Diagnosis] = {}
+        #: The same by the names of their volumes, which have no node yet.
+        self._volume_outlooks: dict[str, Diagnosis] = {}
+        self._copies = machine.only_copies()
+        self._instances = {row.name: row for row in machine.instances()}
+        self._running = Counter(
+            row.group for row in self._instances.values() if row.state in _RUNNING
+        )
+        #: An empty node of each group whose nodes are known.
+        self._examples = {
+            group.name: view_of_group(group) for group in self.groups.values() if group.is_known
+        }
+        self._cost = sum(self.groups[row.group].price for row in self._instances.values())
+        #: The registered nodes that take part in the work, by name.
+        self._views = {
+            row.name: NodeView(row, machine.allocated(row.id), "")
+            for row in machine.nodes()
+            if row.state is not NodeState.LOST
+        }
+        coming = [
+            row
+            for row in self._instances.values()
+            if row.state is InstanceState.WANTED and machine.node(row.name) is None
+        ]
+        late = Counter(
+            row.group for row in coming if self._is_late(row) or self.groups[row.group].problem
+        )
+        #: Groups that get no new machines: they fail, or most of their machines do not come.
+        silent = {name for name, count in late.items() if 2 * count > len(self._members(name))}
+        self._unavailable = {*unavailable, *silent}
+        for name in silent:
+            if not self.groups[name].problem:
+                self.limits[name] = "its machines start, but no agent registers"
+        #: Machines that are starting, with what they will offer. Nobody waits for others.
+        self._starting = {
+            row.name: view_of_group(self.groups[row.group])
+            for row in coming
+            if not (row.group in unavailable or self.groups[row.group].problem)
+            and not self._is_late(row)
+        }
+
+    def _is_late(self, row: InstanceRow) -> bool:
+        patience_ms = max(_PATIENCE_MS, 3 * self.groups[row.group].boot_ms)
+        return self._now_ms - row.create_ms > patience_ms
+
+    def set(self, row: InstanceRow, state: InstanceState, reason: str) -> None:
+        """Change a machine, or add it."""
+        known = self._instances.get(row.name)
+        was_running = known is not None and known.state in _RUNNING
+        self._running[row.group] += (state in _RUNNING) - was_running
+        self._instances[row.name] = InstanceRow(row.name, row.group, state, row.create_ms)
+        before = self.changes.get(row.name)  # one that is empty leaves and stops at once
+        reason = reason if before is None else before.reason
+        self.changes[row.name] = InstanceChange(row.name, row.group, state, reason)
+
+    def _members(self, group: str, *states: InstanceState) -> list[InstanceRow]:
+        """Return the machines of a group in these states; without states, all of them."""
+        states = states or tuple(InstanceState)
+        return [
+            row for row in self._instances.values() if row.group == group and row.state in states
+        ]
+
+    def stop_empty(self) -> None:
+        """Stop the machines that are empty and leave, and those that never came or are lost."""
+        for row in list(self._instances.values()):
+            view = self._views.get(row.name)
+            leaves = row.state is not InstanceState.WANTED
+            if row.state is InstanceState.STOPPING:
+                continue
+            if not leaves and (view is not None or not self._is_silent(row)):
+                continue
+            if not self._let_go(row):
+                self._keep_for_data(row)
+            elif view is None:
+                self._starting.pop(row.name, None)
+                self.set(
+                    row, InstanceState.STOPPING, "not needed" if leaves else "no agent answers"
+                )
+            elif not self._machine.sandboxes_on(view.row.id):
+                self.set(row, InstanceState.STOPPING, "no sandboxes are left")
+
+    def _has_only_copies(self, row: InstanceRow) -> bool:
+        node = self._machine.node(row.name)
+        return node is not None and bool(self._copies.on(node))
+
+    def _let_go(self, row: InstanceRow) -> bool:
+        """Return whether a machine can go without a loss. If so, its copies stop counting."""
+        if self._has_only_copies(row):
+            return False
+        if (node := self._machine.node(row.name)) is not None:
+            self._copies.let_go(node)
+        return True
+
+    def _keep_for_data(self, row: InstanceRow) -> None:
+        """Let a machine that must stay work again, or make way for another one if it is lost."""
+        if row.name not in self._views:
+            if row.state is InstanceState.WANTED:
+                self.set(row, InstanceState.LEAVING, "no agent answers, but it has data")
+        elif row.state is InstanceState.LEAVING:
+            wanted = self._members(row.group, InstanceState.WANTED)
+            if len(wanted) < self.groups[row.group].nodes_max:
+                self.set(row, InstanceState.WANTED, "it has the only copy of data")
+
+    def _is_silent(self, row: InstanceRow) -> bool:
+        node = self._machine.node(row.name)
+        seen_ms = row.create_ms if node is None else node.last_seen_ms
+        return self._now_ms - seen_ms > self.groups[row.group].start_ms
+
+    def make_room(self, shape: Shape, count: int) -> None:
+        """Find places for waiting sandboxes on machines that do not run yet, or should leave."""
+        earlier = (self._volume_outlooks.get(name, Diagnosis()) for name in shape.volumes)
+        if (first := next((it for it in earlier if it.message), None)) and self._suitable(shape):
+            self._outlooks[shape] = first  # all sandboxes of a volume are on one node
+            return
+        together = shape.gang is not None and shape.gang.together
+        text = self._why_not_all(shape, count) if together else None
+        coming: list[str] = []
+        if text is None:
+            left = self._place(shape, max(0, count - self._expect_moves(shape)), coming)
+            texts = [self._describe_wait(coming[0])] if coming else []
+            if left and (limit := self._describe_limit(shape)):
+                texts.append(limit)
+            text = ", but not all that wait get one: ".join(texts)
+        outlook = Diagnosis(text, reason=NODE_GROUP_CANNOT_GROW if text and not coming else "")
+        self._outlooks[shape] = outlook
+        self._volume_outlooks.update(dict.fromkeys(shape.volumes, outlook))
+
+    def _expect_moves(self, shape: Shape) -> int:
+        """Allocate the saved sandboxes that can move to a running node, and return their number.
+
+        They wait only for their move. To take their old node back would cancel it each time.
+        """
+        count = 0
+        for whole, waiting in self._saved.get(shape, Counter()).items():
+            left = waiting
+            for name, view in self._active():
+                takes = name in self._views and offers(view.row, Capability.VOLUMES)
+                if takes and left and _room(view, whole) and not self._is_in_vain(whole, view):
+                    self._awaited.add(name)
+                    left -= _fill(view, whole, left)
+            count += waiting - left
+        return count
+
+    def _is_in_vain(self, shape: Shape, target: NodeView) -> bool:
+        """Note that saved sandboxes wait for a node. Return whether no move has begun for long."""
+        if target.row.id in self._move_targets:
+            return False
+        key = shape, target.row.id
+        since_ms = self.unmoved[key] = self._unmoved_before.get(key, self._now_ms)
+        return self._now_ms - since_ms >= _MOVE_PATIENCE_MS
+
+    def outlook(self, shape: Shape) -> Diagnosis:
+        """Return what was decided for a shape that waits; no message: no group can ever run it."""
+        if shape in self._outlooks:
+            return self._outlooks[shape]
+        return Diagnosis("waiting until others have their nodes" if self._suitable(shape) else "")
+
+    def _describe_wait(self, name: str) -> str:
+        group = self.groups[self._instances[name].group]
+        if name in self._views:
+            return f"waiting for node {name}, which was about to leave"
+        time = f", which takes about {group.boot_ms / 1000:.0f} s" if group.boot_ms else ""
+        return f"waiting for a new node of the group {group.name}{time}"
+
+    def _describe_limit(self, shape: Shape) -> str:
+        """Return why no more machines start for a shape; empty: no group has such machines."""
+        for group in sorted(self._suitable(shape), key=lambda each: each.name in self._unavailable):
+            why = self._limit(group) or self.limits.get(group.name, "its provider fails")
+            return f"the node group {group.name} cannot grow: {why}"
+        return ""
+
+    def _place(self, shape: Shape, count: int, coming: list[str]) -> int:
+        """Allocate sandboxes, and return for how many there is no place.
+
+        Args:
+            shape: What each one needs.
+            count: Their number.
+            coming: Gets the names of the machines for which they wait.
+        """
+        used: set[str] = set()
+        if shape.gang is not None and shape.gang.together:
+            for name, view in self._active():
+                if placed := _fill(view, shape, count):
+                    used.add(name)
+                    count -= placed
+            self._awaited |= used
+            coming += (name for name in self._starting if name in used)
+        for name, view in self._starting.items():
+            if not count:
+                return 0
+            if not self.groups[self._instances[name].group].is_known:
+                coming.append(name)
+                return 0  # it will show what such machines can run
+            if name not in used and (placed := _fill(view, shape, count)):
+                coming.append(name)
+                count -= placed
+        for row in list(self._instances.values()):
+            leaving = self._views.get(row.name)
+            if leaving is None or row.state is not InstanceState.LEAVING:
+                continue
+            if self._has_only_copies(row):
+                continue  # the group is too large, or it would have been taken back already
+            if placed := _fill(leaving, shape, count):
+                self.set(row, InstanceState.WANTED, "sandboxes wait")
+                coming.append(row.name)
+                count -= placed
+        limits = {}
+        for group in self._cheapest(shape):
+            while count and not (limit := self._limit(group)):
+                coming.append(name := self._start(group, "sandboxes wait"))
+                if not group.is_known:
+                    return 0
+                count -= _fill(self._starting[name], shape, count)
+            if count:
+                limits[group.name] = limit
+        if count:
+            self.limits.update(limits)
+        return count
+
+    def _why_not_all(self, shape: Shape, count: int) -> str | None:
+        """Return the outlook of sandboxes that must start together; None: all get a place."""
+        views = [view for _, view in self._active()]
+        for row in self._instances.values():
+            is_free = row.state is InstanceState.LEAVING and not self._has_only_copies(row)
+            if is_free and row.name in self._views:
+                views.append(self._views[row.name])
+        missing = without_cost = count - sum(_room(view, shape) for view in views)
+        cost, too_costly = self._cost, []
+        for group in self._cheapest(shape):
+            if not group.is_known:
+                return None  # its first machine will show what such machines can run
+            more = allowed = max(0, group.nodes_max - self._running[group.name])
+            if group.price and self._cost_max:
+                more = min(more, max(0, self._cost_max - cost) // group.price)
+            cost += more * group.price
+            missing -= more * _room(self._examples[group.name], shape)
+            without_cost -= allowed * _room(self._examples[group.name], shape)
+            if more < allowed:
+                too_costly.append(group.name)
+        if missing <= 0:
+            return None
+        if without_cost <= 0:
+            self.limits.update(dict.fromkeys(too_costly, self._cost_limit))
+            return f"the node group {too_costly[0]} cannot grow enough: {self._cost_limit}"
+        groups = self._suitable(shape)
+        if not groups or self._is_too_large(shape, count):
+            return ""
+        if failing := [each.name for each in groups if each.name in self._unavailable]:
+            why = self.limits.get(failing[0], "its provider fails")
+            return f"the node group {failing[0]} cannot grow: {why}"
+        name, most = groups[0].name, groups[0].nodes_max
+        return f"the node group {name} cannot grow enough: it has at most {most} nodes"
+
+    def _is_too_large(self, shape: Shape, count: int) -> bool:
+        """Whether sandboxes would not fit even into all machines that the groups may have."""
+        if not all(group.is_known for group in self.groups.values()):
+            return False
+        views = [(view, 1) for name, view in self._views.items() if name not in self._instances]
+        views += ((self._examples[name], each.nodes_max) for name, each in self.groups.items())
+        most = 1 if shape.gang is not None and shape.gang.apart else count
+        return sum(times * min(most, view.capacity_for(shape)) for view, times in views) < count
+
+    def _suitable(self, shape: Shape) -> list[NodeGroupRow]:
+        """Return the groups whose machines can run a shape, as far as that is known."""
+        return [
+            group
+            for group in self.groups.values()
+            if not group.is_known or self._examples[group.name].could_run(shape)
+        ]
+
+    def _cheapest(self, shape: Shape) -> list[NodeGroupRow]:
+        """Return the groups that can run a shape, by the price of a place."""
+        found = []
+        for group in self.groups.values():
+            room = self._examples[group.name].capacity_for(shape) if group.is_known else 1
+            if room and group.name not in self._unavailable:
+                found.append((bool(group.problem), group.price / room, group.name, group))
+        return [group for *_, group in sorted(found, key=lambda item: item[:3])]
+
+    def _limit(self, group: NodeGroupRow) -> str:
+        """Return why a group cannot have another machine; empty: it can."""
+        if self._running[group.name] >= group.nodes_max:
+            most = group.nodes_max
+            return f"it has all its {most} nodes" if most else "it must not have nodes"
+        if group.price and self._cost_max and self._cost + group.price > self._cost_max:
+            return self._cost_limit
+        return ""
+
+    def _start(self, group: NodeGroupRow, reason: str) -> str:
+        """Add a machine, and return its name."""
+        name = f"{group.name}-{int(self._uniform() * 16**8):08x}"
+        row = InstanceRow(name, group.name, InstanceState.WANTED, self._now_ms)
+        self.set(row, InstanceState.WANTED, reason)
+        self._cost += group.price
+        self._starting[name] = view_of_group(group)
+        return name
+
+    def keep_limits(self) -> None:
+        """Give each group at least its smallest number of nodes, and at most its largest."""
+        for group in self.groups.values():
+            wanted = self._members(group.name, InstanceState.WANTED)
+            least = self.least(group)
+            for row in self._members(group.name, InstanceState.LEAVING):
+                if len(wanted) < least and row.name in self._views:
+                    self.set(row, InstanceState.WANTED, f"the group has at least {least} now")
+                    wanted.append(row)
+            if group.name not in self._unavailable:
+                for _ in range(least - len(wanted)):
+                    if limit := self._limit(group):
+                        self.limits[group.name] = limit
+                        break
+                    self._start(group, f"the group has at least {least} now")
+            if len(wanted) <= group.nodes_max:
+                continue
+            wanted.sort(key=lambda row: (self._has_only_copies(row), self._load(row)))
+            for row in wanted[: len(wanted) - group.nodes_max]:
+                self.set(row, InstanceState.LEAVING, f"the group has at most {group.nodes_max} now")
+
+    def least(self, group: NodeGroupRow) -> int:
+        """Return how many nodes a group has at least at this time."""
+        scheduled = scheduled_minimum(group.schedules, self._now_ms)
+        return min(max(group.nodes_min, scheduled), group.nodes_max)
+
+    def _load(self, row: InstanceRow) -> tuple[int, int]:
+        """Order machines: first those that will probably be empty soonest."""
+        view = self._views.get(row.name)
+        return 0 if view is None else view.capacity.slots - view.slots_free, row.create_ms
+
+    def _active(self) -> Iterator[tuple[str, NodeView]]:
+        """Yield the nodes that take sandboxes now or soon."""
+        for name, view in self._views.items():
+            row = self._instances.get(name)
+            if view.is_schedulable and (row is None or row.state is InstanceState.WANTED):
+                yield name, view
+        yield from self._starting.items()
+
+    def needed(self) -> Amounts:
+        """Return what all sandboxes use, with those for which `make_room` has found a place."""
+        total = Amounts()
+        for view in (*self._views.values(), *self._starting.values()):
+            free = Amounts(view.cpu_free, view.memory_free, view.disk_free, view.slots_free)
+            total = total.plus(_of(view.capacity).minus(free))
+        return total
+
+    def ending(self) -> Amounts:
+        """Return what sandboxes use on nodes that will be taken away soon."""
+        total = Amounts()
+        for row in self._instances.values():
+            if row.state is InstanceState.ENDING and row.name in self._views:
+                total = total.plus(_of(self._machine.allocated(self._views[row.name].row.id)))
+        return total
+
+    def _free(self) -> Amounts:
+        total = Amounts()
+        for _, view in self._active():
+            total = total.plus(_free(view))
+        return total
+
+    def make_room_ahead(self, more: Amounts, reason: str) -> None:
+        """Start as many machines as will be needed soon."""
+        missing = more.minus(self._free())
+        groups = [
+            each
+            for each in self.groups.values()
+            if each.is_known and each.name not in self._unavailable and not self._limit(each)
+        ]
+        if max(missing) <= 0 or not groups:
+            return
+        group = min(groups, key=lambda each: (each.price, each.name))
+        parts = zip(missing, _of(group.capacity), strict=True)
+        counts = (math.ceil(need / size) for need, size in parts if need > 0 and size > 0)
+        for _ in range(min(max(counts, default=0), group.nodes_max)):
+            if not self._limit(group):
+                self._start(group, reason)
+
+    def superfluous(self, more: Amounts) -> Iterator[InstanceRow]:
+        """Yield the machines without which the others would still have room, and all data."""
+        free = self._free()
+        counts = {name: len(self._members(name, InstanceState.WANTED)) for name in self.groups}
+        least = {name: self.least(group) for name, group in self.groups.items()}
+        active = dict(self._active())
+        rows = [row for row in self._instances.values() if row.name in active]
+        for row in sorted(rows, key=self._load):
+            view = active[row.name]
+            if row.name in self._starting or counts[row.group] <= least[row.group]:
+                continue
+            if row.name in self._awaited:
+                continue
+            rest = free.minus(_free(view))
+            held = _of(self._machine.allocated(view.row.id))
+            if rest.covers(held.plus(more)) and self._let_go(row):
+                free = rest.minus(held)
+                counts[row.group] -= 1
+                yield row
+
+
+def _room(view: NodeView, shape: Shape) -> int:
+    """Return how many sandboxes of a shape a node can take."""
+    room = view.room_for(shape) if view.matches(shape) else 0
+    return min(room, 1) if shape.gang is not None and shape.gang.apart else room
+
+
+def _fill(view: NodeView, shape: Shape, count: int) -> int:
+    """Allocate as many sandboxes as fit on a node, and return their number."""
+    count = min(count, _room(view, shape))
+    for _ in range(count):
+        view.allocate(shape.needs, 1)
+    return count

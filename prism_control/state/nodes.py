@@ -1,0 +1,139 @@
+"""The row of a node, its labels, and what it reports about its runtimes and objects.
+
+See `state.model` before you change a row.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final
+
+from msgspec import Struct
+
+from prism_contract import names
+from prism_control.state.specs import (
+    Pairs,
+    ResourceAmounts,
+)
+from prism_daemon_base.capabilities import Capability
+
+
+class NodeState(enum.IntEnum):
+    """The state of a node in the control plane; same numbers as prism.node.v1.NodeState."""
+
+    #: Its heartbeats arrive in time.
+    READY = 1
+    #: Heartbeats are missing; it gets no new sandboxes.
+    SUSPECT = 2
+    #: Its lease has expired.
+    LOST = 3
+
+
+#: Node label that says whether the node accepts sandboxes with a network. The value is
+#: EGRESS_READY, or the reason why not.
+EGRESS_LABEL: Final = "prism/egress"
+
+EGRESS_READY: Final = "ready"
+
+#: Prefix of the node labels that list the images of a node, except `host`. The short reference of
+#: the image follows.
+IMAGE_LABEL: Final = "prism/image/"
+
+#: Node label: the agent can pull images.
+PULLS_IMAGES_LABEL: Final = "prism/pulls-images"
+
+#: Node label: the agent can start sandboxes from the snapshots of all other nodes.
+SNAPSHOTS_LABEL: Final = "prism/snapshots"
+
+#: Node label: the object store that the agent has, as BUCKET[/PREFIX].
+OBJECT_STORE_LABEL: Final = "prism/object-store"
+
+#: In a stored spec, its value is the id of a node. The scheduler adds it to the labels of nodes.
+NODE_LABEL: Final = names.NODE_LABEL
+
+#: Node label: the agent can connect sandboxes by private networks.
+PRIVATE_NETWORKS_LABEL: Final = "prism/private-networks"
+
+#: Node label: the id of the directory with shared volumes that the node has.
+SHARED_VOLUMES_LABEL: Final = "prism/shared-volumes"
+
+#: Node label: the agent has a certificate with the name of this node, so only an agent with such a
+#: certificate may register under this name. The value is the admission in the certificate.
+CERTIFIED_LABEL: Final = "prism/certified"
+
+
+class RuntimeRow(Struct, frozen=True, array_like=True, gc=False):
+    """The status of one runtime on a node; see prism.node.v1.RuntimeStatus."""
+
+    name: str
+    ready: bool
+    message: str = ""
+    version: str = ""
+    capabilities: tuple[str, ...] = ()
+    memory_format: str = ""
+
+
+class Original(Struct, frozen=True, array_like=True, gc=False):
+    """An object that a node reports; see prism.agent.v1.Original."""
+
+    reference: str
+    is_partial: bool = False
+
+
+class Originals(Struct, frozen=True, array_like=True, gc=False):
+    """The snapshots and images on a node that concern the catalogue.
+
+    Attributes:
+        unlisted: The number of those for which the report has no room.
+    """
+
+    listed: tuple[Original, ...] = ()
+    unlisted: int = 0
+
+
+NO_ORIGINALS: Final = Originals()
+
+
+class NodeRow(Struct, frozen=True, array_like=True, gc=False):
+    """One node. `Machine.allocated` returns its allocated resources.
+
+    Attributes:
+        incarnation: Random text that identifies the agent process; it changes with each restart.
+        lease_ms: Duration of the lease that the node has received. It is stored so that a new
+            leader waits as long as its predecessor had promised.
+        heartbeat_ms: Heartbeat interval that the node has received.
+        last_seen_ms: When a leader last heard from the node, as of the last change of this row.
+        drain_ms: If the node is draining: when its remaining sandboxes are deleted; otherwise 0.
+    """
+
+    id: str
+    name: str
+    state: NodeState
+    incarnation: str
+    address: str
+    capacity: ResourceAmounts
+    runtimes: tuple[RuntimeRow, ...]
+    labels: Pairs
+    version: str
+    lease_ms: int
+    heartbeat_ms: int
+    revision: int
+    create_ms: int
+    last_seen_ms: int
+    cordoned: bool = False
+    drain_ms: int = 0
+
+    @property
+    def is_certified(self) -> bool:
+        """Whether the agent has presented a certificate with the name of this node."""
+        return any(key == CERTIFIED_LABEL for key, _ in self.labels)
+
+
+def offers(node: NodeRow, capability: Capability) -> bool:
+    """Return whether a working runtime of a node has a capability."""
+    return any(each.ready and capability in each.capabilities for each in node.runtimes)
+
+
+def object_store_of(node: NodeRow) -> str:
+    """Return the object store that a node has; empty: none."""
+    return next((value for key, value in node.labels if key == OBJECT_STORE_LABEL), "")

@@ -1,0 +1,145 @@
+"""Changes the labels, deadline, limits and network rules of a sandbox.
+
+Messages written here are part of the replicated state; see `machine` before you change one.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from prism_contract.limits import LABELS_MAX, MIB
+from prism_control.state.commands import (
+    UpdateSandbox,
+)
+from prism_control.state.model import (
+    HOLDS_ALL_RESOURCES,
+    SAVING_STATES,
+    SandboxRow,
+    SandboxState,
+)
+from prism_control.state.placed import minus
+from prism_control.state.project_handlers import (
+    check_quota,
+    check_row_bytes,
+)
+from prism_control.state.results import Ok, RefusalKind, Refused
+from prism_control.state.sandbox_handlers import not_found, wrong_state
+from prism_control.state.sizes import spec_bytes
+from prism_control.state.specs import (
+    KeptRoom,
+    Spec,
+    needed_resources,
+    pairs,
+)
+from prism_control.state.tables import Tables
+
+
+def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
+    """Change the labels, deadline, limits or network rules of a sandbox."""
+    row = tables.sandbox(command.sandbox, command.project)
+    if row is None or row.state is SandboxState.DELETED:
+        return not_found(command.sandbox)
+    if row.state is SandboxState.DELETING:
+        return wrong_state(row, "changed")
+    labels = dict(row.spec.labels)
+    labels.update(command.labels)
+    kept = pairs({key: value for key, value in labels.items() if value})
+    if len(kept) > LABELS_MAX:
+        return Refused(
+            RefusalKind.INVALID,
+            f"labels: sandbox {row.name!r} would have {len(kept)}; at most {LABELS_MAX}",
+            "labels",
+        )
+    expire_ms = tables.now_ms + command.ttl_ms if command.ttl_ms else row.expire_ms
+    spec = replace(row.spec, labels=kept)
+    if command.has_limits:
+        spec = resized(spec, command)
+        index = tables.project_indexes[row.project]
+        refused = (
+            _reservation_refusal(row, spec)
+            or _limits_refusal(tables, row, spec, command.kept)
+            or check_quota(
+                index.quota, tables.used_everywhere(row.project), row.project, spec, row.spec
+            )
+        )
+        if refused is not None:
+            return refused
+    if command.egress is not None:
+        if row.spec.egress is None:
+            text = "was created without access to other machines, and cannot get it later"
+            return Refused(RefusalKind.WRONG_STATE, f"sandbox {row.name!r} {text}", "network")
+        spec = replace(spec, egress=command.egress)
+    if spec == row.spec and expire_ms == row.expire_ms:
+        return Ok(row)
+    refused = check_row_bytes(tables, row.project, spec_bytes(spec) - spec_bytes(row.spec))
+    return refused or Ok(tables.update_sandbox(row, spec=tables.intern(spec), expire_ms=expire_ms))
+
+
+def resized(spec: Spec, command: UpdateSandbox) -> Spec:
+    """Return a spec with the limits of an update."""
+    return replace(
+        spec,
+        cpu_millicores=command.cpu_millicores or spec.cpu_millicores,
+        memory_bytes=command.memory_bytes or spec.memory_bytes,
+        # A disk cannot shrink. Quotas and moves rely on a limit that is not below its size.
+        disk_bytes=max(command.disk_bytes, spec.disk_bytes),
+        processes_max=command.processes_max or spec.processes_max,
+        reserved_cpu_millicores=command.reserved_cpu_millicores
+        or _at_most(spec.reserved_cpu_millicores, command.cpu_millicores),
+        reserved_memory_bytes=command.reserved_memory_bytes
+        or _at_most(spec.reserved_memory_bytes, command.memory_bytes),
+    )
+
+
+def _at_most(reserved: int | None, new_limit: int) -> int | None:
+    return min(reserved, new_limit) if reserved is not None and new_limit else reserved
+
+
+def _reservation_refusal(row: SandboxRow, spec: Spec) -> Refused | None:
+    """Return the refusal if `spec` reserves more than its limits allow to use; otherwise None."""
+    for what, field, reserved, limit in (
+        ("CPU", "reserved_cpu_millicores", spec.reserved_cpu_millicores, spec.cpu_millicores),
+        ("memory", "reserved_memory_bytes", spec.reserved_memory_bytes, spec.memory_bytes),
+    ):
+        if reserved is not None and reserved > limit:
+            return Refused(
+                RefusalKind.INVALID,
+                f"limits.{field}: sandbox {row.name!r} cannot reserve {_amount(what, reserved)} "
+                f"with a {what} limit of {_amount(what, limit)}: raise the limit too",
+                f"limits.{field}",
+            )
+    return None
+
+
+def _limits_refusal(
+    tables: Tables, row: SandboxRow, spec: Spec, kept: KeptRoom | None
+) -> Refused | None:
+    """Return why a sandbox cannot get the limits of `spec`; None if it can.
+
+    The limits of a sandbox that waits for a place cannot change, because the scheduler may be
+    placing it.
+    """
+    node = tables.nodes.get(row.node_id)
+    may_change = HOLDS_ALL_RESOURCES[row.state] or row.state is SandboxState.STOPPED
+    if not may_change or node is None or row.saved is not None or row.state in SAVING_STATES:
+        return wrong_state(row, "given other limits")
+    # Only limits that increase count: the node may have returned with less than is allocated.
+    more = minus(needed_resources(spec), needed_resources(row.spec))
+    unused, free = tables.placed.free(node), tables.placed.free(node, kept)
+    if row.state is SandboxState.STOPPED:  # it takes the rest when it starts
+        free = replace(unused, disk_bytes=free.disk_bytes)
+    for what, added, left, with_kept in (
+        ("CPU", more.cpu_millicores, free.cpu_millicores, unused.cpu_millicores),
+        ("memory", more.memory_bytes, free.memory_bytes, unused.memory_bytes),
+        ("disk", more.disk_bytes, free.disk_bytes, unused.disk_bytes),
+    ):
+        if added > left:
+            text = f"{_amount(what, added)} more of {what}: {_amount(what, left)} is free"
+            if added <= with_kept:
+                text += ", and the rest is kept for other sandboxes: try again in a few minutes"
+            return Refused(RefusalKind.NO_CAPACITY, f"node {node.name!r} has no room for {text}")
+    return None
+
+
+def _amount(what: str, value: int) -> str:
+    return f"{value}m" if what == "CPU" else f"{value // MIB} MiB"
