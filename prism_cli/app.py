@@ -39,6 +39,7 @@ _SANDBOX: Final = CommandGroup(
             "top": Entry("Show the CPU time and memory that sandboxes use", "sandbox.top"),
             "forward": Entry("Forward local ports to a sandbox", "sandbox.port"),
             "url": Entry("Print the URL of a port", "sandbox.port"),
+            "allow": Entry("Let a sandbox reach more names or addresses", "sandbox.update"),
             "update": Entry("Change limits and network access", "sandbox.update"),
             "pause": Entry("Freeze the processes of sandboxes", "sandbox.lifecycle"),
             "resume": Entry("Continue paused sandboxes", "sandbox.lifecycle"),

@@ -27,6 +27,8 @@ _PLAIN_IPV6: Final = re.compile(
     r"(?P<address>[\da-f]*:[\da-f]*:[\da-f:.]*(?:/\d+)?)(?P<rest>(?:/(?:tcp|udp))?)",
     re.ASCII | re.IGNORECASE,
 )
+#: The start of a rule for an address. The last label of a name cannot be a number.
+_ADDRESS: Final = re.compile(r"[\d.]+(?:[:/]|$)|\[|[^:]*:[^:]*:", re.ASCII)
 #: Commands that download something.
 _DOWNLOAD: Final = re.compile(
     r"\b(apt|apt-get|apk|cargo|gem|go|npm|pip3?|uv|yarn)\b.* (add|get|install|update)\b"
@@ -70,6 +72,12 @@ def parse_network(allow: Sequence[str], allow_dns: Sequence[str]) -> pb.Network:
         allow=[_parse_rule(text) for text in allow],
         allow_dns=[_parse_name(text) for text in allow_dns],
     )
+
+
+def parse_rules(rules: Sequence[str]) -> pb.Network:
+    """Do what `parse_network` does, for a list that has both addresses and names."""
+    addresses = [each for each in rules if _ADDRESS.match(each)]
+    return parse_network(addresses, [each for each in rules if not _ADDRESS.match(each)])
 
 
 def _parse_rule(text: str) -> pb.EgressRule:

@@ -19,6 +19,7 @@ import grpc.aio
 from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 
+from prism_contract.egress import NAMES_MAX, PORT_RANGES_MAX, RULES_MAX
 from prism_contract.errors import PrismError, StartupError
 from prism_daemon_base import caller, tokens
 
@@ -38,7 +39,9 @@ _TARGETS: Final = frozenset(
     }
 )  # fmt: skip
 #: The fields with messages that have such fields.
-_REQUEST_PARTS: Final = frozenset({"start", "register", "spec"})
+_REQUEST_PARTS: Final = frozenset({"start", "register", "spec", "network"})
+#: The fields with network rules.
+_RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
 #: The fields of responses that name what a call has created.
 _CREATED: Final = frozenset({"id", "name", "exec_id"})
 _RESPONSE_PARTS: Final = frozenset({"started", "token"})
@@ -251,6 +254,20 @@ def _describe(
                 _describe(value, target, names, parts)
         elif field.name in names and isinstance(value, str | int):
             target.setdefault(field.name, _to_text(field, value))
+        elif field.name in _RULES:
+            target[field.name] = [_rule_text(each) for each in value[: max(RULES_MAX, NAMES_MAX)]]
+
+
+def _rule_text(rule: Any) -> str:
+    """Return a network rule as prismctl writes it. Nothing has checked the rule yet."""
+    ports = ",".join(
+        str(each.first) if each.last in (0, each.first) else f"{each.first}-{each.last}"
+        for each in rule.ports[:PORT_RANGES_MAX]
+    )
+    target: str = (rule.cidr if hasattr(rule, "cidr") else rule.name)[:_TEXT_LENGTH_MAX]
+    if ports:
+        target = f"[{target}]:{ports}" if ":" in target else f"{target}:{ports}"
+    return target + {1: "/tcp", 2: "/udp"}.get(rule.protocol, "")
 
 
 def _to_text(field: Any, value: str | int) -> str | int:

@@ -31,6 +31,7 @@ class Capability(StrEnum):
     PAUSED_FILES = "paused-files"
     SURVIVES_OOM = "survives-oom"
     SHOWS_LIMITS = "shows-limits"
+    LIVE_NETWORK = "live-network"
     LIVE_MEMORY_LIMIT = "live-memory-limit"
     LIVE_PROCESS_LIMITS = "live-process-limits"
 
@@ -62,6 +63,7 @@ FEATURES: Final = {
     Capability.PAUSED_FILES: "file calls on a paused sandbox",
     Capability.SURVIVES_OOM: "a sandbox that goes on when a process has used up its memory",
     Capability.SHOWS_LIMITS: "limits in `free`, `nproc` and `/sys/fs/cgroup`",
+    Capability.LIVE_NETWORK: "a first network without a restart",
     Capability.LIVE_MEMORY_LIMIT: "a new memory limit without a restart",
     Capability.LIVE_PROCESS_LIMITS: "new limits of processes and open files without a restart",
 }

@@ -189,6 +189,16 @@ class ConnectionLogs:
                 await self._save(sandbox_id, log)
             await asyncio.to_thread(relay_table.reset, directory, reasons.rules_of(policy))
 
+    async def extend_table(self, sandbox_id: str, policy: Policy) -> bool:
+        """Give the table of a running relay a policy, if it only adds rules. Return whether so.
+
+        Raises:
+            OSError: The table cannot be written.
+        """
+        directory, rules = self._directory(sandbox_id), reasons.rules_of(policy)
+        async with self._lock(sandbox_id):
+            return await asyncio.to_thread(relay_table.extend, directory, rules)
+
     def add(self, sandbox_id: str, connection: pb.Connection) -> None:
         """Log what has just happened. Does not block, and does nothing if the sandbox has ended.
 

@@ -58,7 +58,7 @@ class DnsServers:
         find_peer: "FindPeer",
         log: DnsLog,
     ) -> None:
-        """Start the DNS server of a sandbox.
+        """Start the DNS server of a sandbox, or give the running one a new policy.
 
         Args:
             sandbox_id: The sandbox.
@@ -73,11 +73,13 @@ class DnsServers:
         """
         from prism_agent.network.dns_responder import DnsResponder, make_resolver
 
-        self.remove(sandbox_id)
         # Names of a private network or of a replay need no other DNS server.
         looks_up = policy.names and policy.downloads is not Mode.REPLAY
         resolver = make_resolver(self._upstream) if looks_up else None
         responder = DnsResponder(policy, open_firewall, resolver, has_ipv6(), find_peer, log)
+        if sandbox_id in self._servers:  # queries in progress still get their answers
+            self._servers[sandbox_id].responder = responder
+            return
         server = _DnsServer(responder, self._spawn)
         port = await open_socket(namespace, socket.AF_INET, socket.SOCK_DGRAM)
         try:

@@ -15,7 +15,8 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.errors import StartError
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.linux.network_namespace import enter_network_namespace, run_in_new_thread
-from prism_agent.network import namespace, policy, relay_process, tools
+from prism_agent.linux.process import Process
+from prism_agent.network import namespace, policy, reasons, relay_process, tools
 from prism_agent.network.connection_log import ConnectionLogs, DnsLog
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.policy import DNS_ADDRESS, PEER, Policy
@@ -38,6 +39,9 @@ _Result = TypeVar("_Result")
 
 #: File in a sandbox's directory that its network namespace is mounted on.
 _FILE: Final = "network"
+#: The /etc/resolv.conf of all sandboxes. One without a network can get a network later, and some
+#: programs read the file only once.
+RESOLV_CONF: Final = f"nameserver {DNS_ADDRESS}\n"
 #: What users read if a sandbox needs a network, but no agent offers one.
 _NOT_ENABLED: Final = "start prism-agent with --egress (local cluster: PRISM_EGRESS=1 prismctl up)"
 #: Interval at which `watch` checks that all relays run. Without a relay a sandbox reaches nothing.
@@ -53,11 +57,6 @@ def namespace_path(directory: Path) -> Path:
         directory: Directory of the sandbox.
     """
     return directory / _FILE
-
-
-def resolv_conf(record: Record) -> bytes:
-    """Return the contents of the sandbox's /etc/resolv.conf; empty without a network."""
-    return f"nameserver {DNS_ADDRESS}\n".encode() if record.device else b""
 
 
 @dataclass(slots=True)
@@ -82,6 +81,11 @@ class _ActiveNetwork:
     def relayed(self) -> Policy | None:
         """The policy, if the sandbox has a relay. In a replay it has none, and no device."""
         return None if self.policy is None or self.policy.downloads is Mode.REPLAY else self.policy
+
+    def rules(self, *, keeps_open: bool = False) -> str:
+        """Return the transaction that loads its firewall rules; see `policy.rules`."""
+        peers = str(ADDRESSES) if self.is_private else ""
+        return policy.rules(self.policy or Policy(), peers, keeps_open=keeps_open)
 
 
 class NetworkManager:
@@ -166,11 +170,7 @@ class NetworkManager:
             raise StartError(f"this node cannot give sandboxes a network: {self.status.message}")
         if network.is_private:
             self.private_networks.reserve(record, spec.network.private)
-        project = network.project = record.wanted.project
-        taken = dict(self._reserves.values())
-        record.port_reserve = relay_process.choose_port_reserve(project, taken)
-        network.port_reserve = record.port_reserve
-        self._reserves[record.sandbox_id] = project, record.port_reserve
+        self._reserve_ports(record, network)
         # Save this first, so that a restarted agent removes the network.
         record.device = PEER if network.relayed is None else namespace.DEVICE
         await asyncio.to_thread(self._journal.save, record)
@@ -181,6 +181,13 @@ class NetworkManager:
         except OSError as error:
             text = f"cannot create the sandbox's network: {error.strerror}"
             raise StartError(text) from None
+
+    def _reserve_ports(self, record: Record, network: _ActiveNetwork) -> None:
+        project = network.project = record.wanted.project
+        taken = dict(self._reserves.values())
+        record.port_reserve = relay_process.choose_port_reserve(project, taken)
+        network.port_reserve = record.port_reserve
+        self._reserves[record.sandbox_id] = project, record.port_reserve
 
     async def _create(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         path = namespace_path(self._journal.directory(sandbox_id))
@@ -213,9 +220,7 @@ class NetworkManager:
 
     async def _connect(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         """Load the firewall rules, create the device, and start the relay."""
-        rules = policy.rules(
-            network.policy or Policy(), str(ADDRESSES) if network.is_private else ""
-        )
+        rules = network.rules()
         if network.policy is None or network.relayed is None:
             await self._run_inside(sandbox_id, partial(namespace.restrict, rules))
             return
@@ -226,9 +231,8 @@ class NetworkManager:
         )
         try:
             directory = self._journal.directory(sandbox_id)
-            own_addresses = network.policy.own_addresses()
             await asyncio.to_thread(
-                relay_process.start, directory, descriptors, own_addresses, network.port_reserve
+                relay_process.start, directory, descriptors, network.port_reserve
             )
         finally:
             for each in descriptors:
@@ -297,24 +301,74 @@ class NetworkManager:
         finally:
             os.close(descriptor)
 
-    async def update(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
-        """Change where a running sandbox may connect to. This ends all its connections.
+    async def update(
+        self, record: Record, spec: sandbox_pb2.SandboxSpec, cgroup: str, process: Process | None
+    ) -> None:
+        """Change where a running sandbox may connect to, also if it has no network yet.
+
+        Its connections stay if rules are only added. Otherwise they all end.
+
+        Args:
+            record: The sandbox's record.
+            spec: Its new spec.
+            cgroup: The cgroup for its relay; empty: none.
+            process: Its first process, if its programs use the network namespace of this process.
 
         Raises:
             OSError: The rules could not be changed. Until the next attempt, the sandbox may reach
                 nothing.
         """
-        self.proxied_hosts.resize(record.sandbox_id, spec)
-        active, wanted = self._active.get(record.sandbox_id), _plan(spec)
-        if active is None or active.policy is None or wanted is None or wanted.policy is None:
+        sandbox_id = record.sandbox_id
+        self.proxied_hosts.resize(sandbox_id, spec)
+        active, wanted = self._active.get(sandbox_id), _plan(spec)
+        if wanted is None or wanted.policy is None:
             return
+        if (active is None or active.policy is None) and not self.status.ready:
+            raise OSError(0, f"this node cannot give sandboxes a network: {self.status.message}")
+        if active is None:
+            if process is None:
+                raise OSError(0, "the sandbox gets its network at its next start")
+            # Without an await in between: from now on, `remove` waits for the lock.
+            active = self._active[sandbox_id] = _ActiveNetwork(None, cgroup=cgroup)
+            self._reserve_ports(record, active)
+            record.device = PEER
         async with active.lock:
+            if self._active.get(sandbox_id) is not active:  # the sandbox has ended meanwhile
+                return
             if active.is_applied and active.policy == wanted.policy:
                 return
+            if active.policy is None:
+                await self._prepare_first_relay(record, process)
+            only_adds = await self._extend(sandbox_id, active, wanted.policy)
             active.policy, active.is_applied = wanted.policy, False
-            self.proxied_hosts.change(record.sandbox_id, wanted.policy)
-            await self._reconnect(record.sandbox_id, active)
+            self.proxied_hosts.change(sandbox_id, wanted.policy, ends_connections=not only_adds)
+            if only_adds:
+                rules = active.rules(keeps_open=True)
+                await self._run_inside(sandbox_id, partial(tools.nft, rules))
+                await self._start_dns(sandbox_id, active)
+            else:
+                await self._reconnect(sandbox_id, active)
             active.is_applied = True
+
+    async def _prepare_first_relay(self, record: Record, process: Process | None) -> None:
+        """Do for a running sandbox what `create` does before it connects a new one."""
+        # Save this first, so that a restarted agent completes the network, or removes it.
+        record.device = namespace.DEVICE
+        await asyncio.to_thread(self._journal.save, record)
+        await self.connections.open(record.sandbox_id)
+        path = namespace_path(self._journal.directory(record.sandbox_id))
+        await asyncio.to_thread(namespace.mount_existing, path, process)
+
+    async def _extend(self, sandbox_id: str, network: _ActiveNetwork, wanted: Policy) -> bool:
+        """Return whether a policy only adds rules to the one in force. If so, tell the relay."""
+        if network.policy is None:
+            return False
+        if network.relayed is None:
+            earlier, rules = reasons.rules_of(network.policy), reasons.rules_of(wanted)
+            return network.is_applied and reasons.added_rules(earlier, rules) is not None
+        # The table has the rules of the relay's connections, also after a restart of the agent.
+        is_running = relay_process.is_running(self._journal.directory(sandbox_id))
+        return is_running and await self.connections.extend_table(sandbox_id, wanted)
 
     async def _reconnect(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         """Replace the rules, the relay and the DNS server of a sandbox. Its lock must be held."""
@@ -324,11 +378,9 @@ class NetworkManager:
         # The new rules do not contain the addresses that were open for names.
         self.dns_servers.remove(sandbox_id)
         await self._start_dns(sandbox_id, network)
-        if self._active.get(sandbox_id) is not network:  # the sandbox has ended meanwhile
-            self.dns_servers.remove(sandbox_id)
 
     async def adopt(
-        self, record: Record, spec: sandbox_pb2.SandboxSpec, cgroup: str, pid: int
+        self, record: Record, spec: sandbox_pb2.SandboxSpec, cgroup: str, process: Process | None
     ) -> None:
         """Take over the network of a running sandbox after a restart of the agent.
 
@@ -338,7 +390,7 @@ class NetworkManager:
             record: The sandbox's record.
             spec: Its spec.
             cgroup: The cgroup for its relay; empty: none.
-            pid: A process in its network namespace.
+            process: Its first process.
         """
         try:
             active = _plan(spec)
@@ -351,7 +403,7 @@ class NetworkManager:
             await self.connections.open(record.sandbox_id)
             directory = self._journal.directory(record.sandbox_id)
             path = namespace_path(directory)
-            await asyncio.to_thread(namespace.restore_mount, path, pid)
+            await asyncio.to_thread(namespace.mount_existing, path, process)
             if active.is_private:
                 self.private_networks.restore(record, spec.network.private)
             if active.relayed is not None and not relay_process.is_running(directory):
@@ -385,6 +437,7 @@ class NetworkManager:
         self._reserves.pop(sandbox_id, None)
         network = self._active.pop(sandbox_id, None) or _ActiveNetwork(Policy())
         async with network.lock:
+            self.dns_servers.remove(sandbox_id)  # the holder of the lock may have started it again
             await asyncio.to_thread(relay_process.end, directory)
             remove = partial(namespace.remove, namespace_path(directory))
             await self.private_networks.leave(sandbox_id, remove)

@@ -21,6 +21,7 @@ from prism_agent.linux import user_namespace
 from prism_agent.linux.libc import check, libc
 from prism_agent.linux.mounts import unmount
 from prism_agent.linux.network_namespace import enter_new_network_namespace
+from prism_agent.linux.process import Process
 from prism_agent.network import refusals, tools
 
 #: Name of the device in every sandbox.
@@ -84,16 +85,28 @@ def _mount(source: str, path: Path) -> None:
     check(libc.mount(source.encode(), os.fsencode(path), None, _MS_BIND, None), f"bind {path}")
 
 
-def restore_mount(path: Path, pid: int) -> None:
-    """Mount the namespace of a process on a path, unless it is still mounted there.
+def mount_existing(path: Path, process: Process | None) -> None:
+    """Mount the namespace of a sandbox's first process on a path, unless it is mounted there.
 
-    It is gone after a restart of an agent that has mounts of its own.
+    It is not if the sandbox has started without a network, and after a restart of an agent that has
+    mounts of its own.
 
     Raises:
-        OSError: The process has ended.
+        OSError: The process has ended, or it is in the node's own namespace.
     """
-    if not os.path.ismount(path):
-        _mount(f"/proc/{pid}/ns/net", path)
+    if os.path.ismount(path):
+        return
+    if process is None:
+        raise OSError(0, "the sandbox has ended")
+    descriptor = process.open_network_namespace()
+    try:
+        # The rules for a sandbox would cut the node off.
+        if os.path.samestat(os.fstat(descriptor), Path("/proc/thread-self/ns/net").stat()):
+            raise OSError(0, "the sandbox has no network namespace of its own")
+        path.touch(mode=0o600)
+        _mount(f"/proc/self/fd/{descriptor}", path)
+    finally:
+        os.close(descriptor)
 
 
 def remove(path: Path) -> None:

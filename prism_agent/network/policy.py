@@ -197,11 +197,11 @@ def with_secret_hosts(policy: Policy | None, hosts: Collection[str]) -> Policy |
     if not hosts:
         return policy
     policy = policy or Policy()
-    group = len(policy.groups)
+    # Their group is the first one, so that it keeps its number when rules are added.
     return replace(
         policy,
-        names=(*policy.names, *((host, group) for host in hosts)),
-        groups=(*policy.groups, Traffic("tcp", (), is_proxied=True)),
+        names=(*((host, 0) for host in hosts), *((name, n + 1) for name, n in policy.names)),
+        groups=(Traffic("tcp", (), is_proxied=True), *policy.groups),
         secret_hosts=frozenset(hosts),
     )
 
@@ -229,7 +229,7 @@ def _traffic_of(
 # ── Rules ────────────────────────────────────────────────────────────────────────────────────
 
 
-def rules(policy: Policy, peers: str = "") -> str:
+def rules(policy: Policy, peers: str = "", *, keeps_open: bool = False) -> str:
     """Return the transaction that applies a policy, and replaces all earlier rules.
 
     It must run in the sandbox's network namespace.
@@ -237,10 +237,12 @@ def rules(policy: Policy, peers: str = "") -> str:
     Args:
         policy: Where the sandbox may connect to.
         peers: The addresses of its private network; empty: it has none.
+        keeps_open: Whether resolved addresses and UDP flows stay open. The policy must only add
+            rules to the one in force.
     """
     lines = [
         "add table inet prism",
-        "delete table inet prism",
+        f"{'flush' if keeps_open else 'delete'} table inet prism",
         "add table inet prism",
         f"add chain {_CHAIN} {{ type filter hook output priority filter; policy drop; }}",
     ]

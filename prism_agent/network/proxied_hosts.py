@@ -166,11 +166,12 @@ class ProxiedHosts:
         """Apply a new memory limit of a sandbox to the number of its connections."""
         self._proxy.resize(sandbox_id, _memory_bytes(spec))
 
-    def change(self, sandbox_id: str, policy: Policy) -> None:
-        """Apply new rules to the downloads of a sandbox. This ends its connections."""
+    def change(self, sandbox_id: str, policy: Policy, *, ends_connections: bool) -> None:
+        """Apply new rules to the downloads of a sandbox."""
         if (downloads := self._downloads.get(sandbox_id)) is not None:
             downloads.policy = policy
-            self._proxy.reset(sandbox_id)
+            if ends_connections:
+                self._proxy.reset(sandbox_id)
 
     def remove(self, sandbox_id: str) -> None:
         """End the connections of a sandbox to the proxy, if it has any. Then call `finish`."""

@@ -46,6 +46,8 @@ class Rule(msgspec.Struct, frozen=True):
     ports: Ports
     #: Whether it holds only for a proxy of the node.
     is_proxied: bool = False
+    #: When it was added to the rules of a running relay; 0: the relay has started with it.
+    added_ns: int = 0
 
     def allows(self, connection: pb.Connection) -> bool:
         """Return whether the rule allows the protocol and the port of a connection."""
@@ -64,6 +66,21 @@ def rules_of(policy: Policy) -> list[Rule]:
         target = each.network.network_address if is_single else each.network
         rules.append(_rule(str(target), False, each.traffic))
     return sorted(rules, key=lambda rule: not rule.is_proxied)
+
+
+def added_rules(earlier: Sequence[Rule], rules: Sequence[Rule]) -> list[Rule] | None:
+    """Return the rules that follow the earlier ones of their kind; None: more has changed.
+
+    The earlier rules must keep their order, because it numbers the firewall's sets of addresses.
+    """
+    added = []
+    for is_name in (True, False):
+        old = [msgspec.structs.replace(it, added_ns=0) for it in earlier if it.is_name == is_name]
+        new = [each for each in rules if each.is_name == is_name]
+        if new[: len(old)] != old:
+            return None
+        added += new[len(old) :]
+    return added
 
 
 def rule_of_name(policy: Policy, name: str) -> str:
@@ -120,6 +137,9 @@ class Reasons:
         bits = max((each.prefixlen for each in reserved if address in each), default=0)
         name = connection.name if bits == 0 else ""
         for_name = [rule for rule in self._names if name and matches(rule.target, name)]
+        if verdict is not Verdict.ALLOWED:  # a later rule does not explain a refusal
+            last_ns = connection.last_time.ToNanoseconds()
+            for_name = [rule for rule in for_name if rule.added_ns <= last_ns]
         allowing = [rule for rule in for_name if rule.allows(connection)]
         if verdict is Verdict.ALLOWED:
             allowing += (

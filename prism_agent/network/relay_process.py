@@ -11,7 +11,6 @@ import signal
 import struct
 import subprocess
 from collections.abc import Mapping, Sequence
-from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 from typing import Final
 
@@ -37,12 +36,7 @@ def choose_port_reserve(project: str, taken: Mapping[str, int]) -> int:
     return taken.get(project, min(range(_PORT_RESERVES), key=[*taken.values()].count))
 
 
-def start(
-    directory: Path,
-    descriptors: Sequence[int],
-    own_addresses: Sequence[IPv4Address | IPv6Address],
-    port_reserve: int,
-) -> None:
+def start(directory: Path, descriptors: Sequence[int], port_reserve: int) -> None:
     """Start the relay of a sandbox, and wait until it forwards packets.
 
     Must run in the node's network namespace.
@@ -50,17 +44,15 @@ def start(
     Args:
         directory: Directory of the sandbox, with an empty table (`relay_table.reset`).
         descriptors: The result of `namespace.configure`.
-        own_addresses: Addresses of the node itself that the sandbox may reach.
         port_reserve: The result of `choose_port_reserve`.
 
     Raises:
         OSError: The relay cannot be started.
     """
-    addresses = ",".join(map(str, own_addresses))
     files = str(directory / _FILE), str(directory / relay_table.FILE)
     # This ends when the relay closes its output. Until then it waits for nothing.
     done = subprocess.run(  # noqa: S603
-        [str(RELAY), *files, addresses, str(port_reserve), *map(str, descriptors)],
+        [str(RELAY), *files, str(port_reserve), *map(str, descriptors)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,

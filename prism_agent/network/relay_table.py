@@ -8,6 +8,7 @@ can write is trusted. After the part that it maps, the file has the rules that w
 import os
 import socket
 import struct
+import time
 from collections.abc import Sequence
 from ipaddress import ip_address
 from pathlib import Path
@@ -16,8 +17,8 @@ from typing import Final
 import msgspec
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.network.reasons import Reasons, Rule, Verdict
-from prism_contract.egress import Address
+from prism_agent.network.reasons import Reasons, Rule, Verdict, added_rules
+from prism_contract.egress import RULES_MAX, Address
 
 #: Name of the file in a sandbox's directory.
 FILE: Final = "relay-table"
@@ -31,7 +32,10 @@ ANSWERS_MAX: Final = 512
 #: Where the parts of the file begin. Two sums of dropped connections follow the header.
 _DESTINATIONS_AT: Final = _HEADER.size + 2 * _DESTINATION.size
 _ANSWERS_AT: Final = _DESTINATIONS_AT + _DESTINATIONS_MAX * _DESTINATION.size
-_RULES_AT: Final = _ANSWERS_AT + ANSWERS_MAX * _ANSWER.size
+_OWN_AT: Final = _ANSWERS_AT + ANSWERS_MAX * _ANSWER.size
+#: The addresses that the sandbox may reach even if they belong to the node, and their number.
+_OWN: Final = struct.Struct(f"={16 * RULES_MAX}sQ")
+_RULES_AT: Final = _OWN_AT + _OWN.size
 #: No real number is larger, and sums of such numbers fit into the messages.
 _NUMBER_MAX: Final = 2**62 - 1
 _PROTOCOLS: Final[dict[int, pb.ConnectionProtocol.ValueType]] = {
@@ -55,9 +59,42 @@ def reset(directory: Path, rules: Sequence[Rule]) -> None:
         os.posix_fadvise(file, 0, 0, os.POSIX_FADV_RANDOM)
         start = _HEADER.pack(0, 0, int.from_bytes(os.urandom(8))).ljust(_DESTINATIONS_AT, b"\0")
         os.pwrite(file, start[_COUNT.size :], _COUNT.size)
-        os.ftruncate(file, _RULES_AT + os.pwrite(file, msgspec.msgpack.encode(rules), _RULES_AT))
+        _write_rules(file, rules)
     finally:
         os.close(file)
+
+
+def extend(directory: Path, rules: Sequence[Rule]) -> bool:
+    """Give the table of a running relay new rules, if they only add to those that it has.
+
+    Returns:
+        Whether they do. If not, nothing has changed.
+
+    Raises:
+        OSError: The disk is full.
+    """
+    try:
+        with (directory / FILE).open("r+b", buffering=0) as file:
+            file.seek(_RULES_AT)
+            earlier = msgspec.msgpack.decode(file.read(), type=list[Rule])
+            added = added_rules(earlier, rules)
+            if added:
+                now_ns = time.time_ns()
+                dated = (msgspec.structs.replace(each, added_ns=now_ns) for each in added)
+                _write_rules(file.fileno(), [*earlier, *dated])
+            return added is not None
+    except (FileNotFoundError, ValueError):
+        return False
+
+
+def _write_rules(file: int, rules: Sequence[Rule]) -> None:
+    own = [
+        ip_address(rule.target).packed.ljust(16, b"\0")
+        for rule in rules
+        if not rule.is_name and "/" not in rule.target
+    ]
+    data = _OWN.pack(b"".join(own), len(own)) + msgspec.msgpack.encode(rules)
+    os.ftruncate(file, _OWN_AT + max(os.pwrite(file, data, _OWN_AT), _OWN.size))
 
 
 def add_answers(directory: Path, name: str, addresses: Sequence[Address]) -> None:

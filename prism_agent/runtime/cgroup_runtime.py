@@ -20,7 +20,7 @@ from prism_agent.devices.pool import NO_EDITS
 from prism_agent.errors import StartError
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
-from prism_agent.network.egress import namespace_path, resolv_conf
+from prism_agent.network.egress import RESOLV_CONF, namespace_path
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.base import Probe, Runtime, SandboxDisks
 from prism_agent.runtime.guest import Guest
@@ -158,7 +158,7 @@ class CgroupRuntime(Runtime):
         yield from secret_settings(disks.secrets, descriptors.add)
         yield from self._process_settings(record, descriptors)
         yield f"hostname={record.wanted.name or record.sandbox_id}"
-        yield f"resolv={resolv_conf(record).decode()}"
+        yield f"resolv={RESOLV_CONF}"
         yield from tree_settings(disks.image, self._base, descriptors.add)
 
     def _mount_settings(

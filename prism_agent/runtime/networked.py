@@ -1,14 +1,23 @@
 """Adds networks to the sandboxes of another runtime."""
 
+from contextlib import AbstractContextManager, closing, nullcontext
+
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.devices.cdi import Edits
+from prism_agent.linux.process import Process
 from prism_agent.network.egress import NetworkManager
 from prism_agent.runtime.base import Runtime, SandboxDisks
 from prism_agent.runtime.guest import Guest
 from prism_agent.runtime.traces import Traces
 from prism_agent.runtime.wrapper import RuntimeWrapper
 from prism_agent.storage.record import Record
+from prism_daemon_base.capabilities import Capability
+
+
+def _first_process(record: Record) -> AbstractContextManager[Process | None]:
+    process = Traces(record).find_process()
+    return nullcontext() if process is None else closing(process)
 
 
 class NetworkedRuntime(RuntimeWrapper):
@@ -39,13 +48,16 @@ class NetworkedRuntime(RuntimeWrapper):
         """Find a running sandbox and its network, which has not changed."""
         guest = await self._inner.adopt(record)
         if guest is not None and record.device:
-            spec, traces = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec), Traces(record)
-            await self._networks.adopt(record, spec, traces.cgroup, traces.pid)
+            spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
+            with _first_process(record) as process:
+                await self._networks.adopt(record, spec, Traces(record).cgroup, process)
         return guest
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Apply new network rules and limits. The rules come first, since a limit can fail."""
-        await self._networks.update(record, spec)
+        with _first_process(record) as process:
+            shared = process if Capability.LIVE_NETWORK in self.capabilities else None
+            await self._networks.update(record, spec, Traces(record).cgroup, shared)
         await self._inner.resize(record, spec)
 
     async def kill(self, record: Record) -> None:

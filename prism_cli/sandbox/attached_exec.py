@@ -1,6 +1,7 @@
 """Connects a command in a sandbox to the standard streams, signals and terminal of this process."""
 
 import os
+import shlex
 import signal
 import sys
 import threading
@@ -11,6 +12,7 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_cli.sandbox.refusals import allow_command, missing_options
 from prism_cli.signals import ENDING_SIGNALS, QUIT_SIGNAL, SIGPIPE
 from prism_cli.terminal.errors import SignalExitError, print_message
 from prism_cli.terminal.hints import with_shell
@@ -46,8 +48,8 @@ EXPLANATIONS: Final = {
     "(--on-disconnect kill)",
 }
 
-#: Options in the hint after refused connections. `sandbox connections` shows all.
-_OPTIONS_MAX: Final = 5
+#: The example in the hint for a sandbox without a network.
+_PYPI: Final = ("pypi.org", "files.pythonhosted.org")
 
 
 class AttachedExec:
@@ -132,33 +134,41 @@ class AttachedExec:
             self._loop.run(self._stream.open())
         return self._stream.exec_id
 
-    def has_no_network(self) -> bool:
-        """Return whether the sandbox certainly cannot reach other machines."""
+    def network_hint(self, *, is_removed: bool) -> str:
+        """Return how to allow what the command may have missed; empty if that is not known.
+
+        Args:
+            is_removed: Whether the sandbox ends with the command. Then only options can help.
+        """
         request = pb.GetSandboxRequest(sandbox=self._sandbox)
         try:
-            found = self._client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+            network = self._client.call(
+                lambda stubs: stubs.sandboxes.GetSandbox, request
+            ).spec.network
+            has_log = network.mode == pb.NETWORK_MODE_EGRESS or network.HasField("private")
+            options = missing_options(self._refused(), network) if has_log else []
         except PrismError:
-            return False
-        network = found.spec.network
-        return network.mode != pb.NETWORK_MODE_EGRESS and not network.HasField("private")
+            return ""
+        text = "connections were refused; to allow them"
+        if has_log and not options:
+            return ""
+        if not has_log:
+            text = "the sandbox has no network; to allow what it needs, such as PyPI"
+            options = [["--allow-dns", f"{each}:443"] for each in _PYPI]
+        if is_removed:
+            return f"{text}, add {' '.join(map(shlex.join, options))}"
+        region = self._client.connection.region
+        return f"{text}: {allow_command(f'{region}/' * bool(region) + self._sandbox, options)}"
 
-    def missing_options(self) -> list[str]:
-        """Return the options that would allow what was refused since the command has started."""
+    def _refused(self) -> list[pb.Connection]:
+        """Return the connections that were refused since the command has started."""
         log = pb.ListConnectionsRequest(sandbox=self._sandbox, only_refused=True)
         exec_ = pb.GetExecRequest(sandbox=self._sandbox, exec_id=self._stream.exec_id)
-        try:
-            refused = self._client.call(lambda stubs: stubs.sandboxes.ListConnections, log)
-            if not refused.connections:
-                return []
-            start = self._client.call(lambda stubs: stubs.sandboxes.GetExec, exec_).start_time
-        except PrismError:
+        refused = self._client.call(lambda stubs: stubs.sandboxes.ListConnections, log).connections
+        if not refused:
             return []
-        options = (
-            each.allow_option
-            for each in refused.connections
-            if each.allow_option and each.last_time.ToNanoseconds() >= start.ToNanoseconds()
-        )
-        return list(dict.fromkeys(options))[:_OPTIONS_MAX]
+        start = self._client.call(lambda stubs: stubs.sandboxes.GetExec, exec_).start_time
+        return [each for each in refused if each.last_time.ToNanoseconds() >= start.ToNanoseconds()]
 
     def _attach_command(self) -> str:
         flags = "-it " if self._raw_terminal is not None else ""
@@ -327,13 +337,9 @@ def run_attached(
     elif not attached.has_stdin and misses_input(argv):
         print_message(f"{program} got no input; to send it standard input, add the option -i")
     elif status and misses_network(" ".join(argv)):
-        if attached.has_no_network():
-            print_message(
-                "the sandbox has no network; create one that may reach what it needs, such as "
-                "--allow-dns pypi.org:443 --allow-dns files.pythonhosted.org:443"
-            )
-        elif options := attached.missing_options():
-            print_message(f"connections were refused; to allow them, add {' '.join(options)}")
+        hint = attached.network_hint(is_removed=caller == "run")
+        if hint:
+            print_message(hint)
     if shows_usage:
         print_message(str(Usage.from_exit(ended) or "the node has not measured this command"))
     return status

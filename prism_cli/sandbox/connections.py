@@ -8,6 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.sandbox.options import Name
+from prism_cli.sandbox.refusals import allow_command, missing_options
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import Column, as_data, format_age, write_data, write_list
@@ -68,6 +69,13 @@ def connections(
         parts = [allowed] if dropped.allowed_count else []
         parts += [f"{dropped.refused_count} refused connections"] if dropped.refused_count else []
         print_message(f"the log had no room for {' and '.join(parts)}")
+    if settings.format is Format.TABLE and any(each.allow_option for each in log.connections):
+        get = pb.GetSandboxRequest(sandbox=name)
+        network = call(settings, lambda stubs: stubs.sandboxes.GetSandbox, get).spec.network
+        if options := missing_options(log.connections, network):
+            region = settings.client_config().region
+            command_line = allow_command(f"{region}/{name}" if region else name, options)
+            print_message(f"to allow what was refused: {command_line}")
 
 
 def _destination(connection: pb.Connection) -> str:

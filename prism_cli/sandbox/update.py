@@ -1,4 +1,4 @@
-"""`prismctl sandbox update`."""
+"""`prismctl sandbox update` and `allow`."""
 
 from typing import Annotated
 
@@ -9,9 +9,11 @@ from prism_cli.command import command
 from prism_cli.global_options import nothing_to_change
 from prism_cli.option_kinds import cpu_option, size_option, time_option
 from prism_cli.sandbox.lifecycle import change_each
-from prism_cli.sandbox.options import Allow, AllowDns, Names, make_network
+from prism_cli.sandbox.options import Allow, AllowDns, Name, Names, make_network
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
+from prism_client.spec_texts import parse_rules
+from prism_contract.errors import InvalidArgumentError
 
 _Cpu = Annotated[int | None, cpu_option("--cpu", "CPU limit in cores, such as 2 or 500m.")]
 _Memory = Annotated[int | None, size_option("--memory", "Memory limit, such as 1Gi.")]
@@ -93,8 +95,8 @@ def update(
     The disk can only grow. Until you stop and start the sandbox, it shows the reason
     LIMITS_NOT_HELD.
 
-    New network rules replace all earlier ones, and end the connections of the sandbox. It must have
-    been created with --allow, --allow-dns or --network egress.
+    New network rules replace all earlier ones, and end the connections of the sandbox. To add a
+    rule, use `prismctl sandbox allow`.
     """
     limits = sandbox_pb2.Limits(
         cpu_millicores=cpu or 0,
@@ -116,3 +118,37 @@ def update(
     if ttl is not None:
         request.ttl.FromNanoseconds(round(ttl * 1e9))
     change_each(settings, names, "updating", lambda stubs: stubs.sandboxes.UpdateSandbox, request)
+
+
+@command(
+    "allow",
+    examples=[
+        "prismctl sandbox allow web pypi.org:443 files.pythonhosted.org:443",
+        "prismctl sandbox allow web 10.1.2.3:5432/tcp '*.example.org'",
+    ],
+)
+def allow_more(
+    settings: Settings,
+    name: Name,
+    rules: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="RULE...",
+            help="A name or an address with ports, as for --allow-dns and --allow.",
+            show_default=False,
+        ),
+    ],
+) -> None:
+    """Let a sandbox connect to more names or addresses.
+
+    Its other rules, its processes and its open connections stay. The new rules are in force when
+    the command returns.
+
+    A sandbox without a network gets one. With gvisor and vm, it must be stopped for that.
+    """
+    try:
+        added = parse_rules(rules)
+    except InvalidArgumentError as error:
+        raise typer.BadParameter(error.message, param_hint="RULE") from None
+    request = sandbox_pb2.UpdateSandboxRequest(add_allow=added.allow, add_allow_dns=added.allow_dns)
+    change_each(settings, [name], "updating", lambda stubs: stubs.sandboxes.UpdateSandbox, request)

@@ -192,10 +192,6 @@ def find_hint(error: PrismError, code: str) -> str:
         return f"see the steps: prismctl history {error.metadata['sandbox']}"
     if error.reason == "WAIT_TIMEOUT":
         return f"see its progress: prismctl sandbox info {error.metadata['sandbox']}"
-    if "without access to other machines" in error.message:
-        found = _QUOTED_NAME.search(error.message)
-        name = found[1] if found else "NAME"
-        return f"give a copy access: prismctl sandbox fork {name} --allow-dns HOST:443"
     if error.message.endswith("this build has no network"):
         return "if the command needs one, add --allow-dns HOST:443"
     if "neither manifest.json nor index.json" in error.message:

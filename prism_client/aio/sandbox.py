@@ -60,7 +60,7 @@ from prism_client.aio.watching import (
 )
 from prism_client.hints import Hinted
 from prism_client.shells import bash_or_sh
-from prism_client.spec_texts import parse_network
+from prism_client.spec_texts import parse_network, parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.image_names import step_name
 
@@ -426,12 +426,12 @@ class AsyncSandbox(Hinted):
             reserved_memory: Memory that its node keeps for it.
             allow: Addresses that the sandbox may connect to, as in `create`. This option and the
                 next one replace all earlier rules, and end the sandbox's connections. They are in
-                force when the call returns. The sandbox must have been created with one of them.
+                force when the call returns. To add a rule, call `allow`.
             allow_dns: Names that the sandbox may connect to.
 
         Raises:
             NoCapacityError: The node lacks the resources. Nothing has changed.
-            WrongStateError: The sandbox was created without access to other machines.
+            WrongStateError: The sandbox has no network and cannot get one; see `allow`.
         """
         limits = pb.Limits(
             cpu_millicores=to_millicores("cpu", cpu),
@@ -457,6 +457,29 @@ class AsyncSandbox(Hinted):
         except PrismError as error:
             error.message = name_option(error.message)
             raise
+
+    async def allow(self, *rules: str) -> None:
+        """Let the sandbox connect to more names or addresses, also if it has no network yet.
+
+        Its other rules and its open connections stay. The rules are in force when the call returns.
+
+        Args:
+            rules: Such as "pypi.org:443", "*.example.org" or "10.1.2.3:5432/tcp".
+
+        Raises:
+            InvalidArgumentError: A rule is invalid, or the sandbox would have too many.
+            WrongStateError: The sandbox has no network, and its node offers none, or its runtime
+                needs a restart for the first one.
+        """
+        added = parse_rules(rules)
+        request = pb.UpdateSandboxRequest(
+            sandbox=self.id,
+            request_id=new_request_id(),
+            add_allow=added.allow,
+            add_allow_dns=added.allow_dns,
+        )
+        await self._wait_for_start()
+        await self._connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
 
     async def pause(self, *, to_disk: bool = False) -> None:
         """Freeze all processes. They keep their memory, and use no CPU time.

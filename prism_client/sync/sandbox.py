@@ -307,12 +307,12 @@ class Sandbox(Hinted):
             reserved_memory: Memory that its node keeps for it.
             allow: Addresses that the sandbox may connect to, as in `create`. This option and the
                 next one replace all earlier rules, and end the sandbox's connections. They are in
-                force when the call returns. The sandbox must have been created with one of them.
+                force when the call returns. To add a rule, call `allow`.
             allow_dns: Names that the sandbox may connect to.
 
         Raises:
             NoCapacityError: The node lacks the resources. Nothing has changed.
-            WrongStateError: The sandbox was created without access to other machines.
+            WrongStateError: The sandbox has no network and cannot get one; see `allow`.
         """
         run(
             self._async.update(
@@ -328,6 +328,21 @@ class Sandbox(Hinted):
                 allow_dns=allow_dns,
             )
         )
+
+    def allow(self, *rules: str) -> None:
+        """Let the sandbox connect to more names or addresses, also if it has no network yet.
+
+        Its other rules and its open connections stay. The rules are in force when the call returns.
+
+        Args:
+            rules: Such as "pypi.org:443", "*.example.org" or "10.1.2.3:5432/tcp".
+
+        Raises:
+            InvalidArgumentError: A rule is invalid, or the sandbox would have too many.
+            WrongStateError: The sandbox has no network, and its node offers none, or its runtime
+                needs a restart for the first one.
+        """
+        run(self._async.allow(*rules))
 
     def pause(self, *, to_disk: bool = False) -> None:
         """Freeze all processes. They keep their memory, and use no CPU time.

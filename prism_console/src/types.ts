@@ -28,9 +28,17 @@ export interface SandboxSpec {
   history?: string;
   /** The number of devices of each kind. */
   devices?: Record<string, number>;
-  network?: { mode?: string; allowDns?: { name: string }[]; private?: object };
+  network?: { mode?: string; allow?: NetworkRule[]; allowDns?: NetworkRule[]; private?: object };
   startCommand?: { args?: string[] };
   volumes?: { name: string; path: string; readOnly?: boolean }[];
+}
+
+/** A rule for a name, or for addresses. */
+export interface NetworkRule {
+  name?: string;
+  cidr?: string;
+  ports?: { first: number; last?: number }[];
+  protocol?: string;
 }
 
 export interface Usage {

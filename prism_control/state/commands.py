@@ -328,6 +328,7 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
         egress: The new network rules; None: unchanged.
         reserved_cpu_millicores: What its node keeps for it from now on; 0: unchanged.
         reserved_memory_bytes: The same for memory.
+        added_egress: Network rules in addition to those that it has; None: none.
     """
 
     request_id: str
@@ -344,6 +345,7 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
     reserved_cpu_millicores: int = 0
     reserved_memory_bytes: int = 0
     kept: KeptRoom | None = None
+    added_egress: Egress | None = None
 
     @property
     def has_limits(self) -> bool:

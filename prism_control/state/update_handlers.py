@@ -11,6 +11,7 @@ from prism_contract.limits import LABELS_MAX, MIB
 from prism_control.state.commands import (
     UpdateSandbox,
 )
+from prism_control.state.egress_rules import check_egress, with_rules
 from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
     SAVING_STATES,
@@ -64,11 +65,13 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
         )
         if refused is not None:
             return refused
-    if command.egress is not None:
-        if row.spec.egress is None:
-            text = "was created without access to other machines, and cannot get it later"
-            return Refused(RefusalKind.WRONG_STATE, f"sandbox {row.name!r} {text}", "network")
-        spec = replace(spec, egress=command.egress)
+    egress = command.egress
+    if command.added_egress is not None:
+        egress = with_rules(row.spec.egress, command.added_egress)
+    if egress is not None:
+        if (refused := check_egress(tables, row, egress)) is not None:
+            return refused
+        spec = replace(spec, egress=egress)
     if spec == row.spec and expire_ms == row.expire_ms:
         return Ok(row)
     refused = check_row_bytes(tables, row.project, spec_bytes(spec) - spec_bytes(row.spec))

@@ -13,6 +13,7 @@ TCP, REFUSED = pb.CONNECTION_PROTOCOL_TCP, pb.CONNECTION_RESULT_REFUSED
 def test_table_has_rules_and_missing_options_and_says_what_was_dropped(
     inline: Run, fake: FakePrism
 ) -> None:
+    fake.put("web")
     log = fake.answers["ListConnections"] = pb.ListConnectionsResponse(dropped={"refused_count": 7})
     log.connections.add(
         name="a.org", address="9.9.9.9", port=443, protocol=TCP, count=3, failed_count=1,
@@ -45,4 +46,26 @@ def test_failed_download_names_the_options_that_it_has_missed(inline: Run, fake:
     for name, second in (("old.org", 4), ("a.org", 6), ("b.org", 7), ("a.org", 8)):
         log.connections.add(allow_option=f"--allow-dns {name}", last_time={"seconds": second})
     done = inline("exec", "web", "exit", "1", "pip install requests")
-    assert done.stderr.endswith(b"to allow them, add --allow-dns a.org --allow-dns b.org\n")
+    assert done.stderr.endswith(b"to allow them: prismctl sandbox allow web a.org b.org\n")
+
+
+def test_hint_is_safe_to_paste_and_has_only_missing_rules(inline: Run, fake: FakePrism) -> None:
+    network = {"mode": pb.NETWORK_MODE_EGRESS, "allow_dns": [{"name": "*.known.org"}]}
+    fake.put("web", spec={"network": network})
+    log = fake.answers["ListConnections"] = pb.ListConnectionsResponse()
+    for name in ("$(id).org", "a;b", "a b", "a\nb", "--api=x", "-o", "*", "*.org", "a.known.org"):
+        log.connections.add(allow_option=f"--allow-dns {name}")
+    for option in ("--downloads direct", "--allow 0.0.0.0/0", "--allow [fd00::1]:22/udp"):
+        log.connections.add(allow_option=option)
+    log.connections.add(allow_option="--allow-dns a.org:443")
+    done = inline("sandbox", "connections", "web")
+    assert done.stderr.endswith(b": prismctl sandbox allow web '[fd00::1]:22/udp' a.org:443\n")
+
+
+def test_allow_tells_names_from_addresses(inline: Run, fake: FakePrism) -> None:
+    fake.answers["UpdateSandbox"] = pb.Sandbox(name="web")
+    rules = ("1.org:443", "10.1.2.3:5432/tcp", "*", "fd00::1", "[fd00::/64]:22", "10.0.0.0/8")
+    inline("sandbox", "allow", "web", *rules)
+    (sent,) = fake.requests("UpdateSandbox")
+    assert [each.name for each in sent.add_allow_dns] == ["1.org", "*"]
+    assert (len(sent.add_allow), sent.HasField("network")) == (4, False)

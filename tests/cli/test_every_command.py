@@ -37,7 +37,7 @@ ARGUMENTS = {
     "sandbox url": "web 80", "sandbox update": "web --cpu 1", "sandbox pause": "web",
     "sandbox resume": "web", "sandbox snapshot": "web", "sandbox fork": "web",
     "sandbox commit": f"web {APP}", "sandbox connections": "web", "restore": "web a",
-    "sandbox diff": "web", "snapshot diff": "a",
+    "sandbox diff": "web", "snapshot diff": "a", "sandbox allow": "web a.org",
     "image pull": APP, "image ls": "", "image info": APP, "image rm": APP, "image prune": "",
     "image import": "config.json", "image export": f"{APP} app.tar", "image push": APP,
     "image login": "-f config.json", "image logout": "127.0.0.1:9", "image logins": "",

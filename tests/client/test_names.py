@@ -20,6 +20,7 @@ CLI_VERBS = {"ls": "list", "info": "get", "rm": "delete"}
 #: Commands that are no single call of the API: they combine calls, or work without a cluster.
 COMBINED = {
     *("sandbox run", "sandbox shell", "sandbox cp", "sandbox explain", "sandbox url"),
+    "sandbox allow",  # a part of UpdateSandbox
     *("image warm", "image prune", "image build", "snapshot pull", "control-node info"),
     *("region info", "region leave", "sandbox top", "node top"),
     *("sandbox diff", "snapshot diff", "snapshot cat"),

@@ -26,6 +26,7 @@ from tests.integration.agent.internet import (
     InternetAgent,
     egress,
     expect,
+    expect_soon,
     logged,
     rule,
 )
@@ -170,6 +171,10 @@ async def test_sandbox_reaches_only_allowed_addresses_and_names(
         log = logged(await agent.stub.ListConnections(pb.ListConnectionsRequest(sandbox="sb-1")))
         assert log["TCP good.example.org 80"] == "--allow-dns good.example.org"
         assert log[f"TCP {NAMED} 443"] == f"needs --allow {NAMED}:443"
+
+        await control_plane.create("sb-2")
+        control_plane.assign("sb-2", spec=egress(rule(NAMED, 80), names=names))
+        await expect_soon(agent, "sb-2", wanted)
     assert internet.relays() == []
 
 

@@ -6,10 +6,10 @@
  * namespace. Here only the node's own addresses are refused, because no rule in that namespace knows
  * them.
  *
- * usage: prism-relay LOCK TABLE OWN_ADDRESSES RESERVE DEVICE REFUSALS LISTENER...
+ * usage: prism-relay LOCK TABLE RESERVE DEVICE REFUSALS LISTENER...
  *
  * LOCK is a file on which the process holds a lock while it runs. In the file TABLE it counts
- * connections. OWN_ADDRESSES, separated by commas, are those that the sandbox may reach. RESERVE is the
+ * connections, and finds the addresses of the node that the sandbox may reach. RESERVE is the
  * number of the project's reserve of ports. The others are file descriptors; on REFUSALS the firewall
  * reports what it has refused. The relay works in the background: when it is ready, it says so and
  * closes its output.
@@ -135,12 +135,12 @@ static int restrict_process(void)
 
 int main(int argc, char **argv)
 {
-    if (argc < 8)
+    if (argc < 7)
         return 2;
     pid_t child = fork();
     if (child != 0)
         return child < 0 ? fail("fork") : 0;
-    device = atoi(argv[5]);
+    device = atoi(argv[4]);
     struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET};
     int file = open(argv[1], O_RDWR | O_CREAT | O_CLOEXEC, 0600);
     if (file < 0 || fcntl(file, F_SETLK, &lock) != 0)
@@ -148,16 +148,14 @@ int main(int argc, char **argv)
     epoll_fd = epoll_create1(EPOLL_CLOEXEC);
     if (epoll_fd < 0 || watch(DEVICE, device, EPOLLIN, NULL) != 0 || open_routes() != 0)
         return fail("start");
-    if (open_table(argv[2]) != 0 || watch(REFUSALS, atoi(argv[6]), EPOLLIN, NULL) != 0)
+    if (open_table(argv[2]) != 0 || watch(REFUSALS, atoi(argv[5]), EPOLLIN, NULL) != 0)
         return fail("table");
-    for (int i = 7; i < argc; i++)
+    for (int i = 6; i < argc; i++)
         if (watch(LISTENER, atoi(argv[i]), EPOLLIN, NULL) != 0)
             return fail("listen");
     if (open_pings() != 0)
         return fail("ICMP");
-    read_port_range((unsigned)atoi(argv[4]));
-    if (!allow_own_addresses(argv[3]))
-        return fail("own address");
+    read_port_range((unsigned)atoi(argv[3]));
     int null = open("/dev/null", O_RDWR | O_CLOEXEC);
     if (null < 0 || restrict_process() != 0 || write(STDOUT_FILENO, "ready\n", 6) != 6 ||
         dup2(null, STDOUT_FILENO) < 0 || dup2(null, STDERR_FILENO) < 0)

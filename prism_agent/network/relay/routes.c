@@ -7,19 +7,18 @@
 #include <string.h>
 #include <sys/socket.h>
 
+#include "table.h"
+
 #ifndef IP_LOCAL_PORT_RANGE
 #define IP_LOCAL_PORT_RANGE 51 /* Linux 6.3; earlier kernels refuse it */
 #endif
 
 enum {
-    ADDRESSES_MAX = 32,
     /* The same as in ../relay_process.py. */
     PORT_RESERVES = 16,
 };
 
 static int routes = -1;
-static struct address own_addresses[ADDRESSES_MAX];
-static size_t own_count;
 /* The last port in the upper half, the first one in the lower half; 0: no limit. */
 static uint32_t port_range, reserve_range;
 
@@ -61,26 +60,6 @@ bool use_port_reserve(int socket)
            setsockopt(socket, IPPROTO_IP, IP_LOCAL_PORT_RANGE, &reserve_range, sizeof reserve_range) == 0;
 }
 
-bool allow_own_addresses(char *list)
-{
-    for (char *text = strtok(list, ","); text != NULL; text = strtok(NULL, ",")) {
-        if (own_count == ADDRESSES_MAX)
-            return false;
-        int family = strchr(text, ':') != NULL ? AF_INET6 : AF_INET;
-        if (inet_pton(family, text, own_addresses[own_count++].bytes) != 1)
-            return false;
-    }
-    return true;
-}
-
-static bool is_allowed(const struct address *address)
-{
-    for (size_t i = 0; i < own_count; i++)
-        if (memcmp(&own_addresses[i], address, sizeof *address) == 0)
-            return true;
-    return false;
-}
-
 /* Returns the type of the route to an address; RTN_UNREACHABLE if there is none. */
 static int route_type(const struct address *address, bool is_ipv6)
 {
@@ -119,6 +98,6 @@ enum route find_route(const struct packet *packet)
 {
     int type = route_type(&packet->destination, packet->is_ipv6);
     if (type == RTN_LOCAL)
-        return is_allowed(&packet->destination) ? ROUTE_OPEN : ROUTE_TO_NODE;
+        return may_reach_own(&packet->destination) ? ROUTE_OPEN : ROUTE_TO_NODE;
     return type == RTN_UNICAST ? ROUTE_OPEN : ROUTE_NONE;
 }

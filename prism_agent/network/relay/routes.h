@@ -10,10 +10,6 @@ enum route { ROUTE_OPEN, ROUTE_NONE, ROUTE_TO_NODE };
    decide. */
 enum route find_route(const struct packet *packet);
 
-/* Reads the addresses of the node that the sandbox may reach, separated by commas. Returns false if one
-   is malformed. */
-bool allow_own_addresses(char *list);
-
 int open_routes(void);
 
 /* Reserves a part of the node's ports for the node itself, and a small one for each project.

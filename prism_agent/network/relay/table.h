@@ -10,6 +10,7 @@ enum {
     DESTINATIONS_MAX = 500,
     ANSWERS_MAX = 512,
     NAME_BYTES = 255,
+    OWN_ADDRESSES_MAX = 32,
 };
 
 enum verdict { ALLOWED, NO_RULE, OWN_ADDRESS, TOO_MANY };
@@ -39,10 +40,16 @@ struct table {
     struct destination dropped[2];
     struct destination destinations[2 * DESTINATIONS_MAX];
     struct answer answers[ANSWERS_MAX];
+    /* The addresses that the sandbox may reach even if they belong to the node. The agent can append some. */
+    struct address own_addresses[OWN_ADDRESSES_MAX];
+    uint64_t own_count;
 };
 
 /* Maps the file, which the agent has prepared. */
 int open_table(const char *path);
+
+/* Returns whether the sandbox may reach an address of the node itself. */
+bool may_reach_own(const struct address *address);
 
 /* Counts a connection that begins with a packet. Returns where its bytes count; never NULL. */
 struct destination *count_connection(const struct packet *packet, enum verdict verdict);

@@ -142,6 +142,7 @@ class GvisorRuntime(CgroupRuntime):
             Capability.SURVIVES_OOM: "the whole sandbox stops with `OUT_OF_MEMORY`, and keeps its "
             "files",
             Capability.SHOWS_LIMITS: "only `free` does, with the limit at the last start",
+            Capability.LIVE_NETWORK: "stop the sandbox first, or create it with `--network egress`",
             Capability.LIVE_PROCESS_LIMITS: "they apply after the next start",
         }
     )

@@ -119,6 +119,7 @@ class NamespaceRuntime(CgroupRuntime):
             Capability.LIMITS,
             Capability.PAUSE,
             Capability.PAUSED_FILES,
+            Capability.LIVE_NETWORK,
             Capability.LIVE_MEMORY_LIMIT,
             Capability.SURVIVES_OOM,
             Capability.SHOWS_LIMITS,

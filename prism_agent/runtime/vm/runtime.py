@@ -38,7 +38,7 @@ from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.linux.process import Process
 from prism_agent.linux.user_namespace import has_root
-from prism_agent.network.egress import namespace_path, resolv_conf
+from prism_agent.network.egress import RESOLV_CONF, namespace_path
 from prism_agent.reconciler.model import UP, Phase
 from prism_agent.runtime.base import Probe, SandboxDisks, VmSettings
 from prism_agent.runtime.cgroup_runtime import CgroupRuntime
@@ -113,6 +113,7 @@ class VmRuntime(CgroupRuntime):
             Capability.COMMIT: "not while it is paused",
             Capability.STEP_FILES: "its history has only commands and output; take snapshots",
             Capability.READ_ONLY_FILL: "the start fails; use `:nocopy`, or fill it with a writer",
+            Capability.LIVE_NETWORK: "stop the sandbox first, or create it with `--network egress`",
             Capability.SHARED_LOCKS: "its kernel keeps file locks to itself",
             Capability.DEVICES: "a machine gets no devices of the node",
             Capability.LIMITS: "its kernel uses a part of the memory, of which it needs 128 MiB",
@@ -373,7 +374,7 @@ class VmRuntime(CgroupRuntime):
             raise saving.cannot_resume("it had no network")
         Traces(record).machine = msgspec.json.encode(machine).decode() * launch.can_be_saved
         if machine.has_network:
-            launch.add_network(resolv_conf(record).decode())
+            launch.add_network(RESOLV_CONF)
         if record.address:
             directory = self._journal.directory(record.sandbox_id)
             launch.add_private_network(namespace_path(directory), record.address)

@@ -1,9 +1,11 @@
 // What a sandbox has connected to, and what was refused.
 import { useState } from "preact/hooks";
-import { get, part } from "../api";
+import { address, get, part, request } from "../api";
 import { ago, bytes, count, dateTime, plural } from "../format";
+import { attempt } from "../notices";
+import { useRole } from "../roles";
 import { useData, useInterval } from "../state";
-import type { Connection, ConnectionLog, Sandbox } from "../types";
+import type { Connection, ConnectionLog, NetworkRule, Sandbox } from "../types";
 import { Empty, Loading, Problem } from "../ui";
 import { NotRunning } from "./not_running";
 
@@ -46,14 +48,53 @@ function Log({ box }: { box: Sandbox }) {
               <th class="wide">Received</th><th class="wide">Last</th><th>Result</th><th>Rule</th>
             </tr>
           </thead>
-          <tbody>{connections.map((each) => <Row of={each} />)}</tbody>
+          <tbody>{connections.map((each) => <Row key={`${each.name} ${each.address} ${each.port} ${each.protocol} ${each.rule} ${each.allowOption} ${each.detail} ${each.url}`} of={each} box={box} />)}</tbody>
         </table>
       )}
     </>
   );
 }
 
-function Row({ of }: { of: Connection }) {
+/** An option for one name or one address. The sandbox chooses the name, so a pattern or a range gets no button. */
+const OPTION = /^--allow(?:-dns (?<name>[\w.-]+)| \[(?<ipv6>[\da-f:.]+)\]| (?<ip>[\d.]+|[\da-f]*:[\da-f]*:[\da-f:.]*))(?::(?<port>\d+))?(?<udp>\/udp)?$/;
+
+function ruleOf(option: string): NetworkRule | undefined {
+  const found = OPTION.exec(option)?.groups;
+  if (!found) return undefined;
+  const ip = found.ipv6 ?? found.ip;
+  return {
+    ...(found.name ? { name: found.name } : { cidr: `${ip}/${ip.includes(":") ? 128 : 32}` }),
+    ports: found.port ? [{ first: Number(found.port) }] : [],
+    protocol: found.udp ? "TRANSPORT_PROTOCOL_UDP" : "TRANSPORT_PROTOCOL_UNSPECIFIED",
+  };
+}
+
+/** Returns whether a rule is for the same name or address as `wanted`, and allows its port. */
+function covers(rule: NetworkRule, wanted: NetworkRule): boolean {
+  if (rule.name !== wanted.name || rule.cidr !== wanted.cidr) return false;
+  const port = wanted.ports?.[0]?.first;
+  if (!port) return true; // a lookup or a ping
+  const hasPort = !rule.ports?.length || rule.ports.some(({ first, last }) => first <= port && port <= (last || first));
+  return hasPort && ["TRANSPORT_PROTOCOL_UNSPECIFIED", wanted.protocol].includes(rule.protocol);
+}
+
+/** The option that a refused connection needs. The log keeps the refusal after it was allowed. */
+function Needs({ option, box }: { option: string; box: Sandbox }) {
+  const mayUse = useRole("USER");
+  const rule = ruleOf(option);
+  const { allow = [], allowDns = [] } = box.spec?.network ?? {};
+  if (rule && [...allow, ...allowDns].some((each) => covers(each, rule))) return <>Allowed since then</>;
+  const target = option.split(" ")[1];
+  const add = () =>
+    attempt(() => request("PATCH", address(`/v1/sandboxes/${part(box.id)}`), { [rule?.name ? "addAllowDns" : "addAllow"]: [rule] }), `${box.name} may now reach ${target}`);
+  return (
+    <>
+      Needs <code>{option}</code> {mayUse && rule && <button type="button" aria-label={`Allow ${target}`} onClick={add}>Allow</button>}
+    </>
+  );
+}
+
+function Row({ of, box }: { of: Connection; box: Sandbox }) {
   const host = of.name || of.address || "";
   const isRefused = of.result === "CONNECTION_RESULT_REFUSED";
   const notes = [of.url, of.detail, of.failedCount && `${count(of.failedCount)} failed`, of.cachedBytes && `${bytes(of.cachedBytes)} cached`];
@@ -71,7 +112,7 @@ function Row({ of }: { of: Connection }) {
       <td><span class={`state ${isRefused ? "bad" : "good"}`}>{isRefused ? "Refused" : "Allowed"}</span></td>
       <td class="long">
         {of.rule && <code>{of.rule}</code>}
-        {of.allowOption && <>Needs <code>{of.allowOption}</code></>}
+        {of.allowOption && <Needs option={of.allowOption} box={box} />}
         {notes.filter(Boolean).map((note) => <small>{note}</small>)}
       </td>
     </tr>

@@ -32,11 +32,33 @@ def parse_network(network: sandbox_pb2.Network, field: str) -> Egress | None:
                 field=f"{field}.mode",
             )
         return None
-    _check_count(len(network.allow), egress.RULES_MAX, f"{field}.allow")
-    _check_count(len(network.allow_dns), egress.NAMES_MAX, f"{field}.allow_dns")
+    return _rules(network.allow, network.allow_dns, f"{field}.")
+
+
+def parse_added_rules(request: sandbox_pb2.UpdateSandboxRequest) -> Egress | None:
+    """Return the egress rules that an update adds, or None if it adds none.
+
+    Raises:
+        InvalidArgumentError: A rule is invalid, or the update also replaces all rules.
+    """
+    if not request.add_allow and not request.add_allow_dns:
+        return None
+    if request.HasField("network"):
+        raise InvalidArgumentError(
+            "network: replaces all rules, and cannot be used with `add_allow` or `add_allow_dns`",
+            field="network",
+        )
+    return _rules(request.add_allow, request.add_allow_dns, "add_")
+
+
+def _rules(
+    rules: Sequence[sandbox_pb2.EgressRule], names: Sequence[sandbox_pb2.EgressName], prefix: str
+) -> Egress:
+    _check_count(len(rules), egress.RULES_MAX, f"{prefix}allow")
+    _check_count(len(names), egress.NAMES_MAX, f"{prefix}allow_dns")
     return Egress(
-        tuple(_rule(rule, f"{field}.allow[{i}]") for i, rule in enumerate(network.allow)),
-        tuple(_name(name, f"{field}.allow_dns[{i}]") for i, name in enumerate(network.allow_dns)),
+        tuple(_rule(rule, f"{prefix}allow[{i}]") for i, rule in enumerate(rules)),
+        tuple(_name(name, f"{prefix}allow_dns[{i}]") for i, name in enumerate(names)),
     )
 
 

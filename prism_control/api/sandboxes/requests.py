@@ -21,6 +21,7 @@ from prism_control.api import validation
 from prism_control.api.context import current_project, full_name, image_owner
 from prism_control.api.recordings import find_recording, users_of, versions_of
 from prism_control.api.sandboxes import specs
+from prism_control.api.sandboxes.network import parse_added_rules
 from prism_control.api.secrets import add_hosts
 from prism_control.api.validation import format_size
 from prism_control.api.waiter import condition_of
@@ -282,6 +283,7 @@ def update_command(request: sandbox_pb2.UpdateSandboxRequest) -> commands.Update
         ttl_ms=specs.parse_new_ttl_ms(request),
         project=current_project(),
         egress=specs.parse_new_network(request),
+        added_egress=parse_added_rules(request),
         kept=None,  # the batcher adds it
         **specs.parse_new_limits(request.limits),
     )

@@ -24,7 +24,7 @@ from prism_control.api.context import (
     with_cause,
 )
 from prism_control.api.copies.table import CopyTable
-from prism_control.api.forward import Context
+from prism_control.api.forward import Context, time_left_s
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.batches import BatchHandler, check_batch, resolve_batch_retry
 from prism_control.api.sandboxes.data_path import DataPath
@@ -205,8 +205,12 @@ class SandboxServicer(DataPath):
             known = self._api.machine().sandbox(request.sandbox, current_project())
             check_disk_limit(request, known)
 
+        adds_rules = bool(request.add_allow or request.add_allow_dns)
+        if adds_rules and (row := self._api.machine().sandbox(request.sandbox, current_project())):
+            # A start that is under way would not have the rules yet.
+            await self._waiter.wait_if_starting(row, time_left_s(context))
         changed = await self._change(request, context, update_command, check)
-        if request.HasField("network"):
+        if request.HasField("network") or adds_rules:
             # The answer of another control node is still encoded.
             changed = sandbox_pb2.Sandbox.FromString(encode(changed))
             await self._wait_for_network(changed, context)

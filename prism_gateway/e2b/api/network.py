@@ -9,7 +9,6 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.options import new_request_id
 from prism_client.spec_texts import parse_network
 from prism_contract.errors import InvalidArgumentError
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.fields import get_flag, get_list
 from prism_gateway.e2b.settings import EVERYWHERE
 
@@ -65,13 +64,11 @@ async def change_network(
     """Change where a running sandbox may connect to.
 
     Raises:
-        RefusedError: It was created without access to other machines.
+        WrongStateError: It has no network, and cannot get one while it runs.
     """
     has_network = sandbox.spec.network.mode == pb.NETWORK_MODE_EGRESS
-    if network is None and not has_network:
+    if not has_network and (network is None or not (network.allow or network.allow_dns)):
         return
-    if not has_network:
-        raise RefusedError(409, "the sandbox was created without access to other machines")
     request = pb.UpdateSandboxRequest(
         sandbox=sandbox.id,
         request_id=new_request_id(),

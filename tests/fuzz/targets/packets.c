@@ -38,7 +38,6 @@ static int open_pair(int kind)
 
 /* ── The node's network: instead of routes.c, and of functions as programs.py replaces them ── */
 
-bool allow_own_addresses(char *list) { return list != NULL; }
 int open_routes(void) { return 0; }
 void read_port_range(unsigned reserve) { (void)reserve; }
 bool use_port_reserve(int socket) { return socket < 0; }

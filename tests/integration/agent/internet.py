@@ -344,6 +344,13 @@ async def expect(agent: AgentProcess, sandbox: str, outcomes: dict[str, str]) ->
     assert found == outcomes, {each: found[each] for each in found if found[each] != outcomes[each]}
 
 
+async def expect_soon(agent: AgentProcess, sandbox: str, outcomes: dict[str, str]) -> None:
+    """Wait until new rules, a new relay and a new DNS server work. Nothing reports that."""
+    async with asyncio.timeout(60):
+        while await probe(agent, sandbox, *outcomes) != outcomes:
+            pass
+
+
 def logged(log: pb.ListConnectionsResponse) -> dict[str, str]:
     """Return the rule, or the missing option, of each entry such as `TCP 9.9.9.9 80`."""
     found = {}

@@ -124,6 +124,16 @@ async def test_changes_are_recorded_with_their_targets_and_reasons_only(server: 
     assert SECRET not in server.path.read_text()
 
 
+async def test_added_network_rules_are_recorded(server: Server) -> None:
+    request = pb.UpdateSandboxRequest(sandbox="web")
+    request.add_allow.add(cidr="10.0.0.0/8", protocol=pb.TRANSPORT_PROTOCOL_UDP)
+    request.add_allow_dns.add(name="a.org", ports=[{"first": 443}])
+    await failure(server.stub.UpdateSandbox(request))
+    (line,) = await server.lines(1)
+    rules = {"add_allow": ["10.0.0.0/8/udp"], "add_allow_dns": ["a.org:443"]}
+    assert line["target"] == {"sandbox": "web", **rules}
+
+
 async def test_exec_is_recorded_when_it_starts_and_when_it_ends(server: Server) -> None:
     call = server.stub.Exec(timeout=30)
     start = pb.ExecStart(sandbox="web", argv=[SECRET], env={"A": SECRET}, stdin=True)

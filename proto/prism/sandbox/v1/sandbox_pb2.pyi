@@ -2138,6 +2138,8 @@ class UpdateSandboxRequest(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     LIMITS_FIELD_NUMBER: _builtins.int
     NETWORK_FIELD_NUMBER: _builtins.int
+    ADD_ALLOW_FIELD_NUMBER: _builtins.int
+    ADD_ALLOW_DNS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     request_id: _builtins.str
@@ -2166,11 +2168,23 @@ class UpdateSandboxRequest(_message.Message):
     @_builtins.property
     def network(self) -> Global___Network:
         """Addresses and names that the sandbox may connect to, instead of all earlier ones. `mode` must be
-        NETWORK_MODE_EGRESS, and the sandbox must have this mode already. Its private network does not
-        change. The node closes all connections of the sandbox to other machines. If the sandbox is READY or
-        PAUSED, the call returns when the rules are in force. After NODE_UNREACHABLE, the node applies them as
-        soon as it can.
+        NETWORK_MODE_EGRESS. Its private network does not change. The node closes all connections of the sandbox
+        to other machines, unless the new lists begin with the earlier ones. If the sandbox is READY or PAUSED, the
+        call returns when the rules are in force. After NODE_UNREACHABLE, the node applies them as soon as it can.
+
+        A sandbox without a network gets one, if its node has `--egress`. If the sandbox is not STOPPED, its runtime
+        needs the capability "live-network". Otherwise the call fails with WRONG_STATE.
         """
+
+    @_builtins.property
+    def add_allow(self) -> _containers.RepeatedCompositeFieldContainer[Global___EgressRule]:
+        """Addresses that the sandbox may connect to, in addition to its rules. Open connections stay, and concurrent
+        additions all take effect. All else is as for `network`, which cannot be in the same request.
+        """
+
+    @_builtins.property
+    def add_allow_dns(self) -> _containers.RepeatedCompositeFieldContainer[Global___EgressName]:
+        """DNS names that the sandbox may connect to, in addition to its rules. See `add_allow`."""
 
     def __init__(
         self,
@@ -2181,10 +2195,12 @@ class UpdateSandboxRequest(_message.Message):
         ttl: _duration_pb2.Duration | None = ...,
         limits: Global___Limits | None = ...,
         network: Global___Network | None = ...,
+        add_allow: _abc.Iterable[Global___EgressRule] | None = ...,
+        add_allow_dns: _abc.Iterable[Global___EgressName] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits", "network", b"network", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "limits", b"limits", "network", b"network", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_allow", b"add_allow", "add_allow_dns", b"add_allow_dns", "labels", b"labels", "limits", b"limits", "network", b"network", "request_id", b"request_id", "sandbox", b"sandbox", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

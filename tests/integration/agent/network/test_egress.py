@@ -28,7 +28,7 @@ from tests.integration.agent.internet import (
     InternetAgent,
     egress,
     expect,
-    probe,
+    expect_soon,
     rule,
 )
 from tests.integration.agent.port_connection import ECHO_SERVER, PortConnection, listen
@@ -51,13 +51,6 @@ for line in sys.stdin:
 async def say(talk: ExecCall, line: bytes) -> None:
     await talk.send(stdin=line + b"\n")
     await talk.read_until(line)
-
-
-async def expect_soon(agent: AgentProcess, sandbox: str, outcomes: dict[str, str]) -> None:
-    """Wait until new rules, a new relay and a new DNS server work. Nothing reports that."""
-    async with asyncio.timeout(60):
-        while await probe(agent, sandbox, *outcomes) != outcomes:
-            pass
 
 
 async def network_health(agent: AgentProcess) -> str:
@@ -240,6 +233,29 @@ async def test_network_of_a_running_sandbox_is_changed_and_repaired(
 
     control_plane.assign("sb-1", spec=egress())
     await expect_soon(agent, "sb-1", {named: "name", f"tcp/{PUBLIC}/80": "refused"})
+
+
+async def test_added_rules_keep_flows_and_resolved_addresses_also_after_a_restart_of_the_agent(
+    control_plane: FakeControlPlane, internet_agent: InternetAgent, internet: FakeInternet
+) -> None:
+    agent, spec = internet_agent, egress(rule(NAMED, 80), names=GOOD)
+    await control_plane.create("sb-1", spec=spec)
+    await expect(agent, "sb-1", {"tcp/good.example.org/80": HOST, f"tcp/{HOST}/80": "refused"})
+    relays = internet.relays()
+    await agent.kill()
+    await agent.start()
+    talk = agent.start_exec("sb-1", ["python3", "-c", TALK], stdin=True)
+    await say(talk, b"before")
+
+    # The relay itself refuses the addresses of the node, so it must learn this rule.
+    spec.network.allow.append(rule(HOST, 80))
+    spec.network.allow_dns.add(name="other.example.net", ports=[pb.PortRange(first=80)])
+    control_plane.assign("sb-1", spec=spec)
+    await expect_soon(agent, "sb-1", {f"tcp/{HOST}/80": HOST, "tcp/other.example.net/80": HOST})
+    await expect(agent, "sb-1", {f"tcp/{PUBLIC}/80": HOST, f"tcp/{net.OTHER}/443": "refused"})
+    await say(talk, b"after")
+    talk.cancel()
+    assert internet.relays() == relays
 
 
 def _cgroup(pid: int) -> str:

@@ -289,19 +289,6 @@ def test_page_of_images_shows_the_data_of_each_node(page: Page, served: Gateway)
     expect(data.locator("tbody tr").first).to_contain_text(re.compile(r" of [1-9].*\d\.\d s"))
 
 
-def test_connections_of_a_sandbox_show_the_missing_option(page: Page, served: Gateway) -> None:
-    spec = {"network": {"private": {"name": "asking"}}}
-    body = {"name": "asking", "spec": spec, "waitUntil": "WAIT_UNTIL_READY"}
-    sandbox_id = served.call("POST", "sandboxes", body).json["id"]
-    page.goto(f"/#/sandboxes/{sandbox_id}/connections")
-    page.get_by_text("No connections to other machines").wait_for()
-    served.call("POST", "sandboxes/asking/execs", {"argv": ["getent", "hosts", "example.org"]})
-    page.get_by_label("Only what was refused").check()
-    entry = page.get_by_role("row").filter(has_text="Needs --allow-dns example.org").first
-    expect(entry).to_contain_text(re.compile("^example.orgDNS.*Refused"))
-    served.call("DELETE", "sandboxes/asking?force=true")
-
-
 def test_changes_of_a_sandbox_and_of_a_snapshot_show_their_lines(
     page: Page, served: Gateway, sandbox: Sandbox
 ) -> None:

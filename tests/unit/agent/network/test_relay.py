@@ -7,7 +7,6 @@ import socket
 import struct
 from collections.abc import AsyncIterator
 from contextlib import ExitStack
-from ipaddress import ip_address
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ import pytest
 from prism_agent.linux.network_namespace import enter_new_network_namespace, run_in_new_thread
 from prism_agent.network import relay_process, relay_table, tools
 from prism_agent.network.namespace import ADDRESS
+from prism_agent.network.reasons import Rule
 from prism_agent.paths import RELAY
 
 pytestmark = [
@@ -69,8 +69,8 @@ class _Relay:
         stack.callback(relay_process.end, directory)
         no_refusals = stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         descriptors = (other.fileno(), no_refusals.fileno(), listener.fileno())
-        relay_table.reset(directory, [])
-        relay_process.start(directory, descriptors, [ip_address(own_address)], reserve)
+        relay_table.reset(directory, [Rule("", own_address, False, "", ())])
+        relay_process.start(directory, descriptors, reserve)
         ports = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text()
         self.port_range = [int(each) for each in ports.split()]
 

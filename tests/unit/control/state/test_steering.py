@@ -6,7 +6,7 @@ from prism_contract.limits import LABELS_MAX
 from prism_control.state import commands as c
 from prism_control.state.model import DesiredState, ObservedState, SandboxState
 from prism_control.state.results import NodeOk, Ok, RefusalKind
-from prism_control.state.specs import Egress, EgressRow, OnNodeLoss, pairs
+from prism_control.state.specs import OnNodeLoss, pairs
 from tests.unit.control.state.builders import (
     MIB,
     Driver,
@@ -93,15 +93,6 @@ def test_the_size_of_stored_answers_is_limited(monkeypatch):
     driver.machine = restored(driver.machine)
     driver.run(*(create(f"b{k}", f"b{k}", for_agent=with_env(9200, f"OWN{k}")) for k in range(50)))
     assert [k for k in range(50) if driver.machine.is_answered(f"b{k}", "")] == list(range(40, 50))
-
-
-def test_network_rules_change_only_if_the_sandbox_has_a_network():
-    driver, rules = Driver(), Egress((EgressRow("203.0.113.0/24"),))
-    driver.run(create("closed"), create("open", egress=Egress()))
-    refused, changed = driver.run(
-        *(c.UpdateSandbox("", b"", key, egress=rules) for key in ("closed", "open"))
-    )
-    assert (refused.kind, changed.sandbox.spec.egress) == (RefusalKind.WRONG_STATE, rules)
 
 
 def test_a_sandbox_that_ended_with_its_lease_is_rescheduled():

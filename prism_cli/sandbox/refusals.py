@@ -1,0 +1,53 @@
+"""The hint that says how to allow the connections that a sandbox was refused.
+
+Code in the sandbox chooses the names, and users paste the hint into a shell. So a hint has only
+rules for one name or one address, and each word is quoted.
+"""
+
+import ipaddress
+import shlex
+from collections.abc import Iterable
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client.spec_texts import parse_rules
+from prism_contract.egress import matches
+from prism_contract.errors import InvalidArgumentError
+
+#: Users must read each rule before they allow it.
+_RULES_MAX: Final = 5
+
+
+def missing_options(connections: Iterable[pb.Connection], network: pb.Network) -> list[list[str]]:
+    """Return flag and rule of the first options that would allow refused connections.
+
+    Args:
+        connections: Entries of a sandbox's log.
+        network: Its rules now. The log keeps refusals that were allowed afterwards.
+    """
+    options = dict.fromkeys(each.allow_option for each in connections)
+    found = (option.split(" ") for option in options)
+    return [each for each in found if _is_missing(each, network)][:_RULES_MAX]
+
+
+def _is_missing(option: list[str], network: pb.Network) -> bool:
+    if len(option) != 2 or option[0] not in ("--allow", "--allow-dns"):
+        return False
+    try:
+        wanted = parse_rules(option[1:])
+    except InvalidArgumentError:
+        return False
+    if wanted.allow:
+        (rule,) = wanted.allow
+        return ipaddress.ip_network(rule.cidr).num_addresses == 1 and rule not in network.allow
+    (name,) = wanted.allow_dns
+    if name.ports:
+        return "*" not in name.name and name not in network.allow_dns
+    # A lookup has no port, so each rule for the name allows it.
+    return "*" not in name.name and not any(matches(it.name, name.name) for it in network.allow_dns)
+
+
+def allow_command(sandbox: str, options: Iterable[list[str]]) -> str:
+    """Return the command that gives a sandbox the rules of `missing_options`."""
+    return shlex.join(["prismctl", "sandbox", "allow", sandbox, *(rule for _, rule in options)])

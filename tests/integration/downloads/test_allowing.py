@@ -1,0 +1,122 @@
+"""`sandbox allow` in a real cluster: a first network, and more rules while connections are open."""
+
+import asyncio
+import shlex
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.sandbox.v1 import sandbox_pb2_grpc
+
+from prism_client import AsyncSandbox
+from prism_contract.errors import WrongStateError
+from prism_contract.rpc.channels import open_channel
+from tests.integration.agent.conftest import why_no_gvisor
+from tests.integration.downloads.conftest import HOST, OTHER, World, run
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+
+#: Holds a connection, and answers each connection to its own socket with the state of the first.
+HOLDER = f"""
+import http.client, os, socket
+held = http.client.HTTPConnection("{HOST}", timeout=20)
+held.connect()
+held.auto_open = False
+server = socket.create_server(("127.0.0.1", 7000))
+if os.fork():
+    os._exit(0)
+os.setsid(); os.close(1); os.close(2)
+while True:
+    asker, _ = server.accept()
+    try:
+        held.request("GET", "/")
+        answer = held.getresponse()
+        answer.read()
+        asker.sendall(b"open" if answer.status == 200 else b"%d" % answer.status)
+    except (OSError, http.client.HTTPException):
+        asker.sendall(b"ended")
+    asker.close()
+"""
+
+
+async def reaches(sandbox: AsyncSandbox, host: str) -> bool:
+    return (await sandbox.exec(["bash", "-c", f": </dev/tcp/{host}/80"])).exit_code == 0
+
+
+async def held(sandbox: AsyncSandbox) -> str:
+    return await run(sandbox, "cat </dev/tcp/127.0.0.1/7000")
+
+
+async def test_a_running_sandbox_gets_its_first_network_and_keeps_it(world: World) -> None:
+    await (await world.create("direct", "two")).delete()  # the node has registered
+    await world.prismctl("node", "cordon", "two")
+    sandbox = await world.prism.create(wait_for_node=True)
+    pid = await run(sandbox, "setsid sleep 999 >/dev/null 2>&1 & echo -n $!")
+    assert not await reaches(sandbox, HOST)
+    await sandbox.pause()
+    await sandbox.allow(f"{HOST}:80")
+    await sandbox.resume()
+    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, False)
+
+    await world.restart("one")
+    await run(sandbox, f"kill -0 {pid}")
+    assert await reaches(sandbox, HOST)
+    (fork,) = await sandbox.fork(1)
+    assert (await reaches(fork, HOST), await reaches(fork, OTHER)) == (True, False)
+    await sandbox.stop()
+    await sandbox.restart()
+    assert await reaches(sandbox, HOST)
+    await fork.delete()
+
+    await sandbox.stop()
+    await world.prismctl("node", "uncordon", "two")
+    await world.prismctl("node", "drain", "one", "--wait")
+    await sandbox.restart()
+    await world.prismctl("node", "uncordon", "one")
+    assert ((await sandbox.info()).node, await reaches(sandbox, HOST)) == ("two", True)
+    await sandbox.delete()
+
+
+@pytest.mark.parametrize("downloads", ["direct", "cache"])
+async def test_additions_keep_connections_and_removals_end_them(
+    world: World, downloads: str
+) -> None:
+    sandbox = await world.create(downloads, allow_dns=[f"{HOST}:80"])
+    await sandbox.exec(["python3", "-c", HOLDER], check=True)
+    assert not await reaches(sandbox, OTHER)
+    shown = await world.prismctl("sandbox", "connections", sandbox.name)
+    command = shlex.split(shown.stderr.rpartition(": prismctl ")[2])
+    assert command == ["sandbox", "allow", sandbox.name, OTHER]
+    await asyncio.gather(world.prismctl(*command), *(sandbox.allow(f"10.0.0.{n}") for n in (1, 2)))
+    assert (await reaches(sandbox, OTHER), await held(sandbox)) == (True, "open")
+    assert await held(sandbox) == "open"
+    info = await world.prismctl("sandbox", "info", sandbox.name)
+    assert all(each in info.stdout for each in (HOST, OTHER, "10.0.0.1", "10.0.0.2"))
+
+    await sandbox.update(allow_dns=[OTHER])
+    assert (await reaches(sandbox, HOST), await held(sandbox)) == (False, "ended")
+    await sandbox.delete()
+
+
+async def test_gvisor_needs_a_stop_or_a_private_network_for_the_first_rule(world: World) -> None:
+    if reason := why_no_gvisor():
+        pytest.skip(reason)
+    runtime = "gvisor"
+    await world.add_node(runtime, runtime)
+    sandbox = await world.prism.create(node_selector={"n": runtime}, wait_for_node=True)
+    with pytest.raises(WrongStateError, match=f"prismctl stop {sandbox.name}"):
+        await sandbox.allow(HOST)
+    await sandbox.stop()
+    await sandbox.allow(HOST)
+    await sandbox.restart()
+    await sandbox.allow(OTHER)
+    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, True)
+    await sandbox.delete()
+
+    spec = {"network": {"private": {"name": runtime}}, "node_selector": {"n": runtime}}
+    request = pb.CreateSandboxRequest(name=runtime, spec=spec, wait_until=pb.WAIT_UNTIL_READY)
+    async with open_channel(world.api) as channel:
+        await sandbox_pb2_grpc.SandboxServiceStub(channel).CreateSandbox(request, timeout=60)
+    member = await world.prism.connect(runtime)
+    await member.allow(HOST)
+    assert (await reaches(member, HOST), await reaches(member, OTHER)) == (True, False)
+    await member.delete()
