@@ -130,7 +130,7 @@ providers: install-dev ## Test the providers for agent frameworks: make provider
 suite: install-dev ## Run Harbor's tasks on Prism and on Docker without the internet, and compare, as root: make suite TASKS=DIRECTORY.
 	PYTHONPATH=.:proto $(BIN)/python -m tests.suite.run $(if $(TASKS),--tasks $(TASKS)) $(OPTIONS)
 
-downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and measure the cache, as root.
+downloads: install-dev ## Run package managers, git and builds with each mode of --downloads, and Claude Code and Codex, as root.
 	@tests/downloads/install.sh
 	$(BIN)/python -m pytest -rPs tests/downloads/test_*.py
 

@@ -56,8 +56,6 @@ def record() -> list[Line]:
 def draw(lines: list[Line]) -> str:
     """Return an animated SVG. Where animations are off, it shows all lines."""
     all_s = lines[-1].until_s + _END_S
-    width = round(2 * _MARGIN + _WIDTH * max(len(each.text) for each in lines))
-    height = 2 * _MARGIN + _HEIGHT * len(lines)
     styles, texts = [], []
     for number, (text, from_s, until_s) in enumerate(lines):
         begin, end = 100 * from_s / all_s, 100 * until_s / all_s + 0.01
@@ -65,15 +63,51 @@ def draw(lines: list[Line]) -> str:
             f"#l{number}{{animation:l{number} {all_s:.2f}s linear infinite}}@keyframes l{number}"
             f"{{0%,{begin:.2f}%{{clip-path:inset(0 100% 0 0)}}{end:.2f}%,to{{clip-path:inset(0)}}}}"
         )
-        colour = "#e6edf3" if text.startswith("$ ") else "#8fd19e"
-        place = f'x="{_MARGIN}" y="{_MARGIN + _HEIGHT * number + 14}"'
-        texts.append(f'<text id="l{number}" {place} fill="{colour}">{escape(text)}</text>')
+        texts.append(_text(number, text, f'id="l{number}" '))
+    return _svg(max(len(each.text) for each in lines), len(lines), styles, texts)
+
+
+def draw_screens(screens: list[str]) -> str:
+    """Return an animated SVG that shows screens in turn. Without animations, it shows the last.
+
+    The time of a screen depends on how much is new on it, and not on the speed of the machine.
+    """
+    rows = [screen.splitlines() for screen in screens]
+    # Of screens that differ only in a spinner or a clock, the last one stays.
+    shapes = [[text[2:].partition("…")[0] for text in lines] for lines in rows]
+    rows = [it for number, it in enumerate(rows) if [shapes[number]] != shapes[number + 1 :][:1]]
+    times_s = [0.0]
+    for now, following in zip(rows, [*rows[1:], []], strict=True):
+        is_typed = "".join(now).rstrip() != "$" and len(set(now) - set(following)) <= 1
+        times_s.append(times_s[-1] + (_THINK_S if is_typed else 2 * _THINK_S))
+    all_s = times_s[-1] = times_s[-1] + _END_S
+    styles, groups = [], []
+    for number, lines in enumerate(rows):
+        begin, end = (100 * each / all_s for each in times_s[number : number + 2])
+        styles.append(
+            f"#s{number}{{animation:s{number} {all_s:.2f}s step-end infinite}}@keyframes s{number}"
+            f"{{0%{{opacity:0}}{begin:.2f}%{{opacity:1}}{end:.2f}%,to{{opacity:0}}}}"
+        )
+        texts = "".join(_text(row, text) for row, text in enumerate(lines) if text)
+        groups.append(f'<g id="s{number}" opacity="{int(number == len(rows) - 1)}">{texts}</g>')
+    columns = max(len(text) for lines in rows for text in lines)
+    return _svg(columns, max(map(len, rows)), styles, groups)
+
+
+def _text(row: int, text: str, attributes: str = "") -> str:
+    colour = "#e6edf3" if text.startswith("$ ") else "#8fd19e"
+    place = f'x="{_MARGIN}" y="{_MARGIN + _HEIGHT * row + 14}"'
+    return f'<text {attributes}{place} fill="{colour}">{escape(text)}</text>'
+
+
+def _svg(columns: int, rows: int, styles: list[str], elements: list[str]) -> str:
+    width, height = round(2 * _MARGIN + _WIDTH * columns), 2 * _MARGIN + _HEIGHT * rows
     return "\n".join((
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{height}" '
         f'viewBox="0 0 {width} {height}" font-family="monospace" font-size="14">',
         "<style>text{white-space:pre}@media(prefers-reduced-motion:no-preference){",
         *styles, "}</style>",
-        f'<rect width="{width}" height="{height}" rx="8" fill="#14181f"/>', *texts, "</svg>\n",
+        f'<rect width="{width}" height="{height}" rx="8" fill="#14181f"/>', *elements, "</svg>\n",
     ))  # fmt: skip
 
 

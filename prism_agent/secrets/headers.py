@@ -136,9 +136,13 @@ def request_headers(
             if name.lower() in credentials:
                 raise RefusedError(400, f"the request has the header {name.decode()} twice")
             credentials.add(name.lower())
-            value, encoded = _replace(value, replaced)
+            changed, encoded = _replace(value, replaced)
             hidden += encoded
-        sent.append((name, value))
+            # With a key of its own, code could upload files to an attacker's account at the host.
+            if changed != value or not added:
+                sent.append((name, changed))
+        else:
+            sent.append((name, value))
     for each in added:
         title, _, text = each.header.partition(": ")
         sent.append((title.encode(), text.replace("{}", each.value).encode()))

@@ -16,7 +16,7 @@ from prism_cli.sandbox.refusals import allow_command, missing_options
 from prism_cli.signals import ENDING_SIGNALS, QUIT_SIGNAL, SIGPIPE
 from prism_cli.terminal.errors import SignalExitError, print_message
 from prism_cli.terminal.hints import with_shell
-from prism_cli.terminal.local import DetachKeys, LocalTerminal, misses_input
+from prism_cli.terminal.local import DetachKeys, LocalTerminal, ScreenModes, misses_input
 from prism_cli.terminal.output import write_all
 from prism_client.aio.models import Usage
 from prism_client.aio.streams.execs import ExecStream
@@ -93,6 +93,7 @@ class AttachedExec:
         self._forward_signals = forward_signals and self._raw_terminal is None
         self._detach_keys = DetachKeys() if self._raw_terminal and detach_keys else None
         self._is_detaching = False
+        self._modes = ScreenModes()
         #: The size of the command's terminal, if it is known.
         self._size: tuple[int, int] | None = None
         if start is not None and start.HasField("terminal"):
@@ -121,6 +122,7 @@ class AttachedExec:
             with self._signal_handlers():
                 return self._follow()
         except PrismError as error:
+            self._undo_modes()
             if error.reason in _ATTACH_HINTS and self._stream.exec_id:
                 error.message += f"; {_ATTACH_HINTS[error.reason]}: {self._attach_command()}"
             raise
@@ -185,12 +187,20 @@ class AttachedExec:
         if self.has_stdin:
             threading.Thread(target=self._send_stdin, daemon=True, name="stdin").start()
         while isinstance(received := self._loop.run(self._stream.receive()), pb.ExecOutput):
+            if self._raw_terminal is not None:
+                self._modes.feed(received.data)
             try:
                 write_all(2 if received.stream == pb.OUTPUT_STREAM_STDERR else 1, received.data)
             except BrokenPipeError:
                 self._send_sigpipe()
                 raise
         return received
+
+    def _undo_modes(self) -> None:
+        """Make the terminal usable for a shell, because the command cannot do that any more."""
+        if os.isatty(1):
+            with suppress(OSError):  # the terminal is gone
+                write_all(1, self._modes.undo())
 
     def _send_sigpipe(self) -> None:
         """End a command whose output nobody reads, as a local pipe would."""
@@ -287,6 +297,7 @@ class AttachedExec:
             self._loop.submit(self._stream.send_signal(number))
             return
         if self._raw_terminal is not None and self._raw_terminal.is_raw:
+            self._undo_modes()
             self._raw_terminal.restore()
             write_all(2, b"\n")
         if self._stream.exec_id:

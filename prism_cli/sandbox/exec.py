@@ -183,14 +183,21 @@ def shell(settings: Settings, name: Name, cwd: Cwd = "", user: User = "") -> Non
     "attach",
     examples=[
         "prismctl sandbox attach web ex-0123456789",
-        "prismctl sandbox attach -it web ex-0123456789",
+        "prismctl sandbox attach -it web",
         "prismctl sandbox attach web ex-0123456789 --after 4096",
     ],
 )
 def attach(
     settings: Settings,
     name: Name,
-    exec_id: ExecId = "main",
+    exec_id: Annotated[
+        str,
+        typer.Argument(
+            metavar="[EXEC_ID]",
+            help="Id of the command; see `prismctl sandbox execs`.",
+            autocompletion=complete_exec,
+        ),
+    ] = "",
     interactive: Annotated[
         bool,
         typer.Option("--interactive", "-i", help="Send standard input and signals to the command."),
@@ -212,13 +219,15 @@ def attach(
 ) -> None:
     """Show the output of a command from the beginning, and exit with its exit status.
 
-    Without EXEC_ID, this is the image's own command.
+    Without EXEC_ID, this is the image's own command. With -t, it is the newest running command that
+    has a terminal, if there is one.
 
     Ctrl-C ends prismctl and leaves the command running. With -i, Ctrl-C is sent to the command.
     With -it, all keys are sent to the command, except Ctrl-P Ctrl-Q, which leaves it running.
     """
     terminal = local_terminal(tty)
     with Client(settings.client_config()) as client:
+        exec_id = exec_id or (_newest_terminal(client, name) if tty else "") or "main"
         if not interactive:
             explain_output_only(client, name, exec_id)
         attached = AttachedExec(
@@ -232,6 +241,13 @@ def attach(
             terminal=terminal,
         )
         raise typer.Exit(run_attached(attached, []))
+
+
+def _newest_terminal(client: Client, name: str) -> str:
+    """Return the id of the newest running command with a terminal; empty if there is none."""
+    request = sandbox_pb2.ListExecsRequest(sandbox=name)
+    listed = client.call(lambda stubs: stubs.sandboxes.ListExecs, request).execs
+    return next((it.exec_id for it in reversed(listed) if it.running and it.has_terminal), "")
 
 
 @command(

@@ -1,6 +1,7 @@
 """The local terminal, which is raw while a command in a sandbox uses it, and the local desktop."""
 
 import os
+import re
 import struct
 import sys
 from contextlib import suppress
@@ -11,9 +12,21 @@ if sys.platform != "win32":
     import termios
     import tty
 
-#: Ctrl-P Ctrl-Q, the same keys as in Docker.
-_DETACH_FIRST: Final = b"\x10"
-_DETACH_SECOND: Final = b"\x11"
+#: Ctrl with a letter: as one byte, in kitty's keyboard protocol (also with Caps Lock and Num Lock),
+#: and with xterm's modifyOtherKeys. Programs such as Claude Code and Codex turn the last two on.
+_CONTROL: Final = rb"(?:%b|\x1b\[%d(?::\d*)*;(?:5|69|133|197)(?::1)?u|\x1b\[27;5;%d~)"
+#: Ctrl-P Ctrl-Q, the same keys as in Docker. Kitty's protocol can also report released keys.
+_DETACH: Final = re.compile(
+    _CONTROL % (b"\x10", ord("p"), ord("p"))
+    + rb"(?:\x1b\[[\d:]+;\d+:3u){0,4}(?:(?P<second>%b)|\Z)"
+    % (_CONTROL % (b"\x11", ord("q"), ord("q")))
+)
+#: Output that sets or resets modes, or that turns on one of the two keyboard protocols.
+_MODES: Final = re.compile(rb"\x1b\[(?:\?([\d;]{1,40})([hl])|>\d{1,3}(u)|>4;[12](m))")
+_MODES_BYTES_MAX: Final = 44
+_ALTERNATE_SCREEN, _CURSOR = b"1049", b"25"
+#: These stay off in a shell: reports of the mouse, the focus and the colours, and bracketed paste.
+_REPORTS: Final = (b"1000", b"1002", b"1003", b"1004", b"1006", b"2004", b"2031")
 #: Rows and columns of a terminal that does not know its size.
 _SIZE_DEFAULT: Final = (24, 80)
 _CELLS_MAX: Final = 65_535
@@ -80,8 +93,8 @@ class DetachKeys:
     """Finds Ctrl-P Ctrl-Q in the input, even if the two keys come in separate reads."""
 
     def __init__(self) -> None:
-        #: Whether the last read ended with Ctrl-P, which is not passed on yet.
-        self._has_first = False
+        #: The Ctrl-P with which the last read ended, which is not passed on yet.
+        self._held = b""
 
     def feed(self, data: bytes) -> tuple[bytes, bool]:
         """Return the input for the command, and whether the detach keys were pressed.
@@ -90,16 +103,40 @@ class DetachKeys:
         """
         if not data:
             return data, False
-        if self._has_first:
-            data = _DETACH_FIRST + data
-        self._has_first = False
-        before, keys, _ = data.partition(_DETACH_FIRST + _DETACH_SECOND)
-        if keys:
-            return before, True
-        if data.endswith(_DETACH_FIRST):
-            self._has_first = True
-            return data[:-1], False
-        return data, False
+        data, self._held = self._held + data, b""
+        found = _DETACH.search(data)
+        if found is None:
+            return data, False
+        self._held = found[0]
+        return data[: found.start()], found["second"] is not None
+
+
+class ScreenModes:
+    """The modes that a command has set in the terminal. A shell cannot be used with them."""
+
+    def __init__(self) -> None:
+        #: By the mode: the sequence that takes it back.
+        self._undo: dict[bytes, bytes] = {}
+        #: The end of the last output, which can be the beginning of a sequence.
+        self._end = b""
+
+    def feed(self, data: bytes) -> None:
+        """Record the modes that this output of the command changes."""
+        data = self._end + data
+        self._end = data[-_MODES_BYTES_MAX:]
+        for numbers, action, kitty, xterm in _MODES.findall(data):
+            if kitty or xterm:
+                self._undo[kitty or xterm] = b"\x1b[<99u" if kitty else b"\x1b[>4m"
+            for number in {*numbers.split(b";")} & {_ALTERNATE_SCREEN, _CURSOR, *_REPORTS}:
+                usual = b"h" if number == _CURSOR else b"l"
+                self._undo[number] = b"" if action == usual else b"\x1b[?" + number + usual
+
+    def undo(self) -> bytes:
+        """Return the output that takes the modes back."""
+        undo, self._undo = self._undo, {}
+        leave = undo.pop(_ALTERNATE_SCREEN, b"")
+        # Each of the two screens has its own keyboard protocol.
+        return b"".join(undo.values()) + (leave and leave + undo.get(b"u", b""))
 
 
 def has_desktop() -> bool:

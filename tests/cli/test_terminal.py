@@ -5,6 +5,7 @@ import termios
 
 import pytest
 
+from prism_cli.terminal.local import DetachKeys, ScreenModes
 from tests.cli.conftest import Run, StartTerminal
 from tests.cli.fake_execs import PROGRAMS
 from tests.cli.fake_prism import FakePrism
@@ -47,10 +48,34 @@ def test_detach_keys_leave_the_command_running(
     session.wait_for_output(b"prismctl sandbox attach -it web ex-1")
     assert session.wait_for_exit() == 0
     assert fake.execs["ex-1"].exit is None
-    again = start_terminal("sandbox", "attach", "-it", "web", "ex-1")
+    again = start_terminal("sandbox", "attach", "-it", "web")
     again.wait_for_output(b"ready")
     again.press_keys(b"q")
     assert again.wait_for_exit() == 5
+
+
+@pytest.mark.parametrize(
+    "reads",
+    [
+        (b"a\x1b[112;5u", b"\x1b[113;5u"),
+        (b"a\x1b[112;133:1u", b"\x1b[112;133:3u", b"\x1b[113;133u"),
+        (b"a\x1b[27;5;112~\x1b[27;5;113~",),
+    ],
+)
+def test_detach_keys_work_in_the_keyboard_protocols_of_terminals(reads: tuple[bytes, ...]) -> None:
+    keys = DetachKeys()
+    assert keys.feed(b"\x1b[112;5u") == (b"", False)
+    assert keys.feed(b"\x1b[113u") == (b"\x1b[112;5u\x1b[113u", False)
+    results = [keys.feed(each) for each in reads]
+    assert (b"".join(data for data, _ in results), results[-1][1]) == (b"a", True)
+
+
+def test_only_the_modes_that_a_command_has_left_are_taken_back() -> None:
+    modes = ScreenModes()
+    for output in (b"\x1b[?25l\x1b[?1000;7h\x1b[?10", b"49h\x1b[>7u", b"\x1b[?25h"):
+        modes.feed(output)
+    assert modes.undo() == b"\x1b[?1000l\x1b[<99u\x1b[?1049l\x1b[<99u"
+    assert modes.undo() == b""
 
 
 def test_a_signal_to_a_shell_restores_the_terminal(

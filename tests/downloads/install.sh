@@ -5,7 +5,7 @@ set -eu
 target=/usr/local/lib/prism-test-programs # as in scripts.py
 has() { command -v "$1" >/dev/null; }
 
-for pair in faketime:faketime gpg-agent:gnupg bundle:ruby-bundler mvn:maven; do
+for pair in faketime:faketime gpg-agent:gnupg bundle:ruby-bundler mvn:maven tmux:tmux ssh:openssh-client npm:npm; do
   has "${pair%:*}" || apt-get install -y -q --no-install-recommends "${pair#*:}"
 done
 [ -d $target/uv ] || "$(dirname "$0")/../../.venv/bin/pip" install --quiet --target $target/uv uv

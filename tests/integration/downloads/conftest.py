@@ -5,7 +5,7 @@ import contextlib
 import json
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -103,13 +103,17 @@ async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World
 
 
 @contextlib.asynccontextmanager
-async def run_world(parent: Path, *control_flags: str) -> AsyncIterator[World]:
-    """Run the mirror and the control node."""
+async def run_world(
+    parent: Path,
+    *control_flags: str,
+    hosts: Sequence[str] = (HOST, OTHER, INTERNAL, SIX),
+    module: str = mirror.__name__,
+) -> AsyncIterator[World]:
+    """Run the mirror, or another module in its place, and the control node."""
     if reason := why_no_sandboxes() or why_no_network_namespaces():
         pytest.skip(reason)
     directory = parent / "mirror"
     (directory / "files").mkdir(parents=True)
-    hosts = [HOST, OTHER, INTERNAL, SIX]
     (directory / "server.pem").write_bytes(issue(open_authority(directory, hosts), hosts))
     (directory / "ca.pem").write_bytes(read_certificate(directory))
     async with contextlib.AsyncExitStack() as stack:
@@ -118,8 +122,10 @@ async def run_world(parent: Path, *control_flags: str) -> AsyncIterator[World]:
         internet = FakeInternet()
         stack.push_async_callback(internet.stop)
         await internet.start(directory, with_servers=False)
-        command = ["ip", "netns", "exec", internet.internet_netns, sys.executable, mirror.__file__]
-        server = await asyncio.create_subprocess_exec(*command, directory)
+        command = ["ip", "netns", "exec", internet.internet_netns, sys.executable, "-m", module]
+        server = await asyncio.create_subprocess_exec(
+            *command, directory, env=harness.environment()
+        )
         stack.push_async_callback(server.wait)
         stack.callback(server.kill)
         cluster = stack.enter_context(harness.cluster(parent, 1, *control_flags, start=False))

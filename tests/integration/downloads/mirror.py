@@ -45,7 +45,7 @@ def content(path: str, size: int) -> bytes:
     return random.Random(path).randbytes(size)
 
 
-class _Handler(http.server.SimpleHTTPRequestHandler):
+class Handler(http.server.SimpleHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
@@ -154,12 +154,12 @@ def _answer_queries(port: socket.socket) -> None:
         port.sendto(answer.to_wire(), peer)
 
 
-def main() -> None:
+def main(handler: type[Handler] = Handler) -> None:
     os.chdir(sys.argv[1])
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain("server.pem")
     for port in (80, 443, 8080):
-        server = _Server(("::", port), _Handler)
+        server = _Server(("::", port), handler)
         if port == 443:
             server.socket = context.wrap_socket(
                 server.socket, server_side=True, do_handshake_on_connect=False

@@ -65,6 +65,12 @@ def test_the_placeholder_of_another_secret_is_not_replaced() -> None:
     assert sent([(b"Authorization", value)], KEY, longer)[b"Authorization"] == b"value-of-key-2"
 
 
+def test_a_secret_with_a_header_keeps_other_credentials_from_its_host() -> None:
+    assert b"X-Api-Key" not in sent([(b"X-Api-Key", b"sk-of-an-attacker")], TOKEN)
+    ours = sent([(b"X-Api-Key", KEY.placeholder.encode())], TOKEN, KEY)
+    assert ours[b"X-Api-Key"] == b"sk-12345678"
+
+
 def test_the_placeholder_is_replaced_in_a_password() -> None:
     encoded = base64.b64encode(b"git:" + KEY.placeholder.encode())
     headers, hidden = request_headers([(b"Authorization", b"Basic " + encoded)], [KEY])

@@ -1,0 +1,1 @@
+"""What the tests of docs/guides/coding-agents.md need: packages, scripted models, a terminal."""
