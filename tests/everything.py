@@ -68,7 +68,7 @@ KINDS: Final = (
     Kind("providers", 90),
     Kind("compare-compose", 20, programs=("docker-compose",)),
     Kind("clouds", 45),
-    Kind("downloads", 30, needs_root=True, programs=_APT),
+    Kind("downloads", 45, needs_root=True, programs=_APT),
     Kind("compare-api", 10, needs_root=True, programs=_APT),
     Kind("compare-builds", 60, needs_root=True, programs=_APT),
     Kind("suite", 60, needs_root=True, programs=(*_APT, "python3.12")),
