@@ -37,7 +37,9 @@ _DOWNLOAD: Final = re.compile(
 )
 #: What programs print if they cannot reach another machine.
 _UNREACHABLE: Final = re.compile(
-    r"resolv|name resolution|network is unreachable|getaddrinfo|EAI_AGAIN|ENOTFOUND", re.IGNORECASE
+    r"resolv|name resolution|network is unreachable|getaddrinfo|EAI_AGAIN|ENOTFOUND"
+    r"|name or service not known|no such host|bad address '|UnknownHostException|failed to lookup",
+    re.IGNORECASE,
 )
 _PROTOCOLS: Final = {
     None: pb.TRANSPORT_PROTOCOL_UNSPECIFIED,

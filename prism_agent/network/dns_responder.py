@@ -171,7 +171,8 @@ class DnsResponder:
         elif not groups:
             self._log_refusal(name, name_option(name))
         if not groups or question.rdclass != dns.rdataclass.IN:
-            response.set_rcode(dns.rcode.REFUSED)
+            # Not REFUSED: musl ignores that answer, and waits for 5 s.
+            response.set_rcode(dns.rcode.NXDOMAIN)
             return
         if question.rdtype not in self._types:
             return  # "no such record"
@@ -238,7 +239,7 @@ class DnsResponder:
     async def _resolve(self, question: _Question, groups: list[int]) -> _Result:
         name, kind = question
         if self._resolver is None:
-            return dns.rcode.REFUSED, [], 0
+            return dns.rcode.NXDOMAIN, [], 0
         answer = await self._resolver.resolve(
             f"{name}.", kind, search=False, raise_on_no_answer=False
         )
