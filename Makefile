@@ -120,9 +120,9 @@ site: build/tools/site ## Build the documentation site in build/site/html. It ne
 site-test: install-dev site ## Use the site in a browser, wide and narrow.
 	$(BIN)/python -m pytest -q --timeout=600 tests/site/test_site.py
 
-console: ## Build the web console after a change in prism_console. Needs Node.js.
+console: ## Build the web console after a change in prism_gateway/console. Needs Node.js.
 	@command -v npm >/dev/null || { echo "make console needs Node.js: apt-get install nodejs npm" >&2; exit 1; }
-	cd prism_console && npm ci --no-progress && npm run check && npm run build
+	cd prism_gateway/console && npm ci --no-progress && npm run check && npm run build
 
 providers: install-dev ## Test the providers for agent frameworks: make providers PROVIDER=inspect_ai.
 	$(BIN)/python -m tests.providers.run $(PROVIDER)

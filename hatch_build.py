@@ -13,13 +13,16 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 #: Each program with the folder of its sources.
 PROGRAMS = {
     # The first process of every sandbox.
-    "prism_agent/supervisor/prism-supervisor": "prism_agent/supervisor/src",
+    "prism_agent/guest/supervisor/prism-supervisor": "prism_agent/guest/supervisor/src",
     # Connects a sandbox to other machines.
     "prism_agent/network/relay/prism-relay": "prism_agent/network/relay",
 }
 #: The same for libraries, with what they are linked to.
 LIBRARIES = {
-    "prism_grpc_server/http2/libprism-http2.so": ("prism_grpc_server/http2", "-lnghttp2"),
+    "prism_daemon_base/grpc_server/http2/libprism-http2.so": (
+        "prism_daemon_base/grpc_server/http2",
+        "-lnghttp2",
+    ),
     # Answers the kernel's reads of images.
     "prism_agent/data/chunks/reads/libprism-reads.so": ("prism_agent/data/chunks/reads", "-lc"),
     # Lets virtual machines share saved memory.

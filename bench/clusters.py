@@ -19,8 +19,8 @@ from pathlib import Path
 
 from prism.node.v1 import node_pb2
 
+from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_agent.linux.mounts import mount_points_below
-from prism_agent.supervisor.processes import find_supervisors
 from prism_cli.bench.runner import Size
 from prism_cli.bench.target import Target
 from prism_client.config import load_config

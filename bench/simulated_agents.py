@@ -31,10 +31,10 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
+from prism_agent.cluster.registration import registration_messages
+from prism_agent.cluster.session import WELCOME_TIMEOUT_S, Session
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.credentials import Credentials
-from prism_agent.leader.registration import registration_messages
-from prism_agent.leader.session import WELCOME_TIMEOUT_S, Session
 from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.runtime.fake import MESSAGE, FakeRuntime

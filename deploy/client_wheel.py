@@ -9,6 +9,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 PACKAGES = {
     "prism_client": "prism_client",
     "prism_contract": "prism_contract",
+    "prism_formats": "prism_formats",
     "proto/prism": "prism",
 }
 _OTHER_FILES = ("pyproject.toml", "README.md")

@@ -1,4 +1,4 @@
-"""Writes prism_agent/supervisor/wire.py from the supervisor's protocol.h.
+"""Writes prism_agent/guest/supervisor/wire.py from the supervisor's protocol.h.
 
 Usage: generate_supervisor_protocol.py [DIRECTORY]. The directory has `src/protocol.h`, and gets
 `wire.py`. The header may contain only constants, enums, and structs of integers without padding.
@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-SUPERVISOR: Final = Path(__file__).parents[1] / "prism_agent" / "supervisor"
+SUPERVISOR: Final = Path(__file__).parents[1] / "prism_agent/guest/supervisor"
 
 _FORMATS: Final = {
     "int16_t": "h",

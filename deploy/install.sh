@@ -184,7 +184,7 @@ here=$(pwd -P)
 stamp=$({
   echo "$here"
   cat pyproject.toml prism_client/pyproject.toml constraints.txt hatch_build.py deploy/install.sh 2>/dev/null
-  find prism_agent prism_grpc_server -name '*.[ch]' 2>/dev/null | sort | xargs -r cat
+  find prism_agent prism_daemon_base/grpc_server -name '*.[ch]' 2>/dev/null | sort | xargs -r cat
 } | cksum)
 # An environment that has more than is needed now keeps all of it up to date.
 for level in dev lint test run; do

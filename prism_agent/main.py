@@ -14,6 +14,7 @@ from prism_agent.data.images.credentials import check_credentials
 from prism_agent.data.images.registries import Registries, read_registries
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.object_store.bucket import parse_location
+from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_agent.linux import user_namespace
 from prism_agent.linux.capacity import CapacityFlags
 from prism_agent.linux.missing_calls import add_missing_calls
@@ -32,7 +33,6 @@ from prism_agent.node.settings import (
 )
 from prism_agent.runtime.registry import ACCELERATORS, AUTO, RUNTIMES, runs_programs, vm_settings
 from prism_agent.storage.directory import DataDirectory
-from prism_agent.supervisor.processes import find_supervisors
 from prism_contract import limits as common_limits
 from prism_contract.addresses import parse_address
 from prism_contract.errors import InvalidArgumentError, StartupError

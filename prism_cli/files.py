@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import IO, Final
 
 from prism_cli.terminal.errors import CliError
-from prism_contract.archive import links
 from prism_contract.errors import InvalidArgumentError
+from prism_formats.archive import links
 
 #: These errors say that the path is wrong. Others, such as a full disk, are failures.
 _WRONG_PATH: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EACCES, errno.EINVAL)

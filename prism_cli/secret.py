@@ -14,7 +14,7 @@ from prism_cli.completion import complete_secret
 from prism_cli.settings import Settings
 from prism_cli.terminal.output import Column, format_age, write_change, write_list
 from prism_client.sync.client import Client
-from prism_contract.archive import links
+from prism_formats.archive import links
 
 #: More than any secret that the cluster accepts.
 _CHARACTERS_MAX = 64 * 1024

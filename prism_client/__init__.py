@@ -73,7 +73,6 @@ if TYPE_CHECKING:
     from prism_client.sync.stored import Images as Images
     from prism_client.sync.stored import Snapshots as Snapshots
     from prism_client.sync.volumes import Volumes as Volumes
-    from prism_contract.dockerfile.parser import DockerfileError as DockerfileError
     from prism_contract.errors import AlreadyExistsError as AlreadyExistsError
     from prism_contract.errors import InvalidArgumentError as InvalidArgumentError
     from prism_contract.errors import NoCapacityError as NoCapacityError
@@ -86,6 +85,7 @@ if TYPE_CHECKING:
     from prism_contract.errors import SandboxRestoredError as SandboxRestoredError
     from prism_contract.errors import UnauthenticatedError as UnauthenticatedError
     from prism_contract.errors import WrongStateError as WrongStateError
+    from prism_formats.dockerfile.parser import DockerfileError as DockerfileError
 
 _MODULES = {
     "prism_client.aio.building.stage": "BuildError",
@@ -123,7 +123,7 @@ _MODULES = {
     "prism_client.sync.stored": "Images Snapshots",
     "prism_client.sync.volumes": "Volumes",
     "prism_client.errors": "ClientError UnreachableError",
-    "prism_contract.dockerfile.parser": "DockerfileError",
+    "prism_formats.dockerfile.parser": "DockerfileError",
     "prism_contract.errors": (
         "AlreadyExistsError InvalidArgumentError NoCapacityError NotFoundError "
         "PermissionDeniedError PrismError QuotaExceededError RegionUnreachableError "

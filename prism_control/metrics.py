@@ -4,7 +4,7 @@ from typing import Final
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from prism_grpc_server.call_guard import CallMetrics
+from prism_daemon_base.grpc_server.call_guard import CallMetrics
 
 #: Seconds; from a commit on a RAM disk to one on a hard disk under load.
 _FSYNC_BUCKETS: Final = (

@@ -1,4 +1,4 @@
-"""Serves the files of the web console, which `make console` builds from prism_console."""
+"""Serves the files of the web console, which `make console` builds into `console/dist`."""
 
 import gzip
 import hashlib
@@ -10,7 +10,7 @@ from typing import Final
 from prism_gateway.answers import RefusedError, Scope, Send
 from prism_gateway.hosts import Headers
 
-FOLDER: Final = Path(__file__).parent / "console"
+FOLDER: Final = Path(__file__).parent / "console" / "dist"
 _TYPES: Final = {
     ".html": "text/html; charset=utf-8",
     ".js": "text/javascript; charset=utf-8",

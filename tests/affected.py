@@ -48,9 +48,10 @@ def _test_folder(path: str) -> str:
     if plane == "tests":
         return str(Path(path).parent)
     plane = plane.removeprefix("prism_")
-    folder = UNIT / plane / "/".join(rest[:1])
-    if rest and any(folder.glob("**/test_*.py")):
-        return str(folder.relative_to(ROOT))
+    for depth in range(min(len(rest), 2), 0, -1):
+        folder = UNIT.joinpath(plane, *rest[:depth])
+        if any(folder.glob("**/test_*.py")):
+            return str(folder.relative_to(ROOT))
     return {"client": "tests/client", "cli": "tests/cli"}.get(plane, "")
 
 

@@ -35,7 +35,9 @@ def python_packages(package: Path) -> Iterator[Component]:
 
 def console_packages() -> Iterator[Component]:
     """Yield the packages in the scripts of the web console."""
-    lock = json.loads((ROOT / "prism_console" / "package-lock.json").read_text(encoding="utf-8"))
+    lock = json.loads(
+        (ROOT / "prism_gateway/console/package-lock.json").read_text(encoding="utf-8")
+    )
     for path, each in lock["packages"].items():
         if path and not each.get("dev"):
             name = path.rpartition("node_modules/")[2]

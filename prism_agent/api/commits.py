@@ -25,8 +25,8 @@ from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.data.views.archives import write_layer
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
+from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.sandboxes.manager import SandboxManager
-from prism_agent.secrets.trust import TRUST_DIRECTORY
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base.capabilities import Capability

@@ -8,7 +8,7 @@ import grpc.aio
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.agent.v1 import downloads_pb2_grpc
 
-from prism_agent.downloads.manager import DownloadManager
+from prism_agent.network.downloads.manager import DownloadManager
 
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 

@@ -13,11 +13,11 @@ from google.protobuf import empty_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.ports import Beside, PortService
-from prism_agent.execs import streams
-from prism_agent.execs.exec import Exec
-from prism_agent.execs.manager import ExecManager
+from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.network.connection_log import ConnectionLogs
-from prism_agent.ports.direct import DirectPorts
+from prism_agent.sandboxes.execs import streams
+from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError, SandboxGoneError

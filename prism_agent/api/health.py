@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 from prism.node.v1 import node_pb2
 
-from prism_agent.leader.session import Session
+from prism_agent.cluster.session import Session
 from prism_agent.linux.capacity import disk_shortage, memory_shortage
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.network.namespace import has_ipv6

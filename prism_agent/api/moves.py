@@ -6,7 +6,7 @@ import grpc.aio
 from google.protobuf import empty_pb2
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
-from prism_agent.moves import Moves
+from prism_agent.cluster.moves import Moves
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 

@@ -8,8 +8,8 @@ import grpc.aio
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.archives import ArchiveService
-from prism_agent.ports.direct import DirectPorts
-from prism_agent.ports.forward import PortForward
+from prism_agent.guest.ports.direct import DirectPorts
+from prism_agent.guest.ports.forward import PortForward
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError

@@ -28,9 +28,9 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import caller
 from prism_daemon_base.caller import Caller
-from prism_grpc_server.call_limiter import CallLimiter
-from prism_grpc_server.local_user import user_of_call, user_of_listener
-from prism_grpc_server.server import RpcServer
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.grpc_server.local_user import user_of_call, user_of_listener
+from prism_daemon_base.grpc_server.server import RpcServer
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 #: Calls that everybody may make, on the same machine too.

@@ -20,7 +20,7 @@ from prism_agent.data.views.archives import write_archive
 from prism_agent.data.views.diff import Comparison, Difference, walk
 from prism_agent.data.views.patch import Binaries, write_patch
 from prism_agent.data.views.view import PATH_BYTES_MAX, Node, View
-from prism_agent.files.errors import translate_os_errors
+from prism_agent.guest.files.errors import translate_os_errors
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.limits import CHUNK_BYTES_MAX, KIB
 from prism_contract.names import shorten

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from prism_agent.linux.kernel import current
-from prism_contract.archive.system import system
+from prism_formats.archive.system import system
 
 MODIFY: Final = 0x2
 ATTRIB: Final = 0x4

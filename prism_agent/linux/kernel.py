@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from prism_agent.linux.libc import check, libc
-from prism_contract.archive.system import redirected
+from prism_formats.archive.system import redirected
 
 OPENAT2: Final = 437
 #: `struct open_how`: flags, mode, and how the path is resolved.

@@ -5,7 +5,7 @@ import errno
 import os
 
 from prism_agent.linux.kernel import current
-from prism_contract.archive.system import system
+from prism_formats.archive.system import system
 
 _RESOLVE_NO_XDEV, _RESOLVE_NO_MAGICLINKS, _RESOLVE_NO_SYMLINKS = 0x01, 0x02, 0x04
 _RESOLVE_BENEATH, _RESOLVE_IN_ROOT = 0x08, 0x10

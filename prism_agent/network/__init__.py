@@ -1,1 +1,1 @@
-"""Network access of sandboxes: network namespaces, devices, firewall rules and DNS."""
+"""Network access of sandboxes: firewall rules, DNS, the HTTP proxy, and the cache of downloads."""

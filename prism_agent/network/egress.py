@@ -22,9 +22,9 @@ from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.policy import DNS_ADDRESS, PEER, Policy
 from prism_agent.network.private_networks import ADDRESSES, PrivateNetworks
 from prism_agent.network.proxied_hosts import ProxiedHosts, hosts_of
+from prism_agent.network.proxy.manager import SecretProxy
 from prism_agent.paths import RELAY
-from prism_agent.secrets.manager import SecretProxy
-from prism_agent.secrets.store import SecretStore, download_mode
+from prism_agent.secret_store import SecretStore, download_mode
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record

@@ -15,7 +15,7 @@ from typing import Final, TypeAlias
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.secrets.headers import HTTP_PORT, HTTPS_PORT
+from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
 from prism_contract.downloads import Mode
 from prism_contract.egress import (
     Address,

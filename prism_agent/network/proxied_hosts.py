@@ -22,9 +22,9 @@ from prism_agent.linux.network_namespace import open_socket
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.namespace import ADDRESS, ADDRESS6, has_ipv6
 from prism_agent.network.policy import DOWNLOAD_MARK, PROXY_ADDRESS, PROXY_MARK, PROXY_PORTS, Policy
-from prism_agent.secrets.channel import Note
-from prism_agent.secrets.headers import HTTP_PORT, HTTPS_PORT
-from prism_agent.secrets.manager import SecretProxy, Served
+from prism_agent.network.proxy.channel import Note
+from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
+from prism_agent.network.proxy.manager import SecretProxy, Served
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address
 from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
@@ -70,7 +70,7 @@ class DownloadStore(Protocol):
 
 @dataclass(slots=True)
 class _Downloads:
-    """The downloads of one sandbox; see `prism_agent.secrets.manager.Downloads`."""
+    """The downloads of one sandbox; see `prism_agent.network.proxy.manager.Downloads`."""
 
     sandbox_id: str
     policy: Policy
@@ -142,7 +142,7 @@ class ProxiedHosts:
         if not hosts and mode is Mode.DIRECT:
             return
         # Imported here, because most agents never need it.
-        from prism_agent.secrets import authority
+        from prism_agent.network.proxy import authority
 
         names = list(hosts)
         valid_for = names if mode is Mode.DIRECT else []

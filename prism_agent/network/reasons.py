@@ -9,7 +9,7 @@ import msgspec
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.network.policy import Policy, Ports, Traffic
-from prism_agent.secrets.headers import HTTPS_PORT
+from prism_agent.network.proxy.headers import HTTPS_PORT
 from prism_contract.egress import (
     RESERVED,
     RESERVED6,

@@ -31,6 +31,9 @@ from prism_agent.api.snapshot_files import SnapshotFileService
 from prism_agent.api.snapshots import SnapshotService
 from prism_agent.api.steps import StepService
 from prism_agent.api.views import Views
+from prism_agent.cluster.moves import Moves
+from prism_agent.cluster.registration import NodeData
+from prism_agent.cluster.session import Session
 from prism_agent.data.disks.freeze import thaw_disks
 from prism_agent.data.disks.rescue import describe_rescued
 from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
@@ -47,22 +50,19 @@ from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.downloads.cluster import Cluster
-from prism_agent.downloads.manager import DownloadManager
-from prism_agent.downloads.store import AnswerStore
-from prism_agent.leader.registration import NodeData
-from prism_agent.leader.session import Session
+from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.capacity import capacity, measure_total, protect_system, usable_memory_bytes
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.metrics import AgentMetrics, DataMetrics
-from prism_agent.moves import Moves
 from prism_agent.network.connection_log import ConnectionLogs
+from prism_agent.network.downloads.cluster import Cluster
+from prism_agent.network.downloads.manager import DownloadManager
+from prism_agent.network.downloads.store import AnswerStore
 from prism_agent.network.egress import NetworkManager
 from prism_agent.node.certificate import AgentCertificate
 from prism_agent.node.machine import Machine, prepare_machine
 from prism_agent.node.settings import PORT, Settings
-from prism_agent.ports.direct import DirectPorts
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.runtime.registry import runs_programs
 from prism_agent.sandboxes.manager import SandboxManager
@@ -73,11 +73,11 @@ from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import StartupError
 from prism_contract.rpc import tls
 from prism_daemon_base import tracing
+from prism_daemon_base.grpc_server.call_guard import CallMetrics
+from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.listening import own_host
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_daemon_base.process import notify_ready
-from prism_grpc_server.call_guard import CallMetrics
-from prism_grpc_server.server import RpcServer
 
 logger = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ import grpc.aio
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism.cluster.v1 import join_pb2, join_pb2_grpc
 
-from prism_agent.leader.session import Session
+from prism_agent.cluster.session import Session
 from prism_agent.node.settings import Settings
 from prism_agent.storage.directory import DataDirectory
 from prism_contract.errors import PrismError, StartupError

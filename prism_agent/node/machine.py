@@ -11,17 +11,17 @@ from prometheus_client import CollectorRegistry
 
 from prism_agent.data.images.host import load_host_image
 from prism_agent.data.images.image import Image
-from prism_agent.devices.pool import DevicePool
 from prism_agent.linux import cgroup_discovery
 from prism_agent.linux.cgroups import Cgroups
+from prism_agent.linux.devices.pool import DevicePool
 from prism_agent.metrics import AgentMetrics, UsageMetrics
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.egress import NetworkManager
+from prism_agent.network.proxy.manager import SecretProxy
 from prism_agent.node.settings import Settings
 from prism_agent.runtime import registry as runtime_registry
 from prism_agent.runtime.base import VmSettings
-from prism_agent.secrets.manager import SecretProxy
-from prism_agent.secrets.store import SecretStore
+from prism_agent.secret_store import SecretStore
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_daemon_base.capabilities import Capability

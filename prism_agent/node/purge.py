@@ -9,6 +9,7 @@ from prometheus_client import CollectorRegistry
 
 from prism_agent import limits
 from prism_agent.data.disks.freeze import thaw_disks
+from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_agent.linux import cgroup_discovery, user_namespace, zram
 from prism_agent.linux.mounts import unmount_below
 from prism_agent.metrics import AgentMetrics
@@ -19,7 +20,6 @@ from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
-from prism_agent.supervisor.processes import find_supervisors
 from prism_contract.errors import StartupError
 
 _TIMEOUT_S: Final = 60.0

@@ -8,8 +8,8 @@ from typing import Final, Protocol
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images.image import Image
-from prism_agent.devices.cdi import Edits
 from prism_agent.limits import FILL_TIMEOUT_S, START_TIMEOUT_S
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.storage.record import Record
 from prism_daemon_base.capabilities import Capability

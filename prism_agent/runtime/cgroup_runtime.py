@@ -16,10 +16,11 @@ from prism_agent.data.disks.disk import DISK, Disks, discard, mount_again, wait_
 from prism_agent.data.disks.shared_volumes import SharedVolumes
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.image import Image, MountedLayer
-from prism_agent.devices.pool import NO_EDITS
 from prism_agent.errors import StartError
+from prism_agent.guest.supervisor.client import SupervisorClient
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
+from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.network.egress import RESOLV_CONF, namespace_path
 from prism_agent.paths import SUPERVISOR
 from prism_agent.runtime.base import Probe, Runtime, SandboxDisks
@@ -39,7 +40,6 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
-from prism_agent.supervisor.client import SupervisorClient
 from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.names import HOST_IMAGE, generate_id
 from prism_daemon_base.capabilities import Capability

@@ -19,14 +19,14 @@ from prism_agent.data.disks.saved_machine import (
 )
 from prism_agent.data.disks.user import GuestMemory, MachineCopy
 from prism_agent.data.images.image import Image
-from prism_agent.devices.cdi import Edits
 from prism_agent.errors import StartError
-from prism_agent.files.base import FileAccess, Files
-from prism_agent.ports.forward import PortForward
+from prism_agent.guest.files.base import FileAccess, Files
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.supervisor.link import SupervisorLink
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.runtime.base import Probe, SandboxDisks
 from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, Guest, Usage, User
 from prism_agent.storage.record import Record
-from prism_agent.supervisor.link import SupervisorLink
 from prism_contract.errors import NotServedError
 from prism_contract.image_names import SNAPSHOT
 from prism_daemon_base.capabilities import Capability, can_resume

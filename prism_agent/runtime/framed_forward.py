@@ -17,13 +17,13 @@ from abc import abstractmethod
 from typing import Any, Final
 
 from prism_agent import limits
-from prism_agent.ports.forward import (
+from prism_agent.guest.ports.forward import (
     PortForward,
     port_busy_error,
     port_closed_error,
     reset,
 )
-from prism_agent.supervisor import protocol
+from prism_agent.guest.supervisor import protocol
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 
 _LENGTH: Final = protocol.FRAME_HEADER

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Final, Protocol
 
 from prism_agent.data.disks.user import DiskUser
-from prism_agent.files.base import FileAccess, Files
-from prism_agent.ports.forward import PortForward
-from prism_agent.supervisor.client import SupervisorClient
-from prism_agent.supervisor.link import SupervisorLink
+from prism_agent.guest.files.base import FileAccess, Files
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.link import SupervisorLink
 
 
 class Guest(DiskUser, Protocol):

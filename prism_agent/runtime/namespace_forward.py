@@ -5,8 +5,8 @@ import os
 import socket
 from typing import Final
 
+from prism_agent.guest.ports.forward import PortForward, port_closed_error
 from prism_agent.linux.network_namespace import open_socket
-from prism_agent.ports.forward import PortForward, port_closed_error
 
 #: Loopback addresses to try in order. A program that listens on "localhost" may use either.
 _LOOPBACKS: Final = (

@@ -4,7 +4,7 @@ from contextlib import AbstractContextManager, closing, nullcontext
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.devices.cdi import Edits
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.linux.process import Process
 from prism_agent.network.egress import NetworkManager
 from prism_agent.runtime.base import Runtime, SandboxDisks

@@ -15,16 +15,16 @@ from pathlib import Path
 
 from prism_agent.data.disks import freeze
 from prism_agent.data.disks.user import GuestMemory
-from prism_agent.files.base import FileAccess, Files
+from prism_agent.guest.files.base import FileAccess, Files
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.linux.cgroup_counters import CgroupCounters
 from prism_agent.linux.cgroups import Cgroups, read_field
 from prism_agent.linux.process import Process
-from prism_agent.ports.forward import PortForward
 from prism_agent.runtime.guest import ROOT, ExecChannel, Footprint, Usage, User
 from prism_agent.runtime.namespace_forward import NamespaceForward
 from prism_agent.runtime.node_files.files import NodeFiles
 from prism_agent.runtime.node_files.user_database import find_user, is_root
-from prism_agent.supervisor.link import SupervisorLink
 from prism_contract.errors import NotServedError, SandboxGoneError
 
 

@@ -3,7 +3,7 @@
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images.image import Image
-from prism_agent.devices.cdi import Edits
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.runtime.base import Probe, Runtime, SandboxDisks
 from prism_agent.runtime.guest import Guest, Usage
 from prism_agent.storage.record import Record

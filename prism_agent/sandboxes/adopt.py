@@ -12,10 +12,10 @@ from prism_agent import limits
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.disks.saved_machine import find_saved
 from prism_agent.data.images.image import ImageConfig
-from prism_agent.execs.context import RunningSandbox
 from prism_agent.reconciler.model import UP, Phase
 from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes import usage
+from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_agent.sandboxes.supplies import Supplies

@@ -5,8 +5,8 @@ from contextlib import AbstractContextManager
 from typing import TypeVar
 
 from prism_agent import limits
-from prism_agent.files.base import Files
-from prism_agent.ports.forward import PortForward
+from prism_agent.guest.files.base import Files
+from prism_agent.guest.ports.forward import PortForward
 
 _Opened = TypeVar("_Opened", Files, PortForward)
 

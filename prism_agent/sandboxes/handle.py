@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.execs.context import RunningSandbox
-from prism_agent.execs.manager import ExecManager
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.connections import Connections
+from prism_agent.sandboxes.execs.context import RunningSandbox
+from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.storage.record import Record
 
 

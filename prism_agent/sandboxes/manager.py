@@ -20,13 +20,9 @@ from prism_agent.data.images.errors import ImageForgedError
 from prism_agent.data.images.source import HostImage, ImageSource
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.devices.pool import DevicePool
-from prism_agent.execs.context import RunningSandbox
-from prism_agent.execs.manager import ExecManager
-from prism_agent.files.base import FileAccess, Files
-from prism_agent.metrics import AgentMetrics
-from prism_agent.ports.forward import PortForward
-from prism_agent.ports.node_share import (
+from prism_agent.guest.files.base import FileAccess, Files
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.ports.node_share import (
     CONNECTIONS,
     FILE_CALLS,
     FILE_WATCHES,
@@ -34,6 +30,8 @@ from prism_agent.ports.node_share import (
     Use,
     check_room,
 )
+from prism_agent.linux.devices.pool import DevicePool
+from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.actions import (
     Action,
     CancelPull,
@@ -59,6 +57,8 @@ from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.adopt import AdoptHandler, note_memory
 from prism_agent.sandboxes.connections import track
 from prism_agent.sandboxes.disk_guard import DiskGuard
+from prism_agent.sandboxes.execs.context import RunningSandbox
+from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
@@ -78,7 +78,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stop import StopHandler
 from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.sandboxes.supplies import StackLayers, Supplies
-from prism_agent.secrets.store import SecretStore
+from prism_agent.secret_store import SecretStore
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_contract.errors import (

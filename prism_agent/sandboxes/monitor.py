@@ -4,10 +4,10 @@ import asyncio
 import logging
 
 from prism_agent import limits
-from prism_agent.execs.context import RunningSandbox
 from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes import usage
+from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_contract.causes import IMAGE_FORGED

@@ -4,8 +4,8 @@ import contextlib
 import time
 from collections.abc import Awaitable
 
-from prism_agent.execs.context import RunningSandbox
 from prism_agent.reconciler.model import Phase
+from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.state import AgentState

@@ -24,11 +24,11 @@ from prism_agent.data.disks.saved_machine import (
 from prism_agent.data.disks.snapshot_disk import SlowCopyError, check_disk_limit, copy_quickly
 from prism_agent.data.images.image import Image
 from prism_agent.errors import StartError, first_exception
-from prism_agent.execs.context import RunningSandbox
 from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime, SandboxDisks
 from prism_agent.sandboxes import start_command, usage
+from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories

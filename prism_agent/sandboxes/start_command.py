@@ -14,12 +14,12 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.errors import StartError
-from prism_agent.execs.context import RunningSandbox
-from prism_agent.files.base import FileAccess, Files
-from prism_agent.files.certificates import write_certificates
+from prism_agent.guest.files.base import FileAccess, Files
+from prism_agent.guest.files.certificates import write_certificates
+from prism_agent.network.proxy.trust import CERTIFICATES, has_proxy
+from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.secrets.store import download_mode
-from prism_agent.secrets.trust import CERTIFICATES, has_proxy
+from prism_agent.secret_store import download_mode
 from prism_contract.errors import NotServedError, PrismError, SandboxGoneError
 from prism_contract.image_names import without_owner
 from prism_contract.names import shorten
@@ -161,7 +161,7 @@ async def _write_certificates(handle: SandboxHandle, directory: Path) -> None:
     if running is None or not has_proxy(handle.spec):
         return
     # Imported here, because most agents never need it.
-    from prism_agent.secrets.authority import read_certificate
+    from prism_agent.network.proxy.authority import read_certificate
 
     own = await asyncio.to_thread(read_certificate, directory)
     chosen = running.config.environment.get("SSL_CERT_FILE", "")

@@ -8,13 +8,13 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Mapping
 
-from prism_agent.execs.manager import ExecManager
 from prism_agent.reconciler.actions import Action
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import UP, Phase
 from prism_agent.runtime.base import Runtime
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.batch import JournalBatch
+from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.expiry import ExpiryTimer
 from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
 from prism_agent.storage.journal import Journal, boot_id

@@ -13,11 +13,11 @@ from dataclasses import dataclass, field
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
-from prism_agent.devices.pool import NO_EDITS
 from prism_agent.errors import StartError
-from prism_agent.execs.context import RunningSandbox
+from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.base import Runtime, SandboxDisks
+from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.monitor import kill
 from prism_agent.sandboxes.state import AgentState

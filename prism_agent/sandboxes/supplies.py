@@ -6,10 +6,10 @@ from typing import TypeAlias
 
 from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.data.images.source import ImageSource
-from prism_agent.devices.pool import DevicePool
+from prism_agent.linux.devices.pool import DevicePool
 from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes.mounts import MountedImages
-from prism_agent.secrets.store import SecretStore
+from prism_agent.secret_store import SecretStore
 from prism_agent.storage.record import Record
 
 #: Takes `Record.layers`, and returns `Image.saved`.

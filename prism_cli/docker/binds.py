@@ -17,8 +17,8 @@ from prism_cli.docker.local_tree import DIRECTORY, FILE, FILES_MAX, LINK, Entry,
 from prism_client.aio.connection import Connection
 from prism_client.aio.copying import CopyError, run_copy
 from prism_client.errors import ClientError
-from prism_contract.archive.parts import Part
 from prism_contract.errors import NotFoundError, PrismError
+from prism_formats.archive.parts import Part
 
 #: Calls at the same time for one mount.
 _CALLS_MAX: Final = 8

@@ -16,9 +16,9 @@ from typing import IO, Final, NamedTuple
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.errors import ClientError
-from prism_contract.archive import links
-from prism_contract.archive.local import pack
-from prism_contract.archive.parts import Part
+from prism_formats.archive import links
+from prism_formats.archive.local import pack
+from prism_formats.archive.parts import Part
 
 DIRECTORY, FILE, LINK = pb.FILE_TYPE_DIRECTORY, pb.FILE_TYPE_REGULAR, pb.FILE_TYPE_SYMLINK
 #: Files of one mount, at most. The door keeps two lists of them.

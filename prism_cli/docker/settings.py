@@ -16,8 +16,8 @@ from prism_cli.docker.local_tree import LocalTree
 from prism_cli.docker.values import NAME, Fields, new_id, parse_signal
 from prism_client.privileges import DEVICES_TEXT, has_device, needs_privileges
 from prism_client.quantities import parse_bytes
-from prism_contract.archive import links
 from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX
+from prism_formats.archive import links
 
 _OF_NODE: Final = "a sandbox gets nothing of its node"
 _OF_OTHERS: Final = "sandboxes share only volumes and networks"

@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager, closing
 from typing import IO, Any, Final
 
 from prism_cli.docker.http import DockerError
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
-from prism_contract.archive.links import MARK_NS
-from prism_contract.archive.parts import Part
-from prism_contract.archive.reader import ArchiveReader
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.links import MARK_NS
+from prism_formats.archive.parts import Part
+from prism_formats.archive.reader import ArchiveReader
 
 _OPENERS: Final[dict[bytes, Any]] = {
     b"\x1f\x8b": gzip.open,

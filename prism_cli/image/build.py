@@ -18,7 +18,7 @@ from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.options import SandboxOptions
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import run
-from prism_contract.archive import links
+from prism_formats.archive import links
 
 _Directory = Annotated[
     Path,

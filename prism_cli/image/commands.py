@@ -32,8 +32,8 @@ from prism_client.aio.images import import_image, list_images, pull_image
 from prism_client.data_sets.sources import S3
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
-from prism_contract.archive import links
 from prism_contract.image_names import parse_image, snapshot_name
+from prism_formats.archive import links
 
 #: Limit for the removal of an image. Its files may be many.
 REMOVE_TIMEOUT_S: Final = 120.0

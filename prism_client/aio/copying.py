@@ -26,13 +26,13 @@ from prism_client.aio.streams.archives import (
     to_problems,
 )
 from prism_client.errors import ClientError
-from prism_contract.archive import links, local
-from prism_contract.archive.entry import Entry, Kind
-from prism_contract.archive.parts import Part
-from prism_contract.archive.problems import Problem
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
+from prism_formats.archive import links, local
+from prism_formats.archive.entry import Entry, Kind
+from prism_formats.archive.parts import Part
+from prism_formats.archive.problems import Problem
 
 #: Called with the number of bytes copied since the last call, and the total if it is known. The
 #: number is negative if the connection broke and the copy starts again.

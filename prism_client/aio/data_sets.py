@@ -16,10 +16,10 @@ from prism_client.data_sets.archive import Archive, Read, find_parts
 from prism_client.data_sets.sources import Source, open_source
 from prism_client.errors import UnreachableError
 from prism_client.failures import Deadline, error_of
-from prism_contract.archive.entry import END
 from prism_contract.image_names import parse_image
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.rpc.status import RemoteError
+from prism_formats.archive.entry import END
 
 #: Called with the bytes of the archive that are done, and with its size.
 OnProgress = Callable[[int, int], None]

@@ -24,11 +24,11 @@ from prism_client.aio.snapshot_files import list_changes, path_of, read_changes
 from prism_client.aio.streams.archives import send
 from prism_client.aio.watching import wait_for_start
 from prism_client.errors import ClientError
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
-from prism_contract.archive.parts import Part
-from prism_contract.archive.reader import ArchiveReader
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.parts import Part
+from prism_formats.archive.reader import ArchiveReader
 
 #: Default limit for the files of a submission, which is in the memory of this process.
 SUBMISSION_BYTES_MAX: Final = 64 * MIB

@@ -22,8 +22,8 @@ from prism_client.compose.values import (
     to_text,
 )
 from prism_client.compose.variables import Expander, read_limited
-from prism_contract.archive import links
 from prism_contract.names import SECRETS_DIRECTORY
+from prism_formats.archive import links
 
 #: Files that include or extend each other, and services that do.
 _DEPTH_MAX: Final = 16

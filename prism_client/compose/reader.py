@@ -12,8 +12,8 @@ from prism_client.compose.model import ComposeError, Project, Service
 from prism_client.compose.service import ServiceReader
 from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_list, to_text
 from prism_client.compose.variables import Expander, read_limited
-from prism_contract.archive import links
 from prism_contract.egress import MEMBERS_MAX
+from prism_formats.archive import links
 
 #: Names that Docker Compose looks for in a directory.
 FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from prism_client.compose.model import ComposeError
-from prism_contract.archive import links
+from prism_formats.archive import links
 
 _DEPTH_MAX: Final = 30
 _TEXT_MAX: Final = 64 * 1024

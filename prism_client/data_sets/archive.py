@@ -16,13 +16,13 @@ from typing import Final, NamedTuple
 
 from prism_client.data_sets.sources import File
 from prism_client.errors import ClientError
-from prism_contract.archive.entry import BLOCK, END, Entry, Kind, encode, padding
 from prism_contract.limits import (
     DATA_SET_BYTES_MAX,
     IMPORT_HEAD_BYTES,
     LAYER_FILES_MAX,
     OWN_CHUNKS_BYTES,
 )
+from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
 
 #: The modification time of all files: 2000-01-01. With their real times, a copy of a data set would
 #: share few chunks with the original. Zip files cannot have a time before 1980.

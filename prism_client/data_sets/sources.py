@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from typing import Any, Final, NamedTuple, Protocol
 
 from prism_client.errors import ClientError
-from prism_contract.archive import links
-from prism_contract.archive.entry import Kind
+from prism_formats.archive import links
+from prism_formats.archive.entry import Kind
 
 S3: Final = "s3://"
 #: Requests to S3 at the same time. Each takes some tens of milliseconds, however small its object.

@@ -29,7 +29,7 @@ from prism_control.api.shared_channels import start_call
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_daemon_base import caller
-from prism_grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call import ServerCall
 
 Response = TypeVar("Response")
 Answer = TypeVar("Answer")

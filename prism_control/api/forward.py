@@ -25,8 +25,8 @@ from prism_contract.rpc.status import from_rpc_error
 from prism_control.api.shared_channels import start_call
 from prism_daemon_base import caller
 from prism_daemon_base.caller import ORIGIN, PROJECT, client
+from prism_daemon_base.grpc_server.deadlines import Deadlines
 from prism_daemon_base.notifier import Notifier
-from prism_grpc_server.deadlines import Deadlines
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Request = TypeVar("Request", bound=Message)

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from prism_contract import limits
 from prism_daemon_base import caller
-from prism_grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 
 #: Calls in progress on one connection, which carries twice the calls of one client. The rest is for
 #: the control node's own calls, such as the one that learns of revoked tokens.

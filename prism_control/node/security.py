@@ -21,11 +21,11 @@ from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.transport.service import RaftServicer
 from prism_daemon_base.caller import STRANGER, Caller
+from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.grpc_server.local_user import is_local_daemon
+from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.listening import own_host
-from prism_grpc_server.call import ServerCall
-from prism_grpc_server.call_limiter import CallLimiter
-from prism_grpc_server.local_user import is_local_daemon
-from prism_grpc_server.server import RpcServer
 
 logger = logging.getLogger(__name__)
 

@@ -56,10 +56,10 @@ from prism_control.storage.snapshots import SnapshotStore, encode_records
 from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftServicer
 from prism_daemon_base import tracing
+from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_daemon_base.notifier import Notifier
 from prism_daemon_base.process import notify_ready
-from prism_grpc_server.server import RpcServer
 
 logger = logging.getLogger(__name__)
 

@@ -42,8 +42,8 @@ from prism_control.api.secrets import SecretServicer
 from prism_control.api.snapshots.files import SnapshotFileServicer
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.api.volumes import VolumeServicer
-from prism_grpc_server.call_limiter import CallLimiter
-from prism_grpc_server.server import RpcServer
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.grpc_server.server import RpcServer
 
 
 def add_services(

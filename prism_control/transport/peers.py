@@ -28,8 +28,8 @@ from prism_control.raft.types import (
 )
 from prism_control.transport import wire
 from prism_daemon_base.cancellation import raise_if_cancelled
+from prism_daemon_base.grpc_server.outgoing_stream import OutgoingStream, open_stream
 from prism_daemon_base.notifier import Notifier
-from prism_grpc_server.outgoing_stream import OutgoingStream, open_stream
 
 logger = logging.getLogger(__name__)
 

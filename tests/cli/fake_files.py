@@ -15,9 +15,9 @@ import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract import errors
-from prism_contract.archive.pack import Packer
-from prism_contract.archive.reader import ArchiveError
-from prism_contract.archive.unpack import Unpacker
+from prism_formats.archive.pack import Packer
+from prism_formats.archive.reader import ArchiveError
+from prism_formats.archive.unpack import Unpacker
 
 _TYPES = {stat.S_IFDIR: pb.FILE_TYPE_DIRECTORY, stat.S_IFLNK: pb.FILE_TYPE_SYMLINK}
 

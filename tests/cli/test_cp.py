@@ -15,11 +15,11 @@ from prism_client.aio.building.context import Context
 from prism_client.compose.model import ComposeError
 from prism_client.compose.reader import parse_project, read_project
 from prism_contract import errors
-from prism_contract.archive import local, portable
-from prism_contract.archive.entry import END, Entry, Kind, encode
+from prism_formats.archive import local, portable
+from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests.cli.conftest import Run, Spawn
 from tests.cli.fake_prism import FakePrism
-from tests.unit.contract.archive.trees import shape
+from tests.unit.formats.archive.trees import shape
 
 CUT = 3_000_000
 

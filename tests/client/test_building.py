@@ -14,10 +14,10 @@ from prism_client.aio.building.context import Context, Source
 from prism_client.aio.building.modes import change_mode
 from prism_client.aio.building.plan import make_plan, needs_platform
 from prism_client.aio.building.tarballs import is_tarball, unpack
-from prism_contract.archive.entry import Entry, Kind
-from prism_contract.archive.parts import Part
-from prism_contract.archive.reader import ArchiveReader
-from prism_contract.dockerfile.parser import DockerfileError, parse
+from prism_formats.archive.entry import Entry, Kind
+from prism_formats.archive.parts import Part
+from prism_formats.archive.reader import ArchiveReader
+from prism_formats.dockerfile.parser import DockerfileError, parse
 from tests.archives import hostile_xz
 
 

@@ -16,8 +16,8 @@ from prism_client.aio.copying import Copier, OnProgress
 from prism_client.config import ClientConfig
 from prism_client.sync.event_loop import run
 from prism_contract import limits
-from prism_contract.archive import portable
-from prism_contract.archive.parts import Part
+from prism_formats.archive import portable
+from prism_formats.archive.parts import Part
 from tests.cli.fake_prism import BROKEN, FakePrism
 
 DATA = bytes(3_000_000)

@@ -10,9 +10,9 @@ import pytest
 from prism_client import ClientError
 from prism_client.data_sets.archive import Archive, Read, find_parts
 from prism_client.data_sets.sources import File, open_source
-from prism_contract.archive import links
-from prism_contract.archive.entry import END, Kind
 from prism_contract.limits import GIB, MIB
+from prism_formats.archive import links
+from prism_formats.archive.entry import END, Kind
 
 
 def files(*paths: str, size: int = 1) -> list[File]:

@@ -38,7 +38,7 @@ print(prism_client.__file__)
 #: Python on Windows has none of these. The modules that were loaded before keep what they need.
 HIDE_LINUX = """
 import os, signal, sys
-for name in [name for name in sys.modules if name.startswith(("prism_client", "prism_contract"))]:
+for name in [name for name in sys.modules if name.startswith("prism_")]:
     del sys.modules[name]
 for name in ("fcntl", "grp", "pwd", "resource", "termios"):
     sys.modules[name] = None
@@ -104,9 +104,9 @@ def test_the_sdk_can_be_imported_on_windows(python: Path) -> None:
 
 
 def test_the_sdk_has_no_code_that_only_servers_need() -> None:
-    graph = grimp.build_graph("prism_client", "prism_contract", cache_dir=None)
+    graph = grimp.build_graph("prism_client", "prism_contract", "prism_formats", cache_dir=None)
     needed = graph.find_upstream_modules("prism_client", as_package=True)
-    installed = graph.find_descendants("prism_contract")
+    installed = graph.find_descendants("prism_contract") | graph.find_descendants("prism_formats")
     packages = {each for each in installed if graph.find_children(each)}
     assert installed - packages <= needed, (
         "move them to prism_daemon_base, or to the package that uses them"

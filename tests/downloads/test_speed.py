@@ -45,7 +45,7 @@ def _write(world: World) -> None:
 def _cpu_s(world: World) -> float:
     """Return the CPU time of the agent and its proxy."""
     agent = psutil.Process(world.agents["one"].pid)
-    proxies = [it for it in agent.children() if "prism_agent.secrets.proxy" in it.cmdline()]
+    proxies = [it for it in agent.children() if "prism_agent.network.proxy.process" in it.cmdline()]
     return sum(sum(each.cpu_times()[:2]) for each in (agent, *proxies))
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 FOLDER = Path(__file__).parent
 ROOT = FOLDER.parents[1]
 _RELAY = "prism_agent/network/relay"
-_SUPERVISOR = "prism_agent/supervisor/src"
+_SUPERVISOR = "prism_agent/guest/supervisor/src"
 #: Without warnings: gcc reports false ones for instrumented code.
 _FLAGS = ("-std=gnu11", "-g", "-w", "-Dmain=program_main", "-fno-sanitize-recover=all")
 

@@ -8,7 +8,7 @@ import sys
 
 import atheris
 
-_PACKAGES = ["prism_agent", "prism_client", "prism_contract", "prism_gateway"]
+_PACKAGES = ["prism_agent", "prism_client", "prism_contract", "prism_formats", "prism_gateway"]
 
 
 def main() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from prism_agent import moves
+from prism_agent.cluster import moves
 from prism_agent.data.disks.disk_copy import copy_disk
 from prism_agent.data.snapshots import clones, layer, saving
 from prism_agent.data.snapshots.reading import Known, Round

@@ -14,7 +14,7 @@ import pytest
 from prism_agent.data.images import store as image_store
 from prism_client import AsyncPrism, BuildError
 from prism_client.aio.building import build
-from prism_contract.dockerfile.parser import DockerfileError
+from prism_formats.dockerfile.parser import DockerfileError
 from tests.integration import harness
 from tests.integration.agent.conftest import why_no_sandboxes
 from tests.integration.agent.process import AgentProcess

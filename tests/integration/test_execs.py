@@ -17,7 +17,7 @@ from tests.integration.agent.process import MAIN, AgentProcess
 #: An agent that kills commands soon after their client has left, and reports late.
 _PROGRAM = f"""
 from functools import partialmethod
-from prism_agent.execs.manager import ExecManager
+from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.reports import ReportQueue
 ExecManager.__init__ = partialmethod(ExecManager.__init__, disconnect_grace_s=0.5)
 put = ReportQueue.put

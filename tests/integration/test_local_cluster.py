@@ -22,7 +22,7 @@ from prism_contract.rpc.channels import ChannelWithMetadata, open_channel
 from tests.integration.gateway.client import GatewayClient
 from tests.integration.harness import run_prismctl, wait_for
 from tests.ports import free_port_base
-from tests.unit.contract.archive.trees import shape
+from tests.unit.formats.archive.trees import shape
 
 ROOT = Path(__file__).parent.parent.parent
 AGENTS = 2

@@ -12,7 +12,6 @@ from prism_agent.linux.capacity import DISK_OVERCOMMIT
 from prism_agent.runtime.vm import qemu
 from prism_agent.sandboxes.save import SAVE_S
 from prism_contract import limits
-from prism_contract.archive.reader import HEADER_BYTES_MAX
 from prism_contract.limits import GIB, KIB, LAYER_FILES_MAX, MESSAGE_BYTES_MAX, MIB
 from prism_control.scheduler.core import PLACEMENTS_MAX
 from prism_control.scheduler.liveness import LivenessConfig
@@ -28,9 +27,10 @@ from prism_control.state import (
     usage,
     volume_handlers,
 )
+from prism_daemon_base.grpc_server.connection import STRANGERS_MAX
+from prism_formats.archive.reader import HEADER_BYTES_MAX
 from prism_gateway.e2b.templates import workers as builds
 from prism_gateway.rest.service import STREAMS_MAX
-from prism_grpc_server.connection import STRANGERS_MAX
 from tests.promises.table import ROOT
 
 _LIVENESS = LivenessConfig()

@@ -15,10 +15,10 @@ import grpc.aio
 import psutil
 import pytest
 
+from prism_agent.guest.supervisor.output_store import MEMORY
 from prism_agent.runtime.gvisor.bundle import SHARED, SUPERVISOR_INSIDE
-from prism_agent.supervisor.output_store import MEMORY
-from prism_contract.archive.entry import END
 from prism_contract.limits import MIB
+from prism_formats.archive.entry import END
 from tests.integration.agent import file_calls
 from tests.integration.agent.api import test_archives as archives
 from tests.integration.agent.conftest import runtime

@@ -17,8 +17,8 @@ from prism.image.v1 import image_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images import store as image_store
-from prism_contract.archive.entry import END, Entry, Kind, encode
 from prism_contract.limits import MIB
+from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests.image_builder import busybox_image
 from tests.integration.agent import file_calls
 from tests.integration.agent.api import test_archives as archives

@@ -6,8 +6,8 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_contract.archive.entry import END, Entry, Kind, encode
 from prism_contract.limits import MIB
+from prism_formats.archive.entry import END, Entry, Kind, encode
 from tests.integration.agent import file_calls
 from tests.integration.agent.api import test_archives as archives
 from tests.integration.agent.conftest import needs_cgroups, runtime

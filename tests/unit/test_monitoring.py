@@ -15,9 +15,9 @@ from prism_contract.addresses import Address
 from prism_contract.rpc import tls
 from prism_control.metrics import ControlMetrics
 from prism_control.node.gauges import Gauges
+from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.metrics_server import MetricsServer
 from prism_gateway.metrics import GatewayMetrics
-from prism_grpc_server.call_guard import CallMetrics
 from tests.installed import need
 
 ROOT = Path(__file__).parents[2]

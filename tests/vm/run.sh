@@ -41,7 +41,7 @@ if [ $# -eq 0 ] && [ "$kernel" = uml ]; then
     tests/unit/agent/linux/test_cgroups_kernel.py
 elif [ $# -eq 0 ] && [ "$kernel" = arm64 ]; then
   set -- -k "not gvisor and not wrapped" tests/integration/agent/suite/test_sandboxes.py \
-    tests/unit/agent/supervisor/test_supervisor.py tests/unit/agent/network/test_relay.py \
+    tests/unit/agent/guest/supervisor/test_supervisor.py tests/unit/agent/network/test_relay.py \
     tests/unit/agent/linux/test_seccomp.py
 elif [ $# -eq 0 ]; then
   set -- -k gvisor tests/integration/agent/suite/test_sandboxes.py tests/security/test_gvisor.py

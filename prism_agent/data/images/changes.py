@@ -25,12 +25,12 @@ from prism_agent.data.images.merged import MergedLayers, find_origin
 from prism_agent.linux.kernel import Kernel, calling, current
 from prism_agent.linux.open_inside import open_below
 from prism_agent.linux.user_namespace import owner_in_sandboxes
-from prism_contract.archive.attributes import read_attributes
-from prism_contract.archive.directories import DirectoryWalk
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
-from prism_contract.archive.system import system
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.names import shorten
+from prism_formats.archive.attributes import read_attributes
+from prism_formats.archive.directories import DirectoryWalk
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.system import system
 
 #: The directory with all changes in the root directory, on the disk of a sandbox.
 _UPPER: Final = "0/upper"

@@ -20,11 +20,11 @@ from prism_agent.data.images.storing import Transfer, storing
 from prism_agent.data.images.worker import process as worker
 from prism_agent.data.images.worker.process import WorkerError
 from prism_agent.data.images.worker.protocol import ArchivedImage
-from prism_contract.dockerfile.config import CONFIG_BYTES_MAX
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.limits import IMPORTED_MAX, MIB
 from prism_daemon_base.objects import known_as, object_reference
+from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 
 
 async def import_archive(

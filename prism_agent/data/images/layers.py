@@ -27,8 +27,8 @@ from prism_agent.linux import user_namespace
 from prism_agent.linux.mounts import clone_mount
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import boot_id
-from prism_contract.archive.attributes import is_copied, write_attributes
 from prism_contract.limits import MIB
+from prism_formats.archive.attributes import is_copied, write_attributes
 
 #: `check` is called each time that this much was written.
 CHECK_BYTES: Final = 1 * MIB

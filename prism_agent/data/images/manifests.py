@@ -10,7 +10,7 @@ import msgspec
 
 from prism_agent.data.images.errors import ImageUnusableError
 from prism_agent.data.images.image import ImageConfig
-from prism_contract.dockerfile.config import CONFIG_BYTES_MAX
+from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 
 #: The name of this machine's architecture in images.
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386", "armv7l": "arm"}.get(

@@ -11,7 +11,7 @@ from prism_agent.data.images.image import MountedLayer
 from prism_agent.linux.mounts import clone_mount
 from prism_agent.linux.open_inside import open_below
 from prism_agent.linux.user_namespace import is_inside
-from prism_contract.archive.system import system
+from prism_formats.archive.system import system
 
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY
 

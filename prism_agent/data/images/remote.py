@@ -27,8 +27,8 @@ from prism_agent.data.images.manifests import (
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.registries import Registries, RegistrySettings
 from prism_agent.data.images.worker import process as worker
-from prism_contract.dockerfile.config import CONFIG_BYTES_MAX
 from prism_contract.image_names import parse_image
+from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 
 logger = logging.getLogger(__name__)
 

@@ -19,11 +19,11 @@ from prism_agent.data.images.remote import damaged
 from prism_agent.data.images.store import ImageStore, not_here
 from prism_agent.data.images.storing import storing
 from prism_agent.data.images.worker import process as worker
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import ImageName, parse_image
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_daemon_base.cancellation import join_thread
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 _GZIP: Final = 31
 #: After the last data of a push, the registry checks it.

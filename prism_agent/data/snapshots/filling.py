@@ -25,7 +25,7 @@ from prism_agent.data.snapshots.tree import (
 )
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root, owner_in_sandboxes
-from prism_contract.archive.attributes import write_attributes
+from prism_formats.archive.attributes import write_attributes
 
 #: The root of a tree with the files of a volume, which have no origin.
 VOLUME: Final = b"."

@@ -35,7 +35,7 @@ from prism_agent.data.snapshots.tree import (
     Tree,
     is_root,
 )
-from prism_contract.archive.entry import Entry, Kind
+from prism_formats.archive.entry import Entry, Kind
 
 _SIZE: Final = struct.Struct("<Q")
 #: That of a million files.

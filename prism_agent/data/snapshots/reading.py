@@ -48,7 +48,7 @@ from prism_agent.data.snapshots.tree import (
 from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import owner_in_sandboxes
-from prism_contract.archive.attributes import is_copied, read_attributes
+from prism_formats.archive.attributes import is_copied, read_attributes
 
 #: An attribute of the files with hard links in a layer, with their `File.link`. overlayfs copies it
 #: with the file, and no sandbox sees it.

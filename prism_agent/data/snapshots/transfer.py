@@ -44,8 +44,8 @@ from prism_agent.linux.extents import extents
 from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root
-from prism_contract.archive.attributes import is_of_programs
 from prism_contract.limits import MIB
+from prism_formats.archive.attributes import is_of_programs
 
 _MAGIC: Final = b"prism-f1"
 #: A part of a chunk: its offset in the chunk, its offset in the file of the disk, and its size.

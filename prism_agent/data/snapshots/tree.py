@@ -14,7 +14,7 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from prism_contract.archive.attributes import is_copied
+from prism_formats.archive.attributes import is_copied
 
 #: About what a name, and a piece or an attribute, take of the agent's memory.
 NAME_BYTES, PART_BYTES = 350, 150

@@ -8,7 +8,7 @@ from typing import Final
 from prism_agent.data.images.changes import MOUNT_POINTS, OF_THE_SANDBOX, REMOVED, REPLACED
 from prism_agent.data.snapshots.tree import join
 from prism_agent.data.views.view import Node, View
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
 _SECOND_NS: Final = 10**9

@@ -14,7 +14,7 @@ from prism_agent.data.snapshots.tree import WHITEOUT, Attributes, File, join
 from prism_agent.linux.mounts import clone_mount
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import owner_in_sandboxes
-from prism_contract.archive.attributes import read_attributes
+from prism_formats.archive.attributes import read_attributes
 
 Layer: TypeAlias = Path | MountedLayer
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY

@@ -6,9 +6,9 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 
+from prism_agent.guest.supervisor import protocol
 from prism_agent.runtime.framed_forward import FramedForward
 from prism_agent.runtime.gvisor.shared_files import SharedDirectory
-from prism_agent.supervisor import protocol
 
 
 class SupervisedForward(FramedForward):

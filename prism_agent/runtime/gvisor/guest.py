@@ -1,11 +1,11 @@
 """The guest of the runtime `gvisor`. The node sees its kernel and its files, not its programs."""
 
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.linux.process import Process
-from prism_agent.ports.forward import PortForward
 from prism_agent.runtime.gvisor.forward import SupervisedForward
 from prism_agent.runtime.gvisor.shared_files import SharedChannel, SharedDirectory
 from prism_agent.runtime.process_guest import Place, ProcessGuest
-from prism_agent.supervisor.link import SupervisorLink
 
 
 class GvisorGuest(ProcessGuest):

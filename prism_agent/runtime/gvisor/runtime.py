@@ -24,10 +24,11 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.devices.cdi import Edits
 from prism_agent.errors import StartError
+from prism_agent.guest.supervisor.output_store import MEMORY, memory_bytes
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import CgroupLimits, Cgroups
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.linux.mounts import ensure_tmpfs, resize_tmpfs, unmount
 from prism_agent.linux.process import Process
 from prism_agent.linux.user_namespace import has_root
@@ -49,7 +50,6 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
-from prism_agent.supervisor.output_store import MEMORY, memory_bytes
 from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability

@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.protocol import SHARED_RING, SHARED_SPEC, SHARED_STDIN
 from prism_agent.runtime.guest import ExecFiles
-from prism_agent.supervisor.client import SupervisorClient
-from prism_agent.supervisor.protocol import SHARED_RING, SHARED_SPEC, SHARED_STDIN
 from prism_daemon_base.files import write_all
 
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC

@@ -6,10 +6,10 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.processes import kill_programs
 from prism_agent.runtime.guest import ExecFiles
 from prism_agent.runtime.process_guest import ProcessGuest
-from prism_agent.supervisor.client import SupervisorClient
-from prism_agent.supervisor.processes import kill_programs
 
 
 class NamespaceGuest(ProcessGuest):

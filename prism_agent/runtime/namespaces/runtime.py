@@ -21,11 +21,13 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.devices.cdi import Edits
-from prism_agent.devices.pool import launcher_settings
 from prism_agent.errors import StartError
+from prism_agent.guest.supervisor import output_store
+from prism_agent.guest.supervisor.processes import find_supervisors, kill_supervisor
 from prism_agent.linux import ioctls, seccomp
 from prism_agent.linux.cgroups import Cgroups, read_text
+from prism_agent.linux.devices.cdi import Edits
+from prism_agent.linux.devices.pool import launcher_settings
 from prism_agent.linux.mounts import change_option, mount_points_below, unmount
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.linux.process import Process
@@ -55,8 +57,6 @@ from prism_agent.runtime.traces import Traces
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
-from prism_agent.supervisor import output_store
-from prism_agent.supervisor.processes import find_supervisors, kill_supervisor
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability
 

@@ -10,9 +10,9 @@ import socket
 from pathlib import Path
 from typing import Final
 
+from prism_agent.guest.supervisor import output_store
 from prism_agent.runtime.cgroup_runtime import START_LOG
 from prism_agent.storage.file_remover import remove_tree
-from prism_agent.supervisor import output_store
 
 #: File name of the supervisor's control socket.
 CONTROL_SOCKET: Final = "control"

@@ -4,16 +4,16 @@ import os
 import stat
 from collections.abc import Generator
 
-from prism_agent.files.errors import translate_os_errors
+from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files.description import refuse_memory
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
-from prism_contract.archive.pack import Packer
-from prism_contract.archive.parts import Part
-from prism_contract.archive.system import system
-from prism_contract.archive.unpack import Owners, Unpacker
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
+from prism_formats.archive.pack import Packer
+from prism_formats.archive.parts import Part
+from prism_formats.archive.system import system
+from prism_formats.archive.unpack import Owners, Unpacker
 
 
 def start_reading(

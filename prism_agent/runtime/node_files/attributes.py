@@ -7,11 +7,11 @@ import stat
 from collections.abc import Mapping
 from typing import Final
 
-from prism_agent.files.checks import ATTRIBUTE_PREFIX
+from prism_agent.guest.files.checks import ATTRIBUTE_PREFIX
 from prism_agent.runtime.node_files.description import valid_text
-from prism_contract.archive.system import system
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import KIB
+from prism_formats.archive.system import system
 
 #: Some file systems store more. A description must fit in one message.
 _READ_BYTES_MAX: Final = 64 * KIB

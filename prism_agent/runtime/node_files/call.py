@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Concatenate, ParamSpec, TypeVar
 
-from prism_agent.files.base import FileAccess
+from prism_agent.guest.files.base import FileAccess
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.user import become_user

@@ -10,9 +10,9 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.linux.kernel import current
 from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
-from prism_contract.archive.system import system
 from prism_contract.errors import WrongStateError
 from prism_contract.names import shorten
+from prism_formats.archive.system import system
 
 #: File systems whose files are interfaces of the kernel. Some of these look like regular files, for
 #: example /proc/1/mem.

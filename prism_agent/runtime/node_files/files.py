@@ -10,18 +10,18 @@ from dataclasses import dataclass
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.files.base import Files, NewFile, NewTree
-from prism_agent.files.errors import translate_os_errors
+from prism_agent.guest.files.base import Files, NewFile, NewTree
+from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files import archives
 from prism_agent.runtime.node_files.call import FileCall
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch import DirectoryWatch
 from prism_agent.runtime.node_files.writing import PendingFile
-from prism_contract.archive.problems import Problem
-from prism_contract.archive.reader import ArchiveError
-from prism_contract.archive.system import system
-from prism_contract.archive.unpack import Unpacker
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_formats.archive.problems import Problem
+from prism_formats.archive.reader import ArchiveError
+from prism_formats.archive.system import system
+from prism_formats.archive.unpack import Unpacker
 
 
 class NodeFiles(FileCall, Files):

@@ -4,8 +4,8 @@ import os
 from typing import Final
 
 from prism_agent.runtime.id_ranges import ids_of_sandbox
-from prism_contract.archive.unpack import Owners
 from prism_contract.errors import InvalidArgumentError
+from prism_formats.archive.unpack import Owners
 
 #: What processes in a sandbox see if a file belongs to nobody in it.
 _NOBODY: Final = 65_534

@@ -17,8 +17,8 @@ from prism_agent.linux.open_inside import open_below, open_inside
 from prism_agent.runtime.node_files.description import place_of, refuse_kernel_files
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.user import has_capabilities, without_capabilities
-from prism_contract.archive.directories import path_of
-from prism_contract.archive.system import system
+from prism_formats.archive.directories import path_of
+from prism_formats.archive.system import system
 
 #: Links in one path, as in the kernel.
 _LINKS_MAX: Final = 40

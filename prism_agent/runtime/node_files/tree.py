@@ -28,8 +28,8 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.files.checks import split_path
-from prism_agent.files.errors import translate_os_errors
+from prism_agent.guest.files.checks import split_path
+from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import User
 from prism_agent.runtime.node_files.attributes import read_attributes
@@ -37,7 +37,6 @@ from prism_agent.runtime.node_files.description import file_info, refuse_memory
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.rights import FileRights
 from prism_agent.runtime.node_files.user_database import OwnerNames, find_user
-from prism_contract.archive.system import system
 from prism_contract.errors import (
     InvalidArgumentError,
     NotServedError,
@@ -45,6 +44,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import shorten
+from prism_formats.archive.system import system
 
 #: Links in a row that the kernel follows.
 _LINKS_MAX: Final = 40

@@ -14,10 +14,10 @@ from typing import Final
 
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import ID_TOO_LARGE, ROOT, User
-from prism_contract.archive.system import system
 from prism_contract.causes import DATA_UNAVAILABLE, unread
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
+from prism_formats.archive.system import system
 
 #: While a thread searches the file, the event loop gets little CPU time.
 _FILE_BYTES_MAX: Final = 128 << 10

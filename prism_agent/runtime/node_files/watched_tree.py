@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from prism_agent import limits
-from prism_agent.files.errors import translate_os_errors
+from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.linux import inotify
 from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch_events import (
@@ -24,9 +24,9 @@ from prism_agent.runtime.node_files.watch_events import (
     EventBatch,
     is_temporary,
 )
-from prism_contract.archive.system import system
 from prism_contract.errors import NotFoundError, QueueFullError, WrongStateError
 from prism_contract.names import shorten
+from prism_formats.archive.system import system
 
 _EVENTS: Final = (
     inotify.CREATE

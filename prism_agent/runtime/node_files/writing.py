@@ -11,11 +11,11 @@ from typing import Final
 
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.files.errors import translate_os_errors
+from prism_agent.guest.files.errors import translate_os_errors
 from prism_agent.runtime.node_files.attributes import set_attributes
 from prism_agent.runtime.node_files.tree import MODE_NEW, SandboxFiles
-from prism_contract.archive.system import system
 from prism_contract.limits import MIB
+from prism_formats.archive.system import system
 
 #: Data that is copied before the next look whether the sandbox has ended.
 _COPY_BYTES: Final = 64 * MIB

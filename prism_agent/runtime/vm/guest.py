@@ -19,11 +19,12 @@ from prism_agent.data.disks.disk import GUEST_HEADER
 from prism_agent.data.disks.disk_copy import disk_data_bytes
 from prism_agent.data.disks.saved_machine import read_header
 from prism_agent.data.disks.user import GuestMemory
-from prism_agent.files.base import FileAccess, Files
+from prism_agent.guest.files.base import FileAccess, Files
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.linux.kernel import current
 from prism_agent.linux.network_namespace import run_in_new_thread
 from prism_agent.linux.process import Process
-from prism_agent.ports.forward import PortForward
 from prism_agent.runtime.framed_forward import FramedForward
 from prism_agent.runtime.guest import ROOT, User
 from prism_agent.runtime.namespaces.guest import DescriptorChannel, open_rings_bytes
@@ -36,9 +37,8 @@ from prism_agent.runtime.process_guest import Place, ProcessGuest
 from prism_agent.runtime.traces import Traces
 from prism_agent.runtime.vm.own_disk import read_own_disk
 from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
-from prism_agent.supervisor.link import SupervisorLink
-from prism_contract.archive.system import redirect
 from prism_contract.errors import PrismError, QueueFullError, SandboxGoneError
+from prism_formats.archive.system import redirect
 
 #: Files in the sandbox's directory: the bridge's socket for streams, and the guest's status.
 STREAMS_SOCKET: Final = "streams"

@@ -14,7 +14,7 @@ from typing import Final
 from prism_agent.data.images.worker import erofs
 from prism_agent.data.images.worker.tree import Tree
 from prism_agent.errors import StartError
-from prism_contract.archive.entry import Entry, Kind
+from prism_formats.archive.entry import Entry, Kind
 
 #: All modules but those for hardware that a machine does not have.
 _WANTED: Final = (

@@ -31,11 +31,11 @@ from prism_agent.data.disks.saved_machine import (
     ticket_of,
 )
 from prism_agent.data.images.image import Image, MountedLayer
-from prism_agent.devices.cdi import Edits
 from prism_agent.errors import StartError
 from prism_agent.limits import START_TIMEOUT_S
 from prism_agent.linux import seccomp
 from prism_agent.linux.cgroups import Cgroups
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.linux.process import Process
 from prism_agent.linux.user_namespace import has_root
 from prism_agent.network.egress import RESOLV_CONF, namespace_path

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from prism_agent import limits
 from prism_agent.data.disks.disk_copy import copy_range
-from prism_agent.supervisor import protocol, wire
-from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.protocol import RING_HEADER_BYTES, ProtocolError
+from prism_agent.guest.supervisor import protocol, wire
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, ProtocolError
 
 #: `struct saved_exec` in supervisor/src/vm/agent.h, up to the header of the ring.
 _ENTRY: Final = struct.Struct("=Q16x")

@@ -29,6 +29,7 @@ from prism_agent.data.disks.saved_machine import (
 )
 from prism_agent.data.disks.user import MachineCopy
 from prism_agent.errors import StartError
+from prism_agent.guest.supervisor.protocol import EXECS_MAX
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.runtime.traces import Traces
 from prism_agent.runtime.vm import qemu
@@ -41,7 +42,6 @@ from prism_agent.runtime.vm.saved_execs import (
     read_execs,
     write_execs,
 )
-from prism_agent.supervisor.protocol import EXECS_MAX
 
 #: Raise this when a saved machine of the last release cannot go on: after a change of its devices,
 #: of the frames of the channel, or of the saved execs.

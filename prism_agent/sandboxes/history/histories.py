@@ -15,7 +15,7 @@ from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.recorder import Recorder
 from prism_agent.sandboxes.state import AgentState
-from prism_agent.secrets.store import SecretStore
+from prism_agent.secret_store import SecretStore
 from prism_contract.limits import DUE_HISTORIES_MAX
 from prism_daemon_base.notifier import KeyedNotifier
 

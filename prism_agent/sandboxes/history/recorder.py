@@ -21,9 +21,9 @@ from prism_agent.data.images.source import ImageSource
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.packs import Files, PackedStep, Packer
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
-from prism_agent.execs.exec import Exec
-from prism_agent.execs.start_command import MAIN_ID
 from prism_agent.reconciler.model import UP
+from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.activity import Running
@@ -35,7 +35,7 @@ from prism_agent.sandboxes.history.head import (
     write_head,
 )
 from prism_agent.sandboxes.state import AgentState
-from prism_agent.secrets.store import SecretStore
+from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
 from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, split_owner, step_name, without_owner

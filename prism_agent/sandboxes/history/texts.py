@@ -11,8 +11,8 @@ from prism.history.v1 import history_pb2 as pb
 from prism_agent.data.disks.volumes import own_directory
 from prism_agent.data.images.changes import OF_THE_SANDBOX
 from prism_agent.data.snapshots.tree import MOUNTS, UPPERS, join
-from prism_agent.execs.exec import Exec, truncate_argv
-from prism_agent.supervisor.protocol import ProtocolError
+from prism_agent.guest.supervisor.protocol import ProtocolError
+from prism_agent.sandboxes.execs.exec import Exec, truncate_argv
 from prism_contract.limits import KIB
 
 OUTPUT_BYTES_MAX: Final = 8 * KIB

@@ -14,8 +14,8 @@ from prism_cli.docker.box import Box, link_target
 from prism_cli.docker.door import Door, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, rewrite, spooled
-from prism_contract.archive.entry import END, Entry, Kind, encode
 from prism_contract.errors import NotFoundError
+from prism_formats.archive.entry import END, Entry, Kind, encode
 
 #: Bits of Go's os.FileMode.
 _MODE_OF_TYPE: Final = {pb.FILE_TYPE_DIRECTORY: 1 << 31, pb.FILE_TYPE_SYMLINK: 1 << 27}

@@ -12,8 +12,8 @@ from prism_cli.docker.routes.images import add_tag, new_reference, tell, with_pr
 from prism_cli.docker.tar import read_tar, spooled
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.building.stage import BuildError
-from prism_contract.archive import local
 from prism_contract.image_names import short_name
+from prism_formats.archive import local
 
 #: Parameters that would change the result, with the reason why they are refused.
 _REFUSED: Final = {

@@ -17,8 +17,8 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.sandbox.create.flags import FLAGS, Flag
 from prism_cli.terminal import quantities
-from prism_contract.archive import links
 from prism_contract.names import shorten
+from prism_formats.archive import links
 
 #: Three times the size of a file with 100,000 sandboxes and their labels.
 _FILE_BYTES_MAX: Final = 64 * 2**20

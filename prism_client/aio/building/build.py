@@ -35,13 +35,13 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.watching import READY, wait_until
 from prism_client.errors import ClientError
 from prism_client.spec_texts import parse_network
-from prism_contract.archive import links
-from prism_contract.dockerfile.parser import DockerfileError, Instruction, parse
-from prism_contract.dockerfile.words import expand
 from prism_contract.downloads import parse_downloads
 from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
 from prism_contract.image_names import parse_image
 from prism_contract.names import HOST_IMAGE
+from prism_formats.archive import links
+from prism_formats.dockerfile.parser import DockerfileError, Instruction, parse
+from prism_formats.dockerfile.words import expand
 
 _SCRATCH: Final = "scratch"
 #: An image with an empty layer. `scratch` itself is no image, but a sandbox needs one.

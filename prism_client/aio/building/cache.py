@@ -14,9 +14,9 @@ from prism_client.aio.building.context import Context, Source
 from prism_client.aio.building.download import is_remote
 from prism_client.aio.building.plan import read_mounts
 from prism_client.errors import ClientError
-from prism_contract.dockerfile.parser import Instruction, copy_words
-from prism_contract.dockerfile.words import expand
 from prism_contract.image_names import BUILD_CACHE
+from prism_formats.dockerfile.parser import Instruction, copy_words
+from prism_formats.dockerfile.words import expand
 
 _READ_BYTES: Final = 1 << 20
 

@@ -24,10 +24,10 @@ from prism_client.aio.copying import run_copy
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.streams.archives import receive, runner
 from prism_client.errors import ClientError
-from prism_contract.archive.parts import Part
-from prism_contract.dockerfile.parser import Instruction
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.names import shorten
+from prism_formats.archive.parts import Part
+from prism_formats.dockerfile.parser import Instruction
 
 #: Returns the sandbox with the files of another stage, or of an image.
 FindSource = Callable[[str], Awaitable[AsyncSandbox]]

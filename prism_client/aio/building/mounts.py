@@ -13,10 +13,10 @@ from prism_client.aio.building.files import StageFiles, resolve
 from prism_client.aio.building.packing import HIDDEN, Owner, pack_directories
 from prism_client.aio.building.plan import read_mounts
 from prism_client.errors import ClientError
-from prism_contract.dockerfile import config as settings
-from prism_contract.dockerfile.parser import Instruction
-from prism_contract.dockerfile.words import expand
 from prism_contract.errors import PrismError
+from prism_formats.dockerfile import config as settings
+from prism_formats.dockerfile.parser import Instruction
+from prism_formats.dockerfile.words import expand
 
 _SECRETS: Final = "/run/secrets"
 _HIDDEN_OWNER: Final = Owner(mode="711")

@@ -10,10 +10,10 @@ from prism_client.aio.building.context import Source
 from prism_client.aio.building.modes import change_mode
 from prism_client.aio.building.patterns import Patterns
 from prism_client.errors import ClientError
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
-from prism_contract.archive.parts import Part
-from prism_contract.archive.reader import ArchiveReader
 from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.parts import Part
+from prism_formats.archive.reader import ArchiveReader
 
 #: Files of the build itself in a sandbox, which images do not get.
 HIDDEN: Final = "/.prism-build"

@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from prism_contract.dockerfile.parser import DockerfileError, Instruction, copy_words
-from prism_contract.dockerfile.words import WordError, expand, split
 from prism_contract.names import shorten
+from prism_formats.dockerfile.parser import DockerfileError, Instruction, copy_words
+from prism_formats.dockerfile.words import WordError, expand, split
 
 _PLATFORM: Final = re.compile(r"\$\{?(?:BUILD|TARGET)(?:ARCH|OS|PLATFORM|VARIANT)")
 _STAGE_NAME: Final = re.compile(r"[a-z][-a-z0-9_.]*")

@@ -29,10 +29,10 @@ from prism_client.aio.models import Result
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.errors import ClientError
 from prism_client.spec_texts import misses_network
-from prism_contract.dockerfile import config as settings
-from prism_contract.dockerfile.parser import DockerfileError, Instruction, copy_words, parse_change
-from prism_contract.dockerfile.words import WordError, expand, expand_text, split
 from prism_contract.errors import PrismError
+from prism_formats.dockerfile import config as settings
+from prism_formats.dockerfile.parser import DockerfileError, Instruction, copy_words, parse_change
+from prism_formats.dockerfile.words import WordError, expand, expand_text, split
 
 #: How much of a command's output an error keeps, in pieces as they arrive and in characters.
 _KEPT_PIECES: Final = 64

@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import IO, Final, cast
 
 from prism_client.errors import ClientError
-from prism_contract.archive.compressed import CompressedFile, TooLargeError
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
-from prism_contract.archive.parts import Part
 from prism_contract.limits import CHUNK_BYTES_MAX, GIB, MIB
+from prism_formats.archive.compressed import CompressedFile, TooLargeError
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
+from prism_formats.archive.parts import Part
 
 #: Of an archive. Devices are left out, so the disk of the sandbox does not limit them.
 _CONTENT_BYTES_MAX: Final = 256 * GIB

@@ -15,9 +15,9 @@ from prism_client.aio.streams.requests import RequestStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
 from prism_client.failures import Backoff, Deadline, resume_delay_s
-from prism_contract.archive.parts import Part
-from prism_contract.archive.problems import Problem
 from prism_contract.rpc.status import RemoteError
+from prism_formats.archive.parts import Part
+from prism_formats.archive.problems import Problem
 
 Result = TypeVar("Result")
 #: Runs an awaitable in the event loop of the connection, and returns its result.

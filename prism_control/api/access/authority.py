@@ -40,9 +40,9 @@ from prism_daemon_base.caller import (
     metadata,
     proves_role,
 )
-from prism_grpc_server.call import ServerCall
-from prism_grpc_server.call_guard import end_call
-from prism_grpc_server.local_user import is_local_daemon
+from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_guard import end_call
+from prism_daemon_base.grpc_server.local_user import is_local_daemon
 
 #: A control node trusts its copy of the tokens for this time after a leader has confirmed it. So a
 #: revoked token is refused everywhere after this time, also by a node without contact to a leader.

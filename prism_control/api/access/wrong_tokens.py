@@ -18,7 +18,7 @@ from typing import Final
 
 from prism_contract.errors import TooManyWrongTokensError, UnauthenticatedError
 from prism_control.metrics import AccessMetrics
-from prism_grpc_server.local_user import peer_address
+from prism_daemon_base.grpc_server.local_user import peer_address
 
 logger = logging.getLogger(__name__)
 

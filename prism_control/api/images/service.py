@@ -79,8 +79,8 @@ from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
 from prism_control.state.objects import FinishSave, SavedRow
 from prism_daemon_base import caller
+from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.objects import known_as, object_reference
-from prism_grpc_server.call import ServerCall
 
 _SERVICE: Final = "/prism.image.v1.ImageService/"
 #: Timeout for the removal of an image. Its files may be many.

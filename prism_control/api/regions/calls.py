@@ -20,7 +20,7 @@ from prism_control.api.sandboxes.batches import failed_item
 from prism_control.api.shared_channels import start_call
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
-from prism_grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call import ServerCall
 
 Batch = TypeVar(
     "Batch", sandbox_pb2.BatchCreateSandboxesRequest, sandbox_pb2.BatchDeleteSandboxesRequest

@@ -22,7 +22,7 @@ from prism_control.api.sandboxes.batches import check_batch
 from prism_control.state.machine import Machine
 from prism_control.state.regions import RegionRow
 from prism_daemon_base import caller
-from prism_grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call import ServerCall
 
 _EXCHANGE: Final = "/prism.region.v1.RegionExchange"
 _SANDBOXES: Final = "/prism.sandbox.v1.SandboxService/"

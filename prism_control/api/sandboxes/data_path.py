@@ -55,8 +55,8 @@ from prism_control.state.model import (
 )
 from prism_control.state.nodes import NodeRow
 from prism_daemon_base import caller
-from prism_grpc_server.call import ServerCall
-from prism_grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 
 #: Memory limits for the first messages of execs that wait until their sandbox runs.
 _WAITING_BYTES_PER_CLIENT_MAX: Final = 8 * MIB

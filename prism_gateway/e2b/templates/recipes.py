@@ -8,9 +8,9 @@ from typing import Any, Final
 
 import msgspec
 
-from prism_contract.dockerfile.words import quote
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_user
+from prism_formats.dockerfile.words import quote
 from prism_gateway.e2b.fields import get_flag, get_list, get_text
 from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
 from prism_gateway.e2b.users import HOME, LOCKED, SUDOERS, USER

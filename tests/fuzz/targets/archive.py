@@ -8,9 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from prism_contract.archive import local, portable
-from prism_contract.archive.entry import BLOCK, Entry
-from prism_contract.archive.reader import ArchiveError, ArchiveReader
+from prism_formats.archive import local, portable
+from prism_formats.archive.entry import BLOCK, Entry
+from prism_formats.archive.reader import ArchiveError, ArchiveReader
 
 #: An archive that arrives in pieces of this size must mean the same.
 _PIECE_BYTES = 100

@@ -3,13 +3,13 @@
  * The input says what the guest and the agent do. No ring may grow or get an invalid header, the agent gets
  * only valid events, and the bridge loses no descriptor.
  */
-#include "../../../prism_agent/supervisor/src/vm/bridge.c"
+#include "../../../prism_agent/guest/supervisor/src/vm/bridge.c"
 
 #include <setjmp.h>
 #include <sys/mman.h>
 
-#include "../../../prism_agent/supervisor/src/vm/channel.c"
-#include "../../../prism_agent/supervisor/src/vm/streams.c"
+#include "../../../prism_agent/guest/supervisor/src/vm/channel.c"
+#include "../../../prism_agent/guest/supervisor/src/vm/streams.c"
 #include "../input.h"
 
 enum { OWN_STREAMS = 4, FILES_MAX = 96, RING_BYTES = RING_HEADER_BYTES + RING_BYTES_MIN };

@@ -4,9 +4,9 @@ import contextlib
 import json
 from typing import Any
 
-from prism_contract.dockerfile import config as settings
-from prism_contract.dockerfile.parser import DockerfileError, parse
-from prism_contract.dockerfile.words import expand, quote, split
+from prism_formats.dockerfile import config as settings
+from prism_formats.dockerfile.parser import DockerfileError, parse
+from prism_formats.dockerfile.words import expand, quote, split
 
 #: A few variables in a short text can make a long one, but not an endless one.
 _SIZE_MAX = 64 << 20

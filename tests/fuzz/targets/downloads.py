@@ -5,8 +5,8 @@ import re
 
 import h11
 
-from prism_agent.downloads import archive, rules
-from prism_agent.secrets import greeting, sharing, trust
+from prism_agent.network.downloads import archive, rules
+from prism_agent.network.proxy import greeting, sharing, trust
 from prism_contract.downloads import Mode
 from prism_daemon_base.recording_gaps import read_gaps
 

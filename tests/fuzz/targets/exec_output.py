@@ -5,10 +5,10 @@ import os
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.execs.streams import encode_outputs
-from prism_agent.supervisor import protocol
-from prism_agent.supervisor.output_ring import Ring
-from prism_agent.supervisor.protocol import ProtocolError
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import ProtocolError
+from prism_agent.sandboxes.execs.streams import encode_outputs
 
 _READS_MAX = 50
 

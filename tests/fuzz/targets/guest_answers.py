@@ -18,8 +18,8 @@ from prism_agent.runtime.node_files.tree import SandboxFiles
 from prism_agent.runtime.node_files.watch import DirectoryWatch
 from prism_agent.runtime.node_files.writing import PendingFile
 from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
-from prism_contract.archive.entry import END, Entry, Kind, encode, padding
 from prism_contract.errors import PrismError
+from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 #: The beginning of `struct call` in supervisor/src/vm/agent.h.
 _CALL = struct.Struct("=6I")

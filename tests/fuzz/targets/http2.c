@@ -1,11 +1,11 @@
-/* Both sides of an HTTP/2 connection (prism_grpc_server/http2/connection.c).
+/* Both sides of an HTTP/2 connection (prism_daemon_base/grpc_server/http2/connection.c).
  *
  * An input begins with SCRIPT_BYTES that say what this side does, and on which side it is. The rest is what
  * the other side sends, after its preface.
  */
 /* It adds 0 to a null pointer for an empty text, which clang reports, but C2y allows. */
 #pragma clang attribute push(__attribute__((no_sanitize("pointer-overflow"))), apply_to = function)
-#include "../../../prism_grpc_server/http2/connection.c"
+#include "../../../prism_daemon_base/grpc_server/http2/connection.c"
 #pragma clang attribute pop
 
 enum { SCRIPT_BYTES = 16, MESSAGE_MAX = 100000, STORED_MAX = 200000, CALLS_MAX = 10 };

@@ -1,4 +1,4 @@
-/* Connections to ports of a sandbox with its own kernel (prism_agent/supervisor/src/forward.c).
+/* Connections to ports of a sandbox with its own kernel (prism_agent/guest/supervisor/src/forward.c).
  *
  * The input says what the agent and the program at the port do. Data must arrive unchanged in both directions,
  * unless the agent breaks the protocol.
@@ -11,9 +11,9 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "../../../prism_agent/supervisor/src/epoll.h"
-#include "../../../prism_agent/supervisor/src/forward.h"
-#include "../../../prism_agent/supervisor/src/state.h"
+#include "../../../prism_agent/guest/supervisor/src/epoll.h"
+#include "../../../prism_agent/guest/supervisor/src/forward.h"
+#include "../../../prism_agent/guest/supervisor/src/state.h"
 #include "../input.h"
 
 enum { SOCKET_BYTES = 4096, FILES_MAX = 64, DATA_MAX = 255 * 128, LAST_ROUNDS = 20 };

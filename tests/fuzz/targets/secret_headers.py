@@ -5,8 +5,8 @@ import contextlib
 
 import h11
 
-from prism_agent.secrets.exchange import Redaction
-from prism_agent.secrets.headers import (
+from prism_agent.network.proxy.exchange import Redaction
+from prism_agent.network.proxy.headers import (
     Headers,
     HeaderSecret,
     RefusedError,

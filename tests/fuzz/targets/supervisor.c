@@ -3,7 +3,7 @@
  * Its main loop runs unchanged. It gets its events from here, one step of the input after the other. No
  * program is started: fork() returns the number of an imagined process, whose steps the input says too.
  */
-#include "../../../prism_agent/supervisor/src/supervisor.c"
+#include "../../../prism_agent/guest/supervisor/src/supervisor.c"
 
 #include <dirent.h>
 #include <errno.h>
@@ -14,7 +14,7 @@
 #include <sys/syscall.h>
 #include <sys/wait.h>
 
-#include "../../../prism_agent/supervisor/src/start.h"
+#include "../../../prism_agent/guest/supervisor/src/start.h"
 #include "../input.h"
 
 enum { CHILDREN_MAX = 4, FIRST_PID = 5000000, FILES_MAX = 160, LAST_ROUNDS = 3 };

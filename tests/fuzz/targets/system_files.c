@@ -1,4 +1,4 @@
-/* The files that describe a sandbox to its programs (prism_agent/supervisor/src/view). An input is a list of
+/* The files that describe a sandbox to its programs (prism_agent/guest/supervisor/src/view). An input is a list of
  * requests, as the kernel sends them for calls of these programs.
  */
 #include <fcntl.h>
@@ -8,7 +8,7 @@
 #include <sys/socket.h>
 #include <unistd.h>
 
-#include "../../../prism_agent/supervisor/src/view/file_server.h"
+#include "../../../prism_agent/guest/supervisor/src/view/file_server.h"
 #include "../input.h"
 
 enum { BODY_MAX = FUSE_MIN_READ_BUFFER - sizeof(struct fuse_in_header) };

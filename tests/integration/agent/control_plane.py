@@ -10,8 +10,8 @@ from prometheus_client import CollectorRegistry
 
 from prism_contract.addresses import Address
 from prism_contract.errors import NotLeaderError
-from prism_grpc_server.call_guard import CallMetrics
-from prism_grpc_server.server import RpcServer
+from prism_daemon_base.grpc_server.call_guard import CallMetrics
+from prism_daemon_base.grpc_server.server import RpcServer
 
 
 class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):

@@ -22,12 +22,12 @@ from prism.node.v1 import node_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2_grpc
 
+from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_agent.node.purge import purge
 from prism_agent.runtime.namespaces.preallocated import CGROUP_PREFIX
 from prism_agent.runtime.traces import Traces
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
-from prism_agent.supervisor.processes import find_supervisors
 from prism_contract.rpc.call_end import CallEnd
 from prism_contract.rpc.channels import open_channel
 from tests import forks

@@ -14,9 +14,9 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_agent.linux.libc import syscall
 from prism_agent.linux.mounts import mount_points_below
-from prism_agent.supervisor.processes import find_supervisors
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess

@@ -22,7 +22,7 @@ from tests.image_builder import busybox_image
 from tests.registry import Registry, open_registries
 from tests.unit.control.api.leader import Leader
 from tests.unit.control.state.builders import register
-from tests.unit.grpc_server.servers import failure, serving
+from tests.unit.daemon_base.grpc_server.servers import failure, serving
 
 
 @dataclass

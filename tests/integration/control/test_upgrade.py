@@ -17,7 +17,7 @@ NEXT_VERSION = VERSION + 1
 def next_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A copy of this code that knows a newer command version, as the next release may do."""
     code = tmp_path_factory.mktemp("next-release")
-    for name in ("prism_contract", "prism_grpc_server", "proto"):
+    for name in ("prism_contract", "prism_daemon_base", "proto"):
         (code / name).symlink_to(ROOT / name)
     shutil.copytree(ROOT / "prism_control", code / "prism_control")
     commands = code / "prism_control/state/commands.py"

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from prism_agent.secrets.authority import issue, open_authority, read_certificate
+from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
 from prism_client import AsyncPrism, AsyncSandbox
 from tests.integration import harness
 from tests.integration.agent.conftest import running, why_no_sandboxes

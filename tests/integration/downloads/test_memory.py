@@ -53,7 +53,9 @@ async def test_requests_that_are_held_back_cost_only_their_own_project(tmp_path:
         hostile = await world.create("replay:r", prism=greedy, memory="32Mi")
         assert "not in the recording" in await curl(hostile, URL)
         children = psutil.Process(world.agents["one"].pid).children()
-        (proxy,) = (each for each in children if "prism_agent.secrets.proxy" in each.cmdline())
+        (proxy,) = (
+            each for each in children if "prism_agent.network.proxy.process" in each.cmdline()
+        )
         idle_bytes = proxy.memory_info().rss
         modest = await world.create()
         await start(modest, "import os, signal; data = b'x' * (100 << 20)")

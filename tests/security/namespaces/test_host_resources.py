@@ -7,7 +7,7 @@ from pathlib import Path
 import grpc
 import pytest
 
-from prism_agent.supervisor.processes import find_supervisors
+from prism_agent.guest.supervisor.processes import find_supervisors
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.file_calls import names, read, remove, write
 from tests.integration.agent.process import AgentProcess

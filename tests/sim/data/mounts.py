@@ -9,9 +9,9 @@ from typing import Any
 
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.cluster.assignments import to_wanted
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.leader.assignments import to_wanted
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_contract.errors import WrongStateError
 from prism_control.encoding.rows import assignment_proto

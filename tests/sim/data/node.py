@@ -16,6 +16,7 @@ from prism_agent.api.images import ImageService
 from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.snapshots import SnapshotService
 from prism_agent.api.steps import StepService
+from prism_agent.cluster.assignments import to_wanted
 from prism_agent.data.images.image import Image, OwnedName
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.source import NodeImages, names_to_report
@@ -28,7 +29,6 @@ from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.leader.assignments import to_wanted
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_contract.errors import (
     NodeUnreachableError,

@@ -11,7 +11,7 @@ from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.guest import Usage
 from prism_agent.sandboxes.handle import DiskLock, parse_spec
 from prism_agent.sandboxes.history.histories import Histories
-from prism_agent.secrets.store import SecretStore
+from prism_agent.secret_store import SecretStore
 from prism_contract.errors import DeadlineError, SandboxGoneError
 from tests.sim.data.disk import MemoryPath
 from tests.sim.data.processes import running_loop

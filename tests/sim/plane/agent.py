@@ -17,8 +17,8 @@ from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.cluster.session import Session
 from prism_agent.data.images.credentials import Credentials
-from prism_agent.leader.session import Session
 from prism_agent.reconciler.actions import (
     Action,
     Delete,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from prism_agent.leader.lease import NodeLease
+from prism_agent.cluster.lease import NodeLease
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Sandbox
 from prism_agent.sandboxes.leases import Leases

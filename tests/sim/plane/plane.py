@@ -42,9 +42,9 @@ MODULES = {
     "prism_control.driver.proposals": ("time",),
     "prism_control.driver.compaction": ("time",),
     "prism_control.node.leader": ("time", "random"),
-    "prism_agent.leader.lease": ("time",),
-    "prism_agent.leader.rescue": ("time",),
-    "prism_agent.leader.session": ("time", "secrets", "random"),
+    "prism_agent.cluster.lease": ("time",),
+    "prism_agent.cluster.rescue": ("time",),
+    "prism_agent.cluster.session": ("time", "secrets", "random"),
     "prism_agent.sandboxes.leases": ("time",),
 }
 FAULTS_S = (8.0, 25.0)
@@ -146,7 +146,7 @@ class Plane:
         patches = [
             mock.patch("prism_control.node.leader.Liveness", partial(Liveness, config=LIVENESS)),
             mock.patch(
-                "prism_agent.leader.session.open_channel",
+                "prism_agent.cluster.session.open_channel",
                 lambda address: SessionChannel(self, current_agent.get(), address),
             ),
             mock.patch("prism_agent.limits.LEASE_GRACE_S", SUPERVISORS_GRACE_S),

@@ -8,7 +8,7 @@ from collections import Counter
 from random import Random
 from typing import TYPE_CHECKING
 
-from prism_agent.leader.assignments import to_wanted
+from prism_agent.cluster.assignments import to_wanted
 from prism_agent.reconciler.model import Phase, Sandbox
 from prism_contract.errors import PrismError
 from prism_control.encoding.rows import assignment_proto

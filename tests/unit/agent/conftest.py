@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.execs.manager import ExecManager
+from prism_agent.sandboxes.execs.manager import ExecManager
 from tests.unit.agent.fakes import Supervisor, make_execs
 
 

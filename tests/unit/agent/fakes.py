@@ -9,15 +9,15 @@ from pathlib import Path
 from prism.sandbox.v1 import sandbox_pb2
 from prometheus_client import CollectorRegistry
 
-from prism_agent.execs.context import RunningSandbox
-from prism_agent.execs.exec import Exec, ExecRecord
-from prism_agent.execs.manager import ExecManager
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.output_store import RingStore
+from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
 from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.fake import FakeGuest
 from prism_agent.runtime.namespaces.guest import DescriptorChannel
-from prism_agent.supervisor import protocol
-from prism_agent.supervisor.output_store import RingStore
-from prism_agent.supervisor.protocol import Event, Message, Request, State
+from prism_agent.sandboxes.execs.context import RunningSandbox
+from prism_agent.sandboxes.execs.exec import Exec, ExecRecord
+from prism_agent.sandboxes.execs.manager import ExecManager
 
 _RING_HEADER = protocol.RING_HEADER
 #: The header of a piece of output in a ring: size, stream, sequence number and time.

@@ -11,13 +11,13 @@ from unittest.mock import Mock
 import pytest
 from prism.agent.v1 import agent_pb2
 
+from prism_agent.cluster.moves import Moves
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.disks import index_disk
 from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import GUEST_MAGIC, create_empty
 from prism_agent.data.disks.volumes import Volumes
-from prism_agent.moves import Moves
 from prism_agent.reconciler.model import Phase
 from prism_contract.errors import WrongStateError
 from prism_contract.limits import MIB

@@ -19,10 +19,10 @@ from prism_contract.rpc import channels, tls, trust
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base import caller, listening
-from prism_grpc_server.call_guard import CallMetrics
-from prism_grpc_server.server import RpcServer
+from prism_daemon_base.grpc_server.call_guard import CallMetrics
+from prism_daemon_base.grpc_server.server import RpcServer
 from tests import certificates
-from tests.unit.grpc_server.servers import add_functions, serving
+from tests.unit.daemon_base.grpc_server.servers import add_functions, serving
 
 _OWN_POOL = ("grpc.use_local_subchannel_pool", 1)
 

@@ -8,7 +8,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
-from prism_agent.leader.registration import NodeData, ReportedImages
+from prism_agent.cluster.registration import NodeData, ReportedImages
 from prism_contract import limits
 from prism_contract.errors import (
     InvalidArgumentError,

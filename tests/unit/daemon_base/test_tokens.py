@@ -10,7 +10,7 @@ import pytest
 
 from prism_contract.addresses import Address
 from prism_daemon_base import tokens
-from prism_grpc_server.local_user import is_local_daemon, user_of_connection
+from prism_daemon_base.grpc_server.local_user import is_local_daemon, user_of_connection
 
 BASE62 = string.digits + string.ascii_uppercase + string.ascii_lowercase
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from prism_gateway.pages import FOLDER
 
-_SOURCES = Path(__file__).parents[3] / "prism_console"
+_SOURCES = Path(__file__).parents[3] / "prism_gateway/console"
 #: Bytes of all files together, compressed. The first visit should be quick, also from far away.
 _SIZE_MAX = 500_000
 
@@ -23,7 +23,7 @@ def test_console_was_built_from_the_current_sources() -> None:
         content = (_SOURCES / name).read_bytes()
         found.update(f"{name} {len(content)}\n".encode() + content)
     built = (FOLDER / "sources.sha256").read_text().strip()
-    assert built == found.hexdigest(), "prism_console has changed: run `make console`"
+    assert built == found.hexdigest(), "prism_gateway/console has changed: run `make console`"
 
 
 def test_files_are_small() -> None:

@@ -18,10 +18,10 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.images.worker import erofs
 from prism_agent.data.images.worker.protocol import FRAME, ListedFile, UnreadableError
 from prism_agent.data.images.worker.tree import HOLE_BYTES, LayerError, Node, Tree
-from prism_contract.archive.compressed import XzFile
-from prism_contract.archive.entry import BLOCK, Entry
-from prism_contract.archive.reader import AREAS_MAX, ArchiveError, ArchiveReader
 from prism_contract.limits import OWN_CHUNKS_BYTES
+from prism_formats.archive.compressed import XzFile
+from prism_formats.archive.entry import BLOCK, Entry
+from prism_formats.archive.reader import AREAS_MAX, ArchiveError, ArchiveReader
 
 #: Small enough for the cache of a processor.
 _PART_BYTES: Final = 256 * 1024

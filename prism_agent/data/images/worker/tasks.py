@@ -10,11 +10,11 @@ import msgspec
 
 from prism_agent.data.images.manifests import choose_manifest, parse_manifest
 from prism_agent.data.images.worker.protocol import ArchivedImage, UnreadableError
-from prism_contract.dockerfile.config import CONFIG_BYTES_MAX, apply
-from prism_contract.dockerfile.parser import parse_change
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image
 from prism_contract.limits import MIB
+from prism_formats.dockerfile.config import CONFIG_BYTES_MAX, apply
+from prism_formats.dockerfile.parser import parse_change
 
 #: Larger lists of images are refused.
 _LIST_BYTES_MAX: Final = 4 * MIB

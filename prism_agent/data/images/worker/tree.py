@@ -9,9 +9,9 @@ import stat
 from collections.abc import Iterator
 from typing import Final, cast
 
-from prism_contract.archive.entry import BLOCK, Entry, Kind
 from prism_contract.limits import LAYER_FILES_MAX
 from prism_contract.names import shorten
+from prism_formats.archive.entry import BLOCK, Entry, Kind
 
 #: The attribute of a directory that hides what the layers below have in it.
 OPAQUE: Final = b"trusted.overlay.opaque"

@@ -10,16 +10,16 @@ from typing import Any
 import psutil
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_contract.archive.entry import END, Entry, Kind, encode
-from prism_contract.archive.unpack import Owners
+from prism_formats.archive.entry import END, Entry, Kind, encode
+from prism_formats.archive.unpack import Owners
 from tests.calls import response_of
 from tests.integration.agent import file_calls
 from tests.integration.agent.file_calls import names
 from tests.integration.agent.process import SPARE_FDS, AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import failure, wait_until
-from tests.unit.contract.archive.test_attributes import ACCESS, CAPABILITIES, CAPABILITY, acl
-from tests.unit.contract.archive.trees import unpack
+from tests.unit.formats.archive.test_attributes import ACCESS, CAPABILITIES, CAPABILITY, acl
+from tests.unit.formats.archive.trees import unpack
 
 pytestmark = SHARED_LOOP
 

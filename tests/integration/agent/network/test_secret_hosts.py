@@ -10,7 +10,7 @@ import psutil
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.secrets.authority import issue, open_authority, read_certificate
+from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
 from tests.integration.agent.conftest import why_no_gvisor
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.internet import API, PUBLIC, FakeInternet, InternetAgent, logged
@@ -116,7 +116,7 @@ async def test_stock_clients_use_a_secret_that_the_sandbox_does_not_have(
         each
         for each in psutil.process_iter(["ppid", "cmdline"])  # skips those that end meanwhile
         if each.info["ppid"] == agent.pid
-        and "prism_agent.secrets.proxy" in (each.info["cmdline"] or ())
+        and "prism_agent.network.proxy.process" in (each.info["cmdline"] or ())
     )
     assert_has_no_rights(proxy.pid)
     assert not [name for name in proxy.environ() if name.startswith("PRISM")]

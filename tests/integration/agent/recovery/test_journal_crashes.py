@@ -28,7 +28,7 @@ WRITES_MAX = 60
 #: environment variable says which: `SANDBOX:N:WHEN`, where WHEN is `within` or `after`.
 PROGRAM = f"""
 import itertools, os
-from prism_agent.execs import exec as exec_record
+from prism_agent.sandboxes.execs import exec as exec_record
 from prism_agent.storage import journal
 from prism_daemon_base import files
 sandbox, number, when = os.environ["{CRASH_AT}"].split(":")

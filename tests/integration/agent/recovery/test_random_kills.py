@@ -19,7 +19,7 @@ import pytest
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.supervisor.processes import find_supervisors
+from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_contract.limits import MIB
 from prism_contract.rpc.status import BROKEN_WRITE
 from tests.integration.agent.conftest import why_no_cgroups, why_no_gvisor

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from deploy.generate_supervisor_protocol import generate
-from prism_agent.supervisor import protocol
+from prism_agent.guest.supervisor import protocol
 from tests.integration.agent.conftest import running
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import MAIN, ROOT, AgentProcess, ExecCall, Result
@@ -44,7 +44,7 @@ _NEW_FEATURE_S = 77
 _NEXT_AGENT = """
 import dataclasses, sys
 sys.path.insert(0, {tree!r})
-from prism_agent.supervisor import client, protocol
+from prism_agent.guest.supervisor import client, protocol
 send = client.SupervisorClient.send
 def send_with_flag(self, message, descriptors=()):
     if message.kind == protocol.Request.EXEC and message.a == {limit_s} * 10**9:
@@ -62,7 +62,7 @@ def next_agent(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The program of an agent whose protocol has the next version, with its own supervisor."""
     tree = tmp_path_factory.mktemp("next")
     shutil.copytree(ROOT / "prism_agent", tree / "prism_agent")
-    supervisor = tree / "prism_agent" / "supervisor"
+    supervisor = tree / "prism_agent/guest/supervisor"
     for name, old, new in _CHANGES:
         text = (supervisor / "src" / name).read_text()
         assert text.count(old) == 1, old

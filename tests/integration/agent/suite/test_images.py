@@ -10,9 +10,9 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.images import store as image_store
-from prism_contract.archive.entry import Entry, Kind, encode
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
+from prism_formats.archive.entry import Entry, Kind, encode
 from tests.image_builder import busybox_image, file, layer, member
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.process import AgentProcess

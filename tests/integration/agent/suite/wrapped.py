@@ -10,7 +10,7 @@ from typing import Any, cast
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import main
-from prism_agent.devices.cdi import Edits
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.guest import Guest
 from prism_agent.runtime.namespaces.runtime import NamespaceRuntime

@@ -103,7 +103,9 @@ async def test_only_the_question_of_a_short_query_is_parsed(sandbox: _Sandbox) -
         assert await ask(questions, rest) == b""
 
 
-async def test_other_names_get_an_answer_that_ends_the_lookup_of_each_c_library(sandbox: _Sandbox) -> None:
+async def test_other_names_get_an_answer_that_ends_the_lookup_of_each_c_library(
+    sandbox: _Sandbox,
+) -> None:
     for name in ("example.com", "badexample.org", "a.example.org.evil.com"):
         assert await sandbox.query(name) == dns.rcode.NXDOMAIN
 

@@ -13,7 +13,7 @@ from prism_agent.runtime.registry import RUNTIMES
 ROOT = Path(__file__).parents[4]
 RUNTIME = ROOT / "prism_agent" / "runtime"
 #: Tools with which runtimes build sandboxes. They get pids as arguments.
-TOOLS = ("prism_agent/linux/", "prism_agent/network/", "prism_agent/supervisor/")
+TOOLS = ("prism_agent/linux/", "prism_agent/network/", "prism_agent/guest/supervisor/")
 
 
 def lines_outside() -> Iterator[tuple[str, str]]:

@@ -13,8 +13,8 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.images.host import load_host_image
-from prism_agent.devices.pool import NO_EDITS
 from prism_agent.errors import StartError
+from prism_agent.linux.devices.pool import NO_EDITS
 from prism_agent.runtime import cgroup_runtime
 from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.namespaces.runtime import NamespaceRuntime

@@ -24,7 +24,7 @@ from prism_agent.data.disks.disk import GUEST_HEADER, Disks
 from prism_agent.data.images import storing
 from prism_agent.data.images.errors import ImageError
 from prism_agent.errors import StartError
-from prism_agent.files.base import FileAccess, Files
+from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.linux.seccomp import build_ioctl_filter
 from prism_agent.runtime.namespaces.sandbox_directory import listen
@@ -39,9 +39,9 @@ from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.usage import count_end
 from prism_agent.storage.record import Record
-from prism_contract.archive.system import system
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
+from prism_formats.archive.system import system
 
 ROOT = Path(__file__).parents[4]
 
@@ -258,7 +258,7 @@ async def test_machines_that_stall_their_commits_delay_no_other_work_on_images(
 def test_file_calls_make_no_system_call_that_a_guest_would_not_get() -> None:
     """Otherwise a path that a guest has chosen could be used on the node."""
     archive = ("attributes", "directories", "pack", "unpack", "writer")
-    files = [ROOT / f"prism_contract/archive/{name}.py" for name in archive]
+    files = [ROOT / f"prism_formats/archive/{name}.py" for name in archive]
     files += [ROOT / f"prism_agent/linux/{name}.py" for name in ("inotify", "open_inside")]
     files += (ROOT / "prism_agent/runtime/node_files").glob("*.py")
     files.append(ROOT / "prism_agent/data/images/changes.py")

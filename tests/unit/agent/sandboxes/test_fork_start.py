@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
 from prism_agent.data.disks.saved_machine import ticket_of, use_up
-from prism_agent.devices.cdi import Edits
+from prism_agent.linux.devices.cdi import Edits
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.base import SandboxDisks
 from prism_agent.runtime.fake import FakeGuest, FakeRuntime

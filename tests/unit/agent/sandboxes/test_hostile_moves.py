@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
-from prism_agent.execs.exec import load_execs
-from prism_agent.secrets.authority import issue, open_authority, write_authority
+from prism_agent.network.proxy.authority import issue, open_authority, write_authority
+from prism_agent.sandboxes.execs.exec import load_execs
 
 _RECORD = {
     "exec_id": "ex", "number": 1, "request_id": "", "digest": "", "argv": [], "start_time_s": 0,

@@ -14,15 +14,15 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prism.agent.v1 import agent_pb2
 
-from prism_agent.leader.session import Session
+from prism_agent.cluster.session import Session
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.protocol import Event, Message, Request
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.guest import Guest
 from prism_agent.runtime.traces import Traces
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.record import Record
-from prism_agent.supervisor import protocol
-from prism_agent.supervisor.protocol import Event, Message, Request
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
 
 

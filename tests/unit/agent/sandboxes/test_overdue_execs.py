@@ -11,8 +11,8 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.execs.manager import ExecManager
 from prism_agent.runtime.fake import FakeGuest
+from prism_agent.sandboxes.execs.manager import ExecManager
 from tests.integration.agent.steps import wait_until
 from tests.unit.agent.fakes import Supervisor
 from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime

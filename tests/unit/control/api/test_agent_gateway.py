@@ -9,7 +9,7 @@ import grpc.aio
 import pytest
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
-from prism_agent.leader.registration import registration_messages
+from prism_agent.cluster.registration import registration_messages
 from prism_contract import limits
 from prism_contract.errors import PrismError
 from prism_contract.rpc import channels, tls
@@ -27,7 +27,7 @@ from tests.unit.control.sessions import (
     register,
     report_ready,
 )
-from tests.unit.grpc_server.servers import failure, serving
+from tests.unit.daemon_base.grpc_server.servers import failure, serving
 
 
 class View:

@@ -24,9 +24,9 @@ from prism_contract.rpc.channels import ChannelPool
 from prism_control.api import forward, shared_channels
 from prism_control.api.forward import FORWARDED, Forwarder
 from prism_daemon_base import caller
+from prism_daemon_base.grpc_server.server import RpcServer
 from prism_daemon_base.notifier import Notifier
-from prism_grpc_server.server import RpcServer
-from tests.unit.grpc_server.servers import serving
+from tests.unit.daemon_base.grpc_server.servers import serving
 
 #: An error, an answer, or a function that returns one.
 Outcome = PrismError | pb.Sandbox | Callable[[], Awaitable[pb.Sandbox]]
@@ -196,7 +196,7 @@ async def test_former_leader_has_a_moment_to_answer_after_an_election(
 async def test_one_project_leaves_room_for_others_on_the_connection_to_the_leader(
     member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_grpc_server.connection._CALLS_MAX", 5)
+    monkeypatch.setattr("prism_daemon_base.grpc_server.connection._CALLS_MAX", 5)
     monkeypatch.setattr(shared_channels, "_CALLS_MAX", 4)
     leader = await member.follow(REMOTE, hang)
     assert await member.call() == REMOTE

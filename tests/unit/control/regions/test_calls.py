@@ -17,7 +17,7 @@ from prism_control.api.regions.router import RegionRouter
 from prism_control.state.regions import PutRegions, RegionRow
 from tests.unit.control.api.leader import CALL
 from tests.unit.control.state.builders import Driver
-from tests.unit.grpc_server.servers import serving
+from tests.unit.daemon_base.grpc_server.servers import serving
 
 GET, REQUEST = "/prism.sandbox.v1.SandboxService/GetSandbox", pb.GetSandboxRequest()
 NOWHERE = "127.0.0.1:1"

@@ -34,7 +34,7 @@ from prism_control.state.tokens import RemoveToken, TokenRow
 from tests.integration.harness import until
 from tests.unit.control.api.leader import Leader
 from tests.unit.control.state.builders import Driver, create, register, spec
-from tests.unit.grpc_server.servers import serving
+from tests.unit.daemon_base.grpc_server.servers import serving
 
 TOKEN = TokenRow("tk-1", "ann", 2, "", b"ann's secret")
 

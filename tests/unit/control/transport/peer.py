@@ -14,8 +14,8 @@ from prism_control.raft.types import (
 from prism_control.storage.snapshots import SnapshotStore
 from prism_control.transport.peers import RAFT_MESSAGE_BYTES_MAX
 from prism_control.transport.service import RaftHandlers, RaftServicer
-from prism_grpc_server.call_guard import CallMetrics
-from prism_grpc_server.server import RpcServer
+from prism_daemon_base.grpc_server.call_guard import CallMetrics
+from prism_daemon_base.grpc_server.server import RpcServer
 from tests.ports import free_port
 
 

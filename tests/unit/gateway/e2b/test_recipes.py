@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from prism_contract.dockerfile.parser import parse
 from prism_contract.errors import InvalidArgumentError
+from prism_formats.dockerfile.parser import parse
 from prism_gateway.e2b.templates import recipes
 from prism_gateway.e2b.templates.labels import LABEL, Details, TemplateImage, read_image
 from prism_gateway.e2b.templates.recipes import make_recipe

@@ -21,7 +21,7 @@ from prism_gateway.e2b.templates.workers import Message, Order, Workers
 from tests import certificates
 from tests.integration.harness import wait_for
 from tests.rights import assert_has_no_rights
-from tests.unit.grpc_server.servers import add_functions, serving
+from tests.unit.daemon_base.grpc_server.servers import add_functions, serving
 
 _PROGRAM = "tests.unit.gateway.e2b.hostile_build"
 

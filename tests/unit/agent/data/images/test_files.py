@@ -24,7 +24,7 @@ import pytest
 
 from prism_agent.data.images.store import ImageStore
 from prism_agent.linux.mounts import unmount_below
-from prism_contract.archive.entry import Entry, Kind, encode
+from prism_formats.archive.entry import Entry, Kind, encode
 from tests.image_builder import Member, debian_image, digest, directory, file, layer, link, member
 from tests.registry import Registry
 from tests.unit.agent.data.images.conftest import import_layout, mounted, refused, small_image

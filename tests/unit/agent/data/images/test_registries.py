@@ -16,7 +16,7 @@ from prism_agent.data.images.registries import (
 )
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.store import ImageStore
-from prism_agent.secrets.authority import issue, open_authority, read_certificate
+from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
 from prism_contract.errors import StartupError
 from prism_contract.image_names import parse_image
 from tests.registry import PASSWORD, USER, Registry, open_registries, run_registry

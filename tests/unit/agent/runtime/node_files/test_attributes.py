@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.files.checks import check_attributes
+from prism_agent.guest.files.checks import check_attributes
 from prism_agent.runtime.node_files.attributes import (
     read_attributes,
     set_attributes,

@@ -1,0 +1,1 @@
+"""This node as a part of the cluster: its session with the leader, and moves to other nodes."""

@@ -1,0 +1,429 @@
+"""Copies volumes and stopped sandboxes from and to this node (docs/adr/0140).
+
+A disk moves as its files, which the target writes to a new disk. Only that of a virtual machine,
+which no node mounts, moves as its blocks.
+
+What has arrived is in its usual place at once, but belongs to this node only when the leader has
+committed that. Otherwise the agent removes it like all else that the leader does not list.
+"""
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+from prism.agent.v1 import agent_pb2
+
+from prism_agent.cluster.assignments import to_wanted
+from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.chunks.disks import DiskBlob, index_disk, receive_disk
+from prism_agent.data.chunks.fetcher import DataUnavailableError, Source
+from prism_agent.data.chunks.store import ID
+from prism_agent.data.disks.block_map import map_bytes, map_of
+from prism_agent.data.disks.disk import check_foreign, is_guest_disk, wait_until_released
+from prism_agent.data.disks.disk_copy import check_reserve, check_space
+from prism_agent.data.disks.saved_machine import BESIDE_MEMORY_BYTES_MAX
+from prism_agent.data.disks.volumes import Volumes
+from prism_agent.data.images.image import Image, OwnedName
+from prism_agent.data.images.loading import Offer
+from prism_agent.data.images.manifests import digest_of
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.replicas.cluster_images import ClusterImages
+from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
+from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.snapshots.transfer import FilesBlob, index_files, lists_files, receive_files
+from prism_agent.network import connection_log
+from prism_agent.network.proxy.authority import read_authority, write_authority
+from prism_agent.reconciler.model import Phase
+from prism_agent.sandboxes.handle import parse_spec
+from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.storage.directory import DataDirectory, sync_path
+from prism_agent.storage.file_remover import remove_tree
+from prism_agent.storage.journal import is_safe_id
+from prism_agent.storage.record import Record
+from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract.image_names import add_owner, split_owner
+from prism_contract.limits import DISK_BYTES_DEFAULT, SNAPSHOT_LAYERS_MAX
+from prism_contract.names import HOST_IMAGE
+from prism_daemon_base.cancellation import join_thread
+from prism_daemon_base.files import sync_directory
+from prism_daemon_base.notifier import Notifier
+
+#: Time in which the session names a move whose call has arrived first.
+_NAMED_S: Final = 10.0
+#: A move can take hours, so moves have threads of their own.
+_threads: Final = ThreadPoolExecutor(4, "move")
+_Result = TypeVar("_Result")
+
+
+@dataclass(slots=True)
+class _Move:
+    """A move from or to this node that the leader has named."""
+
+    #: Set when the move has ended, or one of its calls was cancelled.
+    stop: threading.Event = field(default_factory=threading.Event)
+    #: The disks and layers that its target may read, by the ids of their blobs.
+    offered: dict[str, Blob] = field(default_factory=dict)
+    #: Ids of the sandboxes that it has brought.
+    brought: list[str] = field(default_factory=list)
+
+    async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
+        """Run a function in a thread. It has ended when this call ends."""
+        running = asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
+        return await join_thread(running, self.stop.set)
+
+
+class Moves:
+    """The moves from and to this node.
+
+    Args:
+        data: The agent's data directory.
+        sandboxes: The sandboxes of this node.
+        volumes: Its volumes.
+        store: Its container images.
+        layers: The layers of its snapshots.
+        cluster: All of its images, and the connections to other nodes.
+        connections: The logs of connections of its sandboxes.
+    """
+
+    def __init__(
+        self,
+        data: DataDirectory,
+        sandboxes: SandboxManager,
+        volumes: Volumes,
+        store: ImageStore,
+        layers: SnapshotLayers,
+        cluster: ClusterImages,
+        connections: connection_log.ConnectionLogs,
+    ) -> None:
+        #: For disks that are arriving.
+        self._directory = data.path / "moves"
+        self._sandboxes = sandboxes
+        self._volumes = volumes
+        self._store = store
+        self._layers = layers
+        self._cluster = cluster
+        self._connections = connections
+        self._moves: dict[str, _Move] = {}
+        self._changed = Notifier()
+
+    def recover(self) -> None:
+        """Remove what an earlier agent process has left unfinished. Blocking."""
+        remove_tree(self._directory)
+
+    def update(self, move_ids: Collection[str], cancelled_ids: Collection[str]) -> None:
+        """Apply the leader's list of moves. Before a new session, call this with empty lists."""
+        for move_id in self._moves.keys() - move_ids:
+            move = self._moves.pop(move_id)
+            move.stop.set()
+            if move_id in cancelled_ids:
+                self._sandboxes.give_up(move.brought)
+        for move_id in move_ids:
+            self._moves.setdefault(move_id, _Move())
+        self._changed.notify()
+
+    def find_disk(self, move_id: str, blob_id: str) -> Blob | None:
+        """Return a disk or a layer that this node offers."""
+        move = self._moves.get(move_id)
+        return None if move is None else move.offered.get(blob_id)
+
+    @contextlib.asynccontextmanager
+    async def _working(self, move_id: str, ids: Iterable[str]) -> AsyncIterator[_Move]:
+        """Return a move when the leader has named it, and explain an OSError of the block."""
+        if not all(map(is_safe_id, (move_id, *ids))):
+            raise InvalidArgumentError("the move has an invalid id")
+        try:
+            async with asyncio.timeout(_NAMED_S):
+                while move_id not in self._moves:
+                    await self._changed.wait()
+        except TimeoutError:
+            raise WrongStateError("the node has no session with the leader") from None
+        try:
+            yield self._moves[move_id]
+        except OSError as error:
+            raise WrongStateError(error.strerror or str(error)) from None
+
+    # ── the source ──
+
+    async def offer(self, request: agent_pb2.OfferMoveRequest) -> agent_pb2.OfferMoveResponse:
+        """Compute the digests of some disks, and let another node read them.
+
+        Raises:
+            PrismError: A sandbox is not stopped, or a disk or an image cannot be read.
+        """
+        offer, images = agent_pb2.OfferMoveResponse(), dict[str, Image]()
+        bases: dict[str, Sequence[str]] = {}
+        ids = (*request.sandbox_ids, *request.volume_ids)
+        async with self._working(request.move_id, ids) as move, contextlib.AsyncExitStack() as held:
+            await self._complete_layers(request.sandbox_ids)
+            disks = {key: self._volumes.path(key) for key in request.volume_ids}
+            for key in request.sandbox_ids:
+                # A call that reads its files would mount the disks, and thus change them.
+                record, disks[key] = await held.enter_async_context(
+                    self._sandboxes.hold_stopped(key)
+                )
+                offer.disks[key].image = record.image
+                offer.disks[key].layers.extend(bases.setdefault(key, record.layers))
+                offer.disks[key].began_with_disk = record.began_with_disk
+                for blob_id in record.layers:
+                    move.offered[blob_id] = await move.run(self._layers.chunks.open, blob_id)
+                if record.has_memory:
+                    offer.disks[key].authority = read_authority(disks[key].parent)
+                owner = split_owner(parse_spec(record.wanted.spec).image)[0]
+                if (image := self._cluster.load(record.image, owner)) is None:
+                    raise WrongStateError(f"the image of sandbox {record.wanted.name} was removed")
+                images[image.digest] = image
+                if map_of(disks[key]).exists():
+                    blob = await move.run(index_disk, map_of(disks[key]), move.stop)
+                    move.offered[blob.id], offer.disks[key].map_blob = blob, blob.id
+                # A node with a full disk must still get rid of its sandboxes.
+                with contextlib.suppress(OSError):
+                    if (log := await self._connections.gather(key)) is not None:
+                        blob = await move.run(index_disk, log, move.stop)
+                        move.offered[blob.id], offer.disks[key].connections_blob = blob, blob.id
+            for key, path in disks.items():
+                offer.disks[key].blob = ""
+                if path.exists():
+                    disk = await move.run(self._index, key, path, bases.get(key), move)
+                    move.offered[disk.id], offer.disks[key].blob = disk, disk.id
+            await held.aclose()
+            for image in images.values():
+                offer.host_directories.extend(image.directories)
+                if image.digest:
+                    await self._store.complete(image)
+                    blobs = (layer.blob for layer in self._store.record(image).layers)
+                    offer.images.add(config=self._store.read_config(image), layer_blobs=blobs)
+        return offer
+
+    async def _complete_layers(self, sandbox_ids: Iterable[str]) -> None:
+        """Get the layers of some sandboxes. Not under their locks, since sources can be slow."""
+        for key in sandbox_ids:
+            async with self._sandboxes.hold_stopped(key) as (record, _):
+                blobs, project = record.layers, record.wanted.project
+            await self._layers.complete(blobs, project)
+
+    def _index(self, key: str, path: Path, layers: Sequence[str] | None, move: _Move) -> Blob:
+        """Return the disk of a sandbox as a blob, or without `layers` that of a volume."""
+        if layers is None:
+            # A sandbox that cancels the move mounts the volume at once.
+            blob = index_files(path, None, move.stop, partial(self._volumes.mount, key, 0))
+        elif is_guest_disk(path):
+            wait_until_released(path)
+            return index_disk(path, move.stop)
+        else:
+            blob = index_files(path, self._layers.tree(layers), move.stop)
+        lists = (each for each in (blob, *move.offered.values()) if isinstance(each, FilesBlob))
+        if sum(each.memory_bytes for each in lists) > MEMORY_BYTES_MAX:
+            raise WrongStateError("the disks that must move together have too many files")
+        return blob
+
+    # ── the target ──
+
+    async def receive(self, request: agent_pb2.ReceiveMoveRequest) -> None:
+        """Get the disks and the images of a move, and return when they would survive a crash.
+
+        Raises:
+            PrismError: The data cannot be read, stored or used here, or the move has ended.
+        """
+        records = [_record(each, request.offer) for each in request.sandboxes]
+        owners = {each.sandbox_id: each for each in records}
+        sizes = {it.sandbox_id: _disk_bytes(it) for it in records} | dict(request.volume_bytes)
+        draft = self._directory / request.move_id
+        working = self._working(request.move_id, sizes)
+        async with working as move, contextlib.AsyncExitStack() as held:
+            self._check_unknown(records, request.volume_bytes)
+            for record in records:
+                await self._get_image(request, record, held)
+                await self._get_layers(request, record, held)
+            draft.mkdir(mode=0o700, parents=True)
+            held.push_async_callback(move.run, remove_tree, draft)
+            sources = self._cluster.sources_of_move(request.move_id, request.source)
+            for key, limit in sizes.items():
+                if blob_id := request.offer.disks[key].blob:
+                    new = draft / key, limit, owners.get(key)
+                    await move.run(self._get_content, blob_id, sources, move.stop, *new)
+                if blob_id := request.offer.disks[key].map_blob:
+                    path, map_limit = _map_of(draft, key), map_bytes(limit)
+                    await move.run(self._get_disk, blob_id, path, sources, move.stop, map_limit)
+                if blob_id := request.offer.disks[key].connections_blob:
+                    log, log_limit = _log_of(draft, key), connection_log.FILE_BYTES_MAX
+                    await move.run(self._get_disk, blob_id, log, sources, move.stop, log_limit)
+            # Without an `await` from here to the last record: the leader's next list must find
+            # either all of it, or a move that brings nothing any more.
+            if move.stop.is_set():
+                raise WrongStateError("the move was cancelled")
+            self._check_unknown(records, request.volume_bytes)
+            directories = self._put_in_place(
+                move, draft, records, request.volume_bytes, request.offer
+            )
+            for each in directories:
+                await move.run(sync_directory, each)
+            await move.run(self._sandboxes.sync_journal)
+
+    def _check_unknown(self, records: Iterable[Record], volume_ids: Iterable[str]) -> None:
+        known = self._sandboxes.reconciler.sandboxes
+        if any(each.sandbox_id in known for each in records) or any(
+            self._volumes.path(key).exists() for key in volume_ids
+        ):
+            raise WrongStateError("the node still removes an earlier copy")
+
+    async def _get_image(
+        self, request: agent_pb2.ReceiveMoveRequest, record: Record, held: contextlib.AsyncExitStack
+    ) -> None:
+        """Get all of the image that belongs to the disk of a sandbox, and keep it for now."""
+        reference, offer = parse_spec(record.wanted.spec).image, request.offer
+        if record.image in ("", HOST_IMAGE):
+            host = self._cluster.find(HOST_IMAGE)
+            is_same = host is not None and [*host.directories] == offer.host_directories
+            if offer.disks[record.sandbox_id].blob and not is_same:
+                raise WrongStateError(
+                    f"sandbox {record.wanted.name} has the image `host`, and the two nodes have "
+                    "different system directories"
+                )
+            return
+        offered = next((it for it in offer.images if digest_of(it.config) == record.image), None)
+        if offered is None:
+            raise WrongStateError(f"the source has no image for sandbox {record.wanted.name}")
+        owner = split_owner(reference)[0]
+        if (image := self._store.load(record.image, owner)) is not None:
+            held.enter_context(self._store.keep(image))
+            with contextlib.suppress(DataUnavailableError):
+                await self._store.persist(image)
+                return
+        # The image needs a reference only while it arrives.
+        name = OwnedName.parse(add_owner(owner, f"moving:{request.move_id}"))
+        sources = self._cluster.sources_of_move(request.move_id, request.source, record.image)
+        layers = Offer([*offered.layer_blobs], sources, "", is_far=True)
+        try:
+            image = await self._store.adopt(name, offered.config, layers, False, lambda _: None)
+        finally:
+            for each in layers.blobs:
+                self._store.loader.forget(each)  # the source is about to go
+        held.enter_context(self._store.keep(image))
+        await self._store.remove(name.reference)
+        await self._store.persist(image)
+
+    async def _get_layers(
+        self, request: agent_pb2.ReceiveMoveRequest, record: Record, held: contextlib.AsyncExitStack
+    ) -> None:
+        """Get the layers on which the disk of a sandbox lies, and keep them for now."""
+        if not (blobs := record.layers):
+            return
+        if len(blobs) > SNAPSHOT_LAYERS_MAX or not all(map(ID.fullmatch, blobs)):
+            raise WrongStateError("the source sends wrong data: the layers are invalid")
+        if problem := self._layers.files.problem:
+            raise WrongStateError(f"the node cannot mount the layers of a snapshot: {problem}")
+        sources = self._cluster.sources_of_move(request.move_id, request.source)
+        held.enter_context(self._layers.holding(blobs))
+        with self._layers.offered(blobs, sources):
+            await self._layers.complete(blobs, record.wanted.project)
+        await self._layers.sync()
+
+    def _get_content(
+        self,
+        blob_id: str,
+        sources: Sequence[Source],
+        stop: threading.Event,
+        path: Path,
+        size_bytes: int,
+        record: Record | None,
+    ) -> None:
+        """Get the disk of a sandbox, or without a record that of a volume."""
+        fetcher = self._store.fetcher
+        index = fetcher.read_index(blob_id, sources)
+        if record is None or lists_files(index):
+            disks = None if record is None else self._layers.disks
+            receive_files(fetcher, index, sources, stop, path, size_bytes, disks)
+            sync_path(path)
+        else:
+            self._get_disk(blob_id, path, sources, stop, size_bytes + _saved_bytes_max(record))
+            check_foreign(path)
+
+    def _get_disk(
+        self,
+        blob_id: str,
+        path: Path,
+        sources: Sequence[Source],
+        stop: threading.Event,
+        size_bytes_max: int,
+    ) -> None:
+        fetcher = self._store.fetcher
+        try:
+            blob = DiskBlob(path, fetcher.read_index(blob_id, sources))
+        except ValueError as error:
+            raise WrongStateError(f"the source sends wrong data: {error}") from None
+        if blob.index.device_bytes > size_bytes_max:
+            raise WrongStateError("the source sends a file that is larger than its limit")
+        check_space(path.parent, blob.index.size_bytes)
+        receive_disk(fetcher, blob, sources, stop, on_progress=partial(check_reserve, path.parent))
+        sync_path(path)
+
+    def _put_in_place(
+        self,
+        move: _Move,
+        draft: Path,
+        records: Iterable[Record],
+        volume_ids: Iterable[str],
+        offer: agent_pb2.OfferMoveResponse,
+    ) -> set[Path]:
+        """Give the disks their places, and return the directories that have changed."""
+        paths = []
+        for key in volume_ids:
+            if (draft / key).exists():
+                paths.append(self._volumes.path(key))
+                paths[-1].parent.mkdir(mode=0o700, exist_ok=True)
+                (draft / key).rename(paths[-1])
+        for record in records:
+            paths.append(self._sandboxes.add_stopped(record, draft / record.sandbox_id))
+            move.brought.append(record.sandbox_id)
+            if authority := offer.disks[record.sandbox_id].authority:
+                write_authority(paths[-1].parent, authority)
+            if (blocks := _map_of(draft, record.sandbox_id)).exists():
+                blocks.rename(map_of(paths[-1]))
+            if (log := _log_of(draft, record.sandbox_id)).exists():
+                log.rename(paths[-1].with_name(connection_log.FILE))
+        return {each for path in paths for each in path.parents[:2]}
+
+
+def _log_of(draft: Path, sandbox_id: str) -> Path:
+    """Return where the log of connections of a sandbox arrives. No id has a dot."""
+    return draft / f"{sandbox_id}.{connection_log.FILE}"
+
+
+def _map_of(draft: Path, sandbox_id: str) -> Path:
+    """Return where the map of a machine's blocks arrives."""
+    return draft / f"{sandbox_id}.map"
+
+
+def _disk_bytes(record: Record) -> int:
+    return parse_spec(record.wanted.spec).limits.disk_bytes or DISK_BYTES_DEFAULT
+
+
+def _saved_bytes_max(record: Record) -> int:
+    """Return how much a saved machine can add to the file with the disk of a sandbox."""
+    memory_bytes = parse_spec(record.wanted.spec).limits.memory_bytes
+    return memory_bytes + BESIDE_MEMORY_BYTES_MAX if record.wanted.resumes else 0
+
+
+def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse) -> Record:
+    """Return the record of a sandbox on its new node. Only its files are the source's word."""
+    # The deadline can change during the move. The first assignment after it brings the right one.
+    wanted = replace(to_wanted(sandbox.assignment), expire_time_s=0.0)
+    image = offer.disks[wanted.sandbox_id].image
+    return Record(
+        wanted,
+        Phase.STOPPED,
+        wanted.start_count,
+        runtime=sandbox.runtime,
+        phase_time_s=time.time(),
+        image=image,
+        layers=tuple(offer.disks[wanted.sandbox_id].layers),
+        began_with_disk=offer.disks[wanted.sandbox_id].began_with_disk,
+    )

@@ -1,0 +1,80 @@
+"""Keeps the volumes and disks that a control plane has forgotten, after it has lost writes."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Collection, Sequence
+from pathlib import Path
+
+from prism.agent.v1 import agent_pb2
+
+from prism_agent.cluster.node_state import SessionRefusedError, save_state
+from prism_agent.data.disks.block_map import map_of
+from prism_agent.data.disks.disk import DISK
+from prism_agent.data.disks.rescue import gather_base, set_aside
+from prism_agent.data.disks.volumes import Volumes
+from prism_agent.reconciler.model import Phase
+from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.storage.directory import DataDirectory
+
+
+class Rescue:
+    """Removes the volumes that the leader does not list, or sets them aside after lost writes.
+
+    Methods raise a SessionRefusedError if they cannot keep a disk.
+    """
+
+    def __init__(self, data: DataDirectory, sandboxes: SandboxManager, volumes: Volumes) -> None:
+        self._data = data
+        self._sandboxes = sandboxes
+        self._volumes = volumes
+
+    def apply_volume_list(self, listed: agent_pb2.VolumeList) -> None:
+        """Set aside or remove each volume that the list lacks."""
+        if self._data.state.must_rescue:
+            for name in self._volumes.find_unlisted(set(listed.volume_ids)):
+                if "." not in name:  # otherwise it is being created
+                    self._set_aside(name, self._volumes.path(name))
+        self._remove_unlisted(listed)
+
+    def _remove_unlisted(self, listed: agent_pb2.VolumeList) -> None:
+        """Remove the volumes that the leader does not list, in threads that nothing waits for.
+
+        Large files take long, and a file server that hangs must not end the session.
+        """
+        loop, volumes = asyncio.get_running_loop(), self._volumes
+        # Look for them now. A later assignment can create others, which must stay.
+        if removed := volumes.take_unlisted(set(listed.volume_ids)):
+            loop.run_in_executor(None, volumes.remove, removed)
+        if volumes.shared is not None:
+            ids = set(listed.shared_ids), tuple(listed.removed_shared_ids)
+            rescue = self._data.state.must_rescue_shared
+            done = loop.run_in_executor(
+                None, volumes.shared.remove_unlisted, *ids, time.monotonic(), rescue
+            )
+            if rescue:
+                done.add_done_callback(self._end_shared_rescue)
+
+    def _end_shared_rescue(self, done: asyncio.Future[bool]) -> None:
+        if not done.cancelled() and done.result():
+            with contextlib.suppress(SessionRefusedError):  # the next list tries it again
+                save_state(self._data, must_rescue_shared=False)
+
+    def _set_aside(self, key: str, path: Path, blobs: Sequence[str] = ()) -> None:
+        """Set a disk aside, or end the session, because its list would delete the disk."""
+        try:
+            if blobs and path.exists() and map_of(path).exists():
+                blob = self._data.layers / "chunks" / "blobs" / blobs[0]
+                set_aside(self._data.path, f"{key}-base", gather_base(path, blob))
+            set_aside(self._data.path, key, path)
+        except OSError as error:
+            raise SessionRefusedError(f"cannot keep the disk of {key}: {error}") from None
+
+    def finish(self, assigned: Collection[str]) -> None:
+        """Set the disks of unassigned sandboxes aside. The list of volumes has come before."""
+        for key, sandbox in self._sandboxes.reconciler.sandboxes.items():
+            if key not in assigned and sandbox.phase is not Phase.DELETING:
+                blobs = self._sandboxes.layers_below(key)
+                self._set_aside(key, self._data.sandboxes / key / DISK, blobs)
+        save_state(self._data, must_rescue=False)
+        self._sandboxes.histories.offer_again()

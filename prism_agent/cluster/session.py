@@ -1,0 +1,476 @@
+"""The agent's session with the leader of the control plane.
+
+The agent tries the control nodes until it finds the leader, and registers there. The leader sends
+assignments; the agent sends heartbeats and reports. Each answered heartbeat renews the lease of the
+node. When the lease expires, the agent stops the sandboxes that the leader may start elsewhere.
+"""
+
+import asyncio
+import logging
+import random
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from typing import Final, Protocol
+
+import grpc
+import grpc.aio
+from prism.agent.v1 import agent_pb2, agent_pb2_grpc
+from prism.node.v1 import node_pb2
+
+from prism_agent.cluster.assignments import read_assignments
+from prism_agent.cluster.lease import NodeLease
+from prism_agent.cluster.node_state import SessionRefusedError, save_state
+from prism_agent.cluster.registration import (
+    NodeData,
+    ReportedImages,
+    ReportedUsage,
+    registration_messages,
+)
+from prism_agent.cluster.rescue import Rescue
+from prism_agent.data.disks.volumes import Volumes
+from prism_agent.data.images.credentials import Credentials
+from prism_agent.errors import first_exception
+from prism_agent.metrics import AgentMetrics
+from prism_agent.reconciler.model import WantedSandbox
+from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.sandboxes.reports import ReportQueue
+from prism_agent.storage.directory import DataDirectory
+from prism_contract import __version__
+from prism_contract import limits as common_limits
+from prism_contract.addresses import parse_address
+from prism_contract.errors import NodeLockedOutError, PrismError
+from prism_contract.rpc import tls
+from prism_contract.rpc.channels import open_channel
+from prism_contract.rpc.status import from_rpc_error
+from prism_daemon_base import tracing
+from prism_daemon_base.cancellation import raise_if_cancelled
+
+logger = logging.getLogger(__name__)
+
+#: A control node that accepts the connection must send its welcome within this time.
+WELCOME_TIMEOUT_S: Final = 5.0
+#: Maximum number of control node addresses that a leader can add.
+_ADDRESSES_MAX: Final = 32
+#: Heartbeats without an answer whose send times are kept.
+_HEARTBEATS_MAX: Final = 1000
+#: The change of the node's state if the control plane has lost writes.
+_RESCUE: Final = {"must_rescue": True, "must_rescue_shared": True}
+
+
+class Moves(Protocol):
+    """The moves of volumes and sandboxes from and to this node."""
+
+    def update(self, move_ids: Collection[str], cancelled_ids: Collection[str]) -> None:
+        """Apply the leader's list of moves."""
+
+
+class Session:
+    """Keeps one session with the leader, and reconnects for as long as the agent runs.
+
+    Args:
+        control: Addresses of control nodes, as host:port. The leader tells the others.
+        data: The data directory, which stores the term, the cluster ID, the lease and the members.
+        sandboxes: Applies the assignments.
+        reports: The reports to send.
+        load: Returns the resources in use, the load per core, and why the node takes no new
+            sandboxes now (empty: it takes them), for heartbeats.
+        metrics: The agent's metrics.
+        credentials: Gets the cluster's credentials for image registries.
+        volumes: The volumes of this node.
+        moves: The moves from and to this node.
+    """
+
+    def __init__(
+        self,
+        control: list[str],
+        data: DataDirectory,
+        sandboxes: SandboxManager,
+        reports: ReportQueue,
+        load: Callable[[], tuple[node_pb2.ResourceAmounts, float, str]],
+        metrics: AgentMetrics,
+        credentials: Credentials,
+        volumes: Volumes,
+        moves: Moves,
+    ) -> None:
+        self._configured = list(control)
+        #: The addresses of all control nodes, as a leader has told them last.
+        self._members = [each for each in data.read_members() if _is_address(each)]
+        self._node = agent_pb2.Register()
+        self._images = ReportedImages(NodeData)
+        self._usage = ReportedUsage(sandboxes.ledger)
+        self._data = data
+        self._sandboxes = sandboxes
+        self._reports = reports
+        self._load = load
+        self._metrics = metrics
+        self._credentials = credentials
+        self._moves = moves
+        #: Tells the leader that this is a new agent process.
+        self._incarnation = secrets.token_hex(8)
+        #: Addresses to try next, the most likely leader first.
+        self._candidates = self._all_addresses()
+        self._heartbeat_interval_s = 1.0
+        self._lease = NodeLease(data, sandboxes)
+        self._rescue = Rescue(data, sandboxes, volumes)
+        #: Monotonic send times of heartbeats without an answer, by sequence number.
+        self._heartbeat_times_s: dict[int, float] = {}
+        #: Collects the first assignments of a session until they are complete; None: they are.
+        self._first_assignments: list[WantedSandbox] | None = []
+        #: Address of the leader; empty: there is no session.
+        self.connected_to = ""
+        #: Why there is no session; empty: there is one.
+        self.last_error = "no session yet"
+        #: The certificate with which the session has begun; None without TLS.
+        self._certificate: tls.Certificate | None = None
+        #: Whether a control node has said that this node was removed.
+        self.is_locked_out = False
+        #: The last error of each address since the last successful session, to log it only once.
+        self._logged_errors: dict[str, str] = {}
+
+    # ── finding the leader ──
+
+    async def run(
+        self,
+        node: agent_pb2.Register,
+        images: Callable[[], NodeData] = NodeData,
+    ) -> None:
+        """Keep a session until cancelled.
+
+        Args:
+            node: The properties of this node. If its devices change, the agent registers again.
+            images: Returns the images and snapshots on this node, always in the same order.
+        """
+        self._node = node
+        self._sandboxes.histories.on_due = self.report_images
+        self._images = ReportedImages(images)
+        await self._sandboxes.started.wait()
+        self._lease.restore()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._lease.watch())
+            await self._connect_forever()
+
+    async def _connect_forever(self) -> None:
+        attempt = 0
+        while True:
+            raise_if_cancelled()
+            address = self._candidates.pop(0) if self._candidates else ""
+            if not address:
+                self._candidates = self._all_addresses()
+                delay_s = min(
+                    common_limits.RECONNECT_MIN_S * 2 ** min(attempt, 10),
+                    common_limits.RECONNECT_MAX_S,
+                )
+                attempt += 1
+                # The jitter keeps agents from all connecting to a restarted leader at once.
+                await asyncio.sleep(delay_s * random.uniform(0.5, 1.0))  # noqa: S311
+                continue
+            was_leader = await self._connect(address)
+            attempt = 0 if was_leader else attempt
+
+    def _all_addresses(self, *first: str) -> list[str]:
+        # A dict removes duplicates and keeps the order.
+        return list(dict.fromkeys([*first, *self._members, *self._configured]))
+
+    def _remember_members(self, addresses: Iterable[str]) -> None:
+        """Store the addresses of the control nodes. Those in the flags may be gone by now."""
+        members = [each for each in addresses if _is_address(each)][:_ADDRESSES_MAX]
+        if not members or members == self._members:
+            return
+        self._members = members
+        try:
+            self._data.write_members(members)
+        except OSError as error:
+            logger.warning("cannot store the addresses of the control nodes: %s", error)
+
+    async def _connect(self, address: str) -> bool:
+        """Run a session with one control node; return whether it was the leader."""
+        channel = open_channel(address)
+        self._certificate = tls.current_certificate()
+        self.connected_to = ""
+        failure: BaseException | None = None
+        try:
+            await self._run_session(agent_pb2_grpc.AgentGatewayStub(channel), address)
+        except* (grpc.aio.AioRpcError, PrismError, TimeoutError) as group:
+            failure = first_exception(group)
+        finally:
+            await channel.close()
+        was_leader, self.connected_to = bool(self.connected_to), ""
+        self._metrics.control_session.set(0)
+        self._handle_failure(address, failure)
+        return was_leader
+
+    def _handle_failure(self, address: str, failure: BaseException | None) -> None:
+        """Log why a session ended, and try the leader next if the control node named it."""
+        leader = ""
+        text = str(failure or "the control node ended the session")
+        if isinstance(failure, grpc.aio.AioRpcError):
+            remote = from_rpc_error(failure)
+            text = remote.message or remote.reason
+            leader = remote.metadata.get("leader", "")
+            self.is_locked_out |= remote.reason == NodeLockedOutError.reason
+            if remote.reason == "UNAVAILABLE" and "Socket closed" in text and not tls.is_enabled():
+                text += "; if the cluster uses TLS, use the command of `prismctl invite agent`"
+        elif isinstance(failure, TimeoutError):
+            text = "the control node did not answer in time"
+        # A redirect to the leader is normal. Any other error is a warning the first time.
+        is_warning = not leader and self._logged_errors.get(address) != text
+        self._logged_errors[address] = text
+        self.last_error = f"{address}: {text}"
+        level = logging.WARNING if is_warning else logging.INFO
+        logger.log(level, "no session", extra={"control": address, "why": text, "leader": leader})
+        if leader and leader != address and _is_address(leader):
+            self._candidates = [leader, *(each for each in self._candidates if each != leader)]
+
+    # ── one session ──
+
+    async def _run_session(
+        self, stub: "agent_pb2_grpc.AgentGatewayAsyncStub", address: str
+    ) -> None:
+        """Register, then exchange messages until the session fails."""
+        call = stub.Session()
+        try:
+            sent_s = time.monotonic()
+            async with asyncio.timeout(WELCOME_TIMEOUT_S):
+                devices = dict(self._node.capacity.devices)
+                for message in registration_messages(self._registration()):
+                    await call.write(message)
+                first = await _read(call)
+            self._handle_welcome(first, address, sent_s)
+            self._reports.resend()
+            self._usage.restart()
+            async with asyncio.TaskGroup() as group:
+                write = _Writer(call).write
+                group.create_task(self._send_heartbeats(write, devices))
+                group.create_task(self._send_reports(write))
+                await self._read_responses(call)
+        finally:
+            call.cancel()
+            self._moves.update((), ())  # the next registration cancels them
+
+    def _registration(self) -> agent_pb2.Register:
+        images = self._images.current()
+        register = agent_pb2.Register(
+            node_id=self._data.state.node_id,
+            incarnation=self._incarnation,
+            version=__version__,
+            images=images.images,
+            originals=images.originals,
+            cluster_id=self._data.state.cluster_id,
+            term=self._sandboxes.reconciler.term,
+            sandboxes=self._sandboxes.reports(),
+        )
+        register.MergeFrom(self._node)
+        return register
+
+    def _handle_welcome(
+        self, first: agent_pb2.SessionResponse, address: str, sent_s: float
+    ) -> None:
+        """Accept the leader's welcome, which begins the session.
+
+        Args:
+            first: The first message of the control node.
+            address: Its address.
+            sent_s: Monotonic time before the registration was sent: the lease begins then.
+
+        Raises:
+            SessionRefusedError: The message is not a welcome, the leader has an old term or belongs
+                to another cluster, or its term cannot be stored.
+        """
+        if first.WhichOneof("response") != "welcome":
+            raise SessionRefusedError("the first message of the control node is not a welcome")
+        welcome = first.welcome
+        state = self._data.state
+        if state.cluster_id not in ("", welcome.cluster_id):
+            raise SessionRefusedError(
+                f"the control node belongs to cluster {welcome.cluster_id}, this node to "
+                f"{state.cluster_id}; to join another cluster, use a new --data-dir"
+            )
+        self._accept_term(welcome.term)
+        self._accept_leadership(welcome)
+        if state.cluster_id != welcome.cluster_id:
+            save_state(self._data, cluster_id=welcome.cluster_id)
+        self._heartbeat_interval_s = max(0.05, welcome.heartbeat_interval.ToNanoseconds() / 1e9)
+        self._heartbeat_times_s.clear()
+        self._first_assignments = []
+        self._lease.begin(welcome.lease.ToNanoseconds() / 1e9, sent_s)
+        self._remember_members(welcome.control_addresses)
+        self._candidates = self._all_addresses(address)
+        self.connected_to, self.last_error, self.is_locked_out = address, "", False
+        self._logged_errors.clear()
+        self._metrics.control_session.set(1)
+        logger.info("session", extra={"control": address, "term": welcome.term})
+
+    def _accept_term(self, term: int) -> None:
+        """Store the leader's term on disk, so that the agent refuses older leaders after a restart.
+
+        Raises:
+            SessionRefusedError: A higher term was seen before, or the term cannot be stored.
+        """
+        reconciler = self._sandboxes.reconciler
+        if not reconciler.accepts_term(term):
+            raise SessionRefusedError(
+                f"the control node has the old term {term}; the latest term is {reconciler.term} "
+                "or higher"
+            )
+        if term != (known := self._data.state.term):
+            # The lost members may have held some elections that the survivor does not know.
+            is_recovered = known > 0 and term - known > common_limits.RECOVERY_TERMS // 2
+            save_state(self._data, term=term, **(_RESCUE if is_recovered else {}))
+
+    def _accept_leadership(self, welcome: agent_pb2.Welcome) -> None:
+        """Notice a control plane that was put back to an older copy, without `prismd recover`.
+
+        Any other leader begins with all entries that the leaders before it have applied.
+        """
+        state = self._data.state
+        if welcome.leadership_id == state.leadership_id:
+            return
+        if welcome.start_index < state.index:
+            logger.warning("the control plane has lost writes: this node keeps what it forgot")
+            save_state(self._data, **_RESCUE)
+        # The next renewal of the lease stores both.
+        state = self._data.state
+        state.leadership_id, state.index = welcome.leadership_id, welcome.start_index
+
+    async def _read_responses(self, call: "_Call") -> None:
+        while True:
+            response = await _read(call)
+            match response.WhichOneof("response"):
+                case "assignments":
+                    self._apply_assignments(response.assignments)
+                case "heartbeat_ack":
+                    sequence = response.heartbeat_ack.sequence
+                    sent_s = self._heartbeat_times_s.pop(sequence, None)
+                    if sent_s is not None:
+                        self._lease.renew(sent_s)
+                    self._sandboxes.expiry.set_time(response.heartbeat_ack.time_ms)
+                    self._remember_members(response.heartbeat_ack.control_addresses)
+                case "report_ack":
+                    self._sandboxes.acknowledge(response.report_ack.sequence)
+                case "registry_credentials":
+                    of_cluster = response.registry_credentials
+                    self._credentials.set_logins(_logins(of_cluster.credentials))
+                    self._credentials.keep_projects(of_cluster.owners)
+                case "project_credentials":
+                    of_project = response.project_credentials
+                    self._credentials.set_logins(_logins(of_project.credentials), of_project.owner)
+                case "secret":
+                    secret = response.secret
+                    self._sandboxes.secrets.put(secret.name, secret.value, secret.header)
+                case "volumes":
+                    listed = response.volumes
+                    self._data.state.index = listed.index
+                    self._moves.update(listed.move_ids, listed.cancelled_move_ids)
+                    self._rescue.apply_volume_list(listed)
+
+    def _apply_assignments(self, batch: agent_pb2.AssignmentBatch) -> None:
+        """Pass assignments on. The first ones of a session are collected until they are complete.
+
+        The leader begins with all assignments of this node. They may need several batches, of which
+        the last one has `complete` set.
+        """
+        self._accept_term(batch.term)
+        self._data.state.index = batch.index
+        for sandbox_id, span in batch.traces.items():
+            tracing.remember(sandbox_id, span)
+        assignments = read_assignments(batch)
+        if self._first_assignments is not None:
+            self._first_assignments += assignments
+            if not batch.complete:
+                return
+            assignments, self._first_assignments = self._first_assignments, None
+            if self._data.state.must_rescue:
+                self._rescue.finish({each.sandbox_id for each in assignments})
+                # At once, because a node group could stop this node as empty.
+                self.report_images()
+        self._sandboxes.assign(batch.term, assignments, batch.complete)
+
+    async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
+        """Send heartbeats until the node has other devices, or another certificate."""
+        sequence = 0
+        while True:
+            if self._node.capacity.devices != devices:
+                raise SessionRefusedError("the devices of this node have changed")
+            # For a machine of a node group, this registration ends its first certificate.
+            if tls.current_certificate() is not self._certificate:
+                raise SessionRefusedError("this node has a new certificate")
+            sequence += 1
+            used, load_per_core, shortage = self._load()
+            # Take the time before the write: the leader's lease begins at the send time.
+            self._heartbeat_times_s[sequence] = time.monotonic()
+            if len(self._heartbeat_times_s) > _HEARTBEATS_MAX:
+                del self._heartbeat_times_s[min(self._heartbeat_times_s)]
+            urgent, due = self._sandboxes.histories.due()
+            heartbeat = agent_pb2.Heartbeat(
+                urgent_histories=urgent,
+                due_histories=due,
+                sequence=sequence,
+                used=used,
+                load_per_core=load_per_core,
+                shortage=shortage,
+                images=self._images.changes(),
+                usage=self._usage.changes(),
+            )
+            await write(agent_pb2.SessionRequest(heartbeat=heartbeat))
+            await self._images.wait_urgent(self._heartbeat_interval_s)
+
+    async def _send_reports(self, write: "_Write") -> None:
+        while True:
+            batch = await self._reports.next_batch()
+            await write(agent_pb2.SessionRequest(reports=batch))
+
+    def report_images(self) -> None:
+        """Report the images and snapshots of this node now, and not only after some seconds."""
+        self._images.report_now()
+
+
+_Call = grpc.aio.StreamStreamCall[agent_pb2.SessionRequest, agent_pb2.SessionResponse]
+_Write = Callable[[agent_pb2.SessionRequest], Awaitable[None]]
+
+
+class _Writer:
+    """Writes to a stream from several tasks: gRPC allows only one write at a time."""
+
+    def __init__(self, call: _Call) -> None:
+        self._call = call
+        self._lock = asyncio.Lock()
+
+    async def write(self, request: agent_pb2.SessionRequest) -> None:
+        async with self._lock:
+            try:
+                await self._call.write(request)
+            except asyncio.InvalidStateError:
+                # The stream has ended. Its status says why, and may name the leader.
+                raise await _why_ended(self._call) from None
+
+
+async def _read(call: _Call) -> agent_pb2.SessionResponse:
+    """Return the next message of the control node, or raise why the stream has ended."""
+    response = await call.read()
+    if not isinstance(response, agent_pb2.SessionResponse):
+        raise await _why_ended(call)
+    return response
+
+
+async def _why_ended(call: _Call) -> Exception:
+    """Return the error for a stream that has ended."""
+    code = await call.code()
+    if code is grpc.StatusCode.OK:
+        return SessionRefusedError("the control node ended the session")
+    initial, trailing = await call.initial_metadata(), await call.trailing_metadata()
+    return grpc.aio.AioRpcError(code, initial, trailing, details=await call.details())
+
+
+def _logins(
+    credentials: Iterable[agent_pb2.RegistryCredentials],
+) -> Iterator[tuple[str, str, str]]:
+    return ((each.registry, each.username, each.password) for each in credentials)
+
+
+def _is_address(text: str) -> bool:
+    try:
+        parse_address(text, "control")
+    except PrismError:
+        return False
+    return True

@@ -1,0 +1,65 @@
+"""The file in a sandbox with the authorities that its programs trust."""
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+from prism_agent.guest.files.base import Files
+from prism_agent.network.proxy.trust import CERTIFICATES, TRUST_DIRECTORY, trust_files
+from prism_contract.downloads import Mode
+from prism_contract.errors import NotServedError, PrismError
+
+#: Where systems have the certificates of public authorities.
+_SOURCES: Final = (
+    "/etc/ssl/certs/ca-certificates.crt",  # Debian, Ubuntu, Alpine, Arch
+    "/etc/pki/tls/certs/ca-bundle.crt",  # Fedora, Red Hat
+    "/etc/ssl/ca-bundle.pem",  # SUSE
+    "/etc/ssl/cert.pem",
+)
+_BYTES_MAX: Final = 4 * 1024 * 1024
+
+
+async def write_certificates(files: Files, own: bytes, chosen: str, mode: Mode) -> None:
+    """Write the file, with the authorities that programs in the sandbox trust without it.
+
+    Args:
+        files: The files of the sandbox.
+        own: The certificate to add.
+        chosen: The file that the image has chosen; empty: that of its system.
+        mode: How the downloads of the sandbox are served.
+
+    Raises:
+        PrismError: The file cannot be written.
+    """
+    for path in (chosen, *_SOURCES):
+        if public := await _read(files, path):
+            break
+    else:  # an image without certificates: those of the node are as good
+        public = await asyncio.to_thread(_read_of_node)
+    await files.make_directory(TRUST_DIRECTORY, True, 0o755)
+    for path, content in trust_files(own + public, mode).items():
+        file = await files.create(path)
+        await file.write(content)
+        await file.finish(0o755 if content.startswith(b"#!") else 0o644, None, {})
+
+
+def _read_of_node() -> bytes:
+    contents = (Path(path).read_bytes() for path in _SOURCES if Path(path).exists())
+    return next(filter(None, contents), b"")
+
+
+async def _read(files: Files, path: str) -> bytes:
+    """Return the content of a file in the sandbox; empty if there is none or it is too large."""
+    if path in ("", CERTIFICATES):
+        return b""
+    content = b""
+    try:
+        async for block in files.read(path):
+            content += block
+            if len(content) > _BYTES_MAX:
+                return b""
+    except NotServedError:
+        raise
+    except PrismError:
+        return b""
+    return content

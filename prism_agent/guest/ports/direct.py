@@ -1,0 +1,175 @@
+"""Accepts connections of gateways to ports of sandboxes, without a control node in between.
+
+A call of `ForwardPort` allows them: it has passed the checks of a control node, which ends it when
+the client's token is revoked. All connections that it has allowed end with it.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import AsyncIterator, Callable, Iterator
+from dataclasses import dataclass, field
+from typing import Final
+
+from prism_agent.guest.ports.forward import PortForward
+from prism_agent.network.copying import Side
+from prism_contract.addresses import Address
+from prism_contract.errors import PrismError, StartupError
+from prism_contract.rpc import tls
+from prism_daemon_base.direct_ports import GREETING_BYTES, greet, new_secret, prove
+
+logger = logging.getLogger(__name__)
+
+#: Time for a client to send its greeting.
+_GREETING_S: Final = 5.0
+#: Connections whose clients have not sent their greeting yet. Further ones replace the oldest, so
+#: that silent clients do not keep gateways out.
+_UNKNOWN_MAX: Final = 256
+_BACKLOG: Final = 256
+#: Idle time after which the kernel checks that the gateway still exists.
+_KEEPALIVE_S: Final = 300
+#: Time between two attempts to accept a connection when that fails, as without free descriptors.
+_RETRY_S: Final = 0.1
+
+
+@dataclass(slots=True)
+class _Permission:
+    """Allows the connections of one client to one port."""
+
+    secret: bytes
+    sandbox_id: str
+    port: int
+    connections: set[asyncio.Task[None]] = field(default_factory=set)
+
+
+class DirectPorts:
+    """Listens for gateways.
+
+    Args:
+        node: Name of this node.
+        listen: Address to listen on; with port 0 the system chooses the port.
+        host: Host at which gateways reach this node.
+        open_forward: Returns a new forward to a port of a sandbox, given by its id.
+
+    Raises:
+        StartupError: The address cannot be used.
+    """
+
+    def __init__(
+        self, node: str, listen: Address, host: str, open_forward: Callable[[str], PortForward]
+    ) -> None:
+        self.node = node
+        self._open_forward = open_forward
+        #: By the greetings of their clients.
+        self._permissions: dict[bytes, _Permission] = {}
+        #: What is left to clients for their greeting, the oldest ones first.
+        self._unknown: dict[asyncio.Timeout, None] = {}
+        family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
+        self._listener = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            self._listener.bind((listen.host, listen.port))
+            self._listener.listen(_BACKLOG)
+        except OSError as error:
+            self._listener.close()
+            raise StartupError(
+                f"--direct-port: cannot listen on {listen}: {error.strerror}"
+            ) from None
+        self._listener.setblocking(False)
+        #: Where gateways connect to.
+        self.address = str(Address(host, self._listener.getsockname()[1]))
+
+    async def run(self) -> None:
+        """Serve connections until cancelled."""
+        with self._listener:
+            async with asyncio.TaskGroup() as tasks:
+                while True:
+                    tasks.create_task(self._serve(await _accept(self._listener)))
+                    await asyncio.sleep(0)  # `_accept` does not wait while there are connections
+
+    @contextlib.contextmanager
+    def allow(self, sandbox_id: str, port: int) -> Iterator[bytes]:
+        """Allow connections to a port until the end of the block, which interrupts them.
+
+        Yields:
+            The secret that a client must know.
+        """
+        secret = new_secret()
+        permission = self._permissions[greet(secret)] = _Permission(secret, sandbox_id, port)
+        try:
+            yield secret
+        finally:
+            del self._permissions[greet(secret)]
+            for task in permission.connections:
+                task.cancel()
+
+    @contextlib.asynccontextmanager
+    async def _greeting_in_time(self) -> AsyncIterator[None]:
+        """Limit the time for a greeting, and the number of clients that have not sent theirs.
+
+        Raises:
+            TimeoutError: The time is over, or there are too many later clients.
+        """
+        if len(self._unknown) >= _UNKNOWN_MAX:
+            oldest = next(iter(self._unknown))
+            del self._unknown[oldest]
+            if not oldest.expired():
+                oldest.reschedule(asyncio.get_running_loop().time())
+        async with asyncio.timeout(_GREETING_S) as left:
+            self._unknown[left] = None
+            try:
+                yield
+            finally:
+                self._unknown.pop(left, None)
+
+    async def _serve(self, connection: socket.socket) -> None:
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(connection)
+            try:
+                async with self._greeting_in_time():
+                    client = await _accept_gateway(connection)
+                    stack.callback(client.interrupt)
+                    greeting = await client.read(GREETING_BYTES)
+            except OSError:  # also if the time is over
+                return
+            permission = self._permissions.get(greeting)
+            task = asyncio.current_task()
+            if permission is None or task is None:
+                return
+            permission.connections.add(task)
+            # The gateway asks for the reason over the control plane.
+            with contextlib.suppress(PrismError, OSError):
+                await self._connect(client, permission)
+            permission.connections.discard(task)
+
+    async def _connect(self, client: Side, permission: _Permission) -> None:
+        async with self._open_forward(permission.sandbox_id) as forward:
+            with await forward.open_connection(permission.port) as program:
+                client.transport.write(prove(permission.secret))
+                await forward.copied(client.copy(program))
+
+
+async def _accept_gateway(connection: socket.socket) -> Side:
+    """Take over the connection of a gateway.
+
+    Raises:
+        OSError: The TLS handshake has failed, or the gateway has disconnected.
+    """
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
+    certificate = tls.current_certificate()
+    return await Side.accept(connection, certificate.server if certificate else None)
+
+
+async def _accept(listener: socket.socket) -> socket.socket:
+    while True:
+        try:
+            client, _ = await asyncio.get_running_loop().sock_accept(listener)
+        except OSError as error:
+            logger.warning("cannot accept a connection to a port: %s", error.strerror)
+            await asyncio.sleep(_RETRY_S)
+        else:
+            client.setblocking(False)
+            return client

@@ -1,0 +1,327 @@
+"""The agent's connection to one supervisor."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections import deque
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from prism_agent import limits
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.protocol import Event, Message, ProtocolError, Request
+from prism_contract.errors import SandboxGoneError, WrongStateError
+
+logger = logging.getLogger(__name__)
+
+
+async def _connect(connection: socket.socket, address: str) -> None:
+    """Connect, and retry while the listener's backlog is full."""
+    async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
+        while True:
+            try:
+                connection.connect(address)
+            except BlockingIOError:
+                await asyncio.sleep(limits.RECONNECT_S)
+            else:
+                return
+
+
+class SupervisorClient:
+    """Sends requests to a supervisor, and receives its events.
+
+    Code that has taken over a sandbox's own kernel (gVisor) can speak for its supervisor. So the
+    client limits how many messages it accepts, and how many unsent requests it stores.
+
+    Args:
+        on_event: Called with each UPDATE and ERROR.
+        on_lost: Called once if an established connection breaks, but not after `close`.
+    """
+
+    def __init__(self, on_event: Callable[[Message], None], on_lost: Callable[[], None]) -> None:
+        self._on_event = on_event
+        self._on_lost = on_lost
+        self._socket: socket.socket | None = None
+        #: The version of the protocol that both sides speak, known after `connect`.
+        self.version = protocol.VERSION_MIN
+        self._hello: asyncio.Future[Message] | None = None
+        self._stdin: dict[int, asyncio.Future[int]] = {}
+        #: Ports on which programs listen, as the supervisor has last reported them.
+        self._ports: list[int] = []
+        #: Set when it answers a question for them; None: it has not been asked.
+        self._ports_answered: asyncio.Event | None = None
+        #: Packets that did not fit into the socket, oldest first, with their descriptors. At most
+        #: SUPERVISOR_UNSENT_MAX.
+        self._unsent: deque[tuple[bytes, list[int]]] = deque()
+        #: Token bucket for received messages. It is refilled only when it is empty, so a burst can
+        #: be up to twice its size.
+        self._tokens = float(limits.SUPERVISOR_MESSAGES_BURST)
+        self._refilled_s = asyncio.get_running_loop().time()
+        self._pause: asyncio.TimerHandle | None = None
+        #: An invalid message is logged only once per connection, since there may be many.
+        self._invalid_logged = False
+
+    def follow(self, earlier: "SupervisorClient") -> None:
+        """Take over the rate limit of the last connection, which a supervisor can break at will."""
+        self._refilled_s = earlier._refilled_s
+        self._tokens = earlier._tokens
+        if earlier._hello is not None:  # it has reached the supervisor
+            self._tokens = max(self._tokens, 0.0) - limits.SUPERVISOR_MESSAGES_PER_RECONNECT
+
+    async def connect(self, path: Path, on_open: Callable[[], None] = lambda: None) -> Message:
+        """Connect, and return the supervisor's HELLO.
+
+        Args:
+            path: The supervisor's socket.
+            on_open: Can send requests that must not depend on the answer.
+
+        Raises:
+            SandboxGoneError: The supervisor does not answer, or shares no version with this agent.
+        """
+        loop = asyncio.get_running_loop()
+        connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        connection.setblocking(False)
+        try:
+            # Through a descriptor, since the path may be too long for a socket address. O_NOFOLLOW,
+            # since a sandbox may have put a link to the socket of another sandbox there.
+            descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
+            try:
+                await _connect(connection, f"/proc/self/fd/{descriptor}")
+            finally:
+                os.close(descriptor)
+        except (OSError, TimeoutError) as error:
+            connection.close()
+            raise SandboxGoneError(f"the sandbox does not answer: {error}") from None
+        self._socket = connection
+        loop.add_reader(connection.fileno(), self._receive)
+        self._hello = loop.create_future()
+        self.send(Message(Request.HELLO, 0, protocol.VERSION))
+        on_open()
+        try:
+            async with asyncio.timeout(limits.START_TIMEOUT_S):
+                hello = await self._hello
+        except TimeoutError:
+            self.close()
+            raise SandboxGoneError("the sandbox's supervisor does not answer") from None
+        except asyncio.CancelledError:
+            # Otherwise `on_lost` could be called later, when the owner already has another client.
+            self.close()
+            raise
+        if not protocol.VERSION_MIN <= hello.a <= protocol.VERSION:
+            self.close()
+            text = (
+                f"the sandbox's supervisor needs protocol version {hello.a}, and this agent has "
+                f"{protocol.VERSION_MIN} to {protocol.VERSION}"
+            )
+            logger.warning("cannot talk to a supervisor", extra={"path": str(path), "error": text})
+            raise SandboxGoneError(text)
+        self.version = hello.a
+        return hello
+
+    @property
+    def connected(self) -> bool:
+        """Whether requests can be sent."""
+        return self._socket is not None
+
+    def close(self) -> None:
+        """Close the connection. The supervisor and its execs continue."""
+        connection, self._socket = self._socket, None
+        if connection is None:
+            return
+        if self._pause is not None:
+            self._pause.cancel()
+            self._pause = None
+        loop = asyncio.get_running_loop()
+        # With numbers: for a socket that it does not watch, asyncio builds a costly error message.
+        loop.remove_reader(connection.fileno())
+        loop.remove_writer(connection.fileno())
+        connection.close()
+        self._end_ports_question()
+        gone = SandboxGoneError("the sandbox ended")
+        for waiter in (self._hello, *self._stdin.values()):
+            if waiter is not None and not waiter.done():
+                waiter.set_exception(gone)
+                waiter.exception()
+        self._stdin.clear()
+        for _, descriptors in self._unsent:
+            for descriptor in descriptors:
+                os.close(descriptor)
+        self._unsent.clear()
+
+    def _lose(self) -> None:
+        if self._socket is not None:
+            self.close()
+            self._on_lost()
+
+    def send(self, message: Message, descriptors: Sequence[int] = ()) -> None:
+        """Send a request now, or as soon as the socket has space.
+
+        Raises:
+            SandboxGoneError: There is no connection, or the supervisor does not read its requests.
+                In that case the connection is closed, and the unsent requests are dropped.
+            WrongStateError: The supervisor is too old for this request. Nothing was sent.
+        """
+        if self._socket is None:
+            raise SandboxGoneError("the sandbox ended")
+        if self.version < protocol.VERSION and self.version < message.version:
+            raise WrongStateError(
+                "the sandbox was started by an older release of Prism, which cannot do this: "
+                "stop it and start it again",
+                reason="SANDBOX_TOO_OLD",
+            )
+        packet = message.encode()
+        if message.kind == Request.EXEC:
+            # Only an EXEC allows more messages. Other requests are often replies to events, so a
+            # supervisor could use them to raise its own limit.
+            self._add_tokens(limits.SUPERVISOR_MESSAGES_PER_EXEC)
+        if not self._unsent and self._try_send(packet, descriptors):
+            return
+        if self._socket is not None and len(self._unsent) >= limits.SUPERVISOR_UNSENT_MAX:
+            self._lose()
+        if self._socket is None:
+            raise SandboxGoneError("the sandbox ended")
+        self._unsent.append((packet, [os.dup(each) for each in descriptors]))
+        asyncio.get_running_loop().add_writer(self._socket, self._flush)
+
+    def _try_send(self, packet: bytes, descriptors: Sequence[int]) -> bool:
+        if self._socket is None:
+            return False
+        try:
+            if descriptors:
+                socket.send_fds(self._socket, [packet], list(descriptors))
+            else:
+                self._socket.send(packet)
+        except BlockingIOError:
+            return False
+        except OSError:
+            self._lose()
+            return False
+        return True
+
+    def _flush(self) -> None:
+        while self._unsent:
+            packet, descriptors = self._unsent[0]
+            if not self._try_send(packet, descriptors):
+                return
+            self._unsent.popleft()
+            for descriptor in descriptors:
+                os.close(descriptor)
+        if self._socket is not None:
+            asyncio.get_running_loop().remove_writer(self._socket)
+
+    def _add_tokens(self, count: float) -> None:
+        self._tokens = min(self._tokens + count, limits.SUPERVISOR_MESSAGES_BURST)
+
+    def _take_token(self, connection: socket.socket) -> bool:
+        """Take the token for one message. Without a token, pause reading and return False.
+
+        Messages then wait in the socket. No state is lost, even if a supervisor cannot send: each
+        UPDATE contains the current state of an exec.
+        """
+        if self._tokens < 1:
+            loop = asyncio.get_running_loop()
+            now_s = loop.time()
+            self._add_tokens((now_s - self._refilled_s) * limits.SUPERVISOR_MESSAGES_PER_S)
+            self._refilled_s = now_s
+            if self._tokens < 1:
+                loop.remove_reader(connection)
+                self._pause = loop.call_later(limits.SUPERVISOR_PAUSE_S, self._resume, connection)
+                return False
+        self._tokens -= 1
+        return True
+
+    def _resume(self, connection: socket.socket) -> None:
+        self._pause = None
+        asyncio.get_running_loop().add_reader(connection, self._receive)
+
+    def _receive(self) -> None:
+        for _ in range(64):
+            if self._socket is None or not self._take_token(self._socket):
+                return
+            try:
+                packet, descriptors, _, _ = socket.recv_fds(
+                    self._socket, protocol.MESSAGE_BYTES + 1, 1, socket.MSG_CMSG_CLOEXEC
+                )
+            except BlockingIOError:
+                return
+            except OSError:
+                self._lose()
+                return
+            if not packet:
+                self._lose()
+                return
+            try:
+                self._dispatch(protocol.decode_message(packet), descriptors)
+            except ProtocolError as error:
+                if not self._invalid_logged:
+                    self._invalid_logged = True
+                    logger.warning(
+                        "a supervisor sent an invalid message", extra={"error": str(error)}
+                    )
+            finally:
+                # `_dispatch` has removed a descriptor that somebody waits for. Close all others.
+                for descriptor in descriptors:
+                    os.close(descriptor)
+
+    def _dispatch(self, message: Message, descriptors: list[int]) -> None:
+        if message.kind == Event.STDIN:
+            waiter = self._stdin.pop(message.exec_number, None)
+            if waiter is not None and not waiter.done() and descriptors:
+                waiter.set_result(descriptors.pop())
+            elif waiter is not None and not waiter.done():
+                waiter.set_result(-1)
+        elif message.kind == Event.HELLO and self._hello is not None and not self._hello.done():
+            self._hello.set_result(message)
+        elif message.kind == Event.PORTS:
+            self._ports = protocol.decode_ports(message)
+            self._end_ports_question()
+        elif message.kind in (Event.UPDATE, Event.ERROR):
+            self._on_event(message)
+
+    def _end_ports_question(self) -> None:
+        if self._ports_answered is not None:
+            self._ports_answered.set()
+            self._ports_answered = None
+
+    async def find_ports(self) -> list[int]:
+        """Return the ports on which programs of the sandbox listen, lowest first.
+
+        If the supervisor does not answer soon, such as that of a paused sandbox, this returns its
+        last answer.
+        """
+        await self.answers(limits.FIND_PORTS_S)
+        return self._ports
+
+    async def answers(self, timeout_s: float) -> bool:
+        """Return whether the supervisor answers a question within this time.
+
+        Raises:
+            SandboxGoneError: The connection is closed.
+        """
+        if self._socket is None:
+            return True
+        if self._ports_answered is None:
+            self._ports_answered = asyncio.Event()
+            self.send(Message(Request.PORTS))
+        answered = self._ports_answered
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await answered.wait()
+        return answered.is_set()
+
+    async def open_stdin(self, exec_number: int) -> int:
+        """Return a descriptor that writes to an exec's stdin, or -1 if its stdin is closed.
+
+        Raises:
+            SandboxGoneError: The connection is closed.
+            TimeoutError: The supervisor does not answer.
+        """
+        waiter = self._stdin.get(exec_number)
+        # It is done without an answer if an earlier caller was cancelled. Then ask again.
+        if waiter is None or waiter.done():
+            waiter = self._stdin[exec_number] = asyncio.get_running_loop().create_future()
+            self.send(Message(Request.STDIN, exec_number))
+        async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
+            return await waiter

@@ -1,0 +1,119 @@
+"""The connection to a sandbox's supervisor. It can break and be restored while the sandbox runs."""
+
+import asyncio
+
+from prism_agent import limits
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.protocol import Message, Request
+from prism_contract.errors import SandboxGoneError
+
+
+class SupervisorLink:
+    """Holds the current client of a supervisor, and sends requests that concern the whole sandbox.
+
+    `ExecManager` sends the requests that concern a single exec.
+    """
+
+    def __init__(self) -> None:
+        #: Set once the supervisor has reported its execs and the manager has processed them.
+        self.client: SupervisorClient | None = None
+        #: The new client until then. It can send requests, but must not start execs.
+        self._pending: SupervisorClient | None = None
+        #: Set when the connection breaks, or when the supervisor may not answer any more. The
+        #: sandbox may have ended too; check its process.
+        self.disconnected = asyncio.Event()
+        #: Number of forwards started so far.
+        self._forwards = 0
+
+    @property
+    def connected(self) -> bool:
+        """Whether execs can be started."""
+        return self.client is not None
+
+    def begin_connect(self, client: SupervisorClient) -> None:
+        """Use this client from now on, but not yet to start execs."""
+        self._pending = client
+
+    def complete_connect(self, client: SupervisorClient) -> None:
+        """Allow this client to start execs."""
+        self.client, self._pending = client, None
+        self.disconnected.clear()
+
+    def mark_disconnected(self) -> None:
+        """Record that the supervisor closed the connection."""
+        self.client = self._pending = None
+        self.disconnected.set()
+
+    def close(self) -> None:
+        """Close the connection. The supervisor and its execs continue."""
+        client = self.client or self._pending
+        self.client = self._pending = None
+        if client is not None:
+            client.close()
+
+    def send(self, message: Message) -> None:
+        """Send a request, or drop it if there is no connection.
+
+        For requests that are not needed any more once the sandbox has ended.
+        """
+        client = self.client or self._pending
+        if client is not None and client.connected:
+            try:
+                client.send(message)
+            except SandboxGoneError:
+                return
+
+    def terminate(self) -> bool:
+        """Send SIGTERM to every process of the sandbox. Return False if there is no connection."""
+        if self.client is None:
+            return False
+        try:
+            self.client.send(Message(Request.TERMINATE))
+        except SandboxGoneError:
+            return False
+        return True
+
+    def add_pause(self, paused_s: float) -> None:
+        """Extend the time limits of execs by the time for which the sandbox was paused."""
+        self.send(Message(Request.PAUSED, 0, int(paused_s * 1e9)))
+
+    def set_lease(self, left_s: float) -> None:
+        """Let the supervisor kill the sandbox after this time, unless the lease is renewed before.
+
+        A sandbox with a lease is started on another node when its node is lost. The lease ensures
+        that it ends before that, even if this agent is killed and not restarted.
+
+        Args:
+            left_s: Seconds from now; 0: no lease.
+        """
+        self.send(Message(Request.LEASE, 0, int(min(left_s, protocol.LEASE_S_MAX) * 1e9)))
+
+    async def find_ports(self) -> list[int]:
+        """Return the ports on which programs of the sandbox listen; empty if nobody knows them."""
+        try:
+            return await self.client.find_ports() if self.client is not None else []
+        except SandboxGoneError:
+            return []
+
+    async def answers(self) -> bool:
+        """Return whether the supervisor answers soon; True if the connection breaks."""
+        try:
+            return self.client is None or await self.client.answers(limits.SUPERVISOR_TIMEOUT_S)
+        except SandboxGoneError:
+            return True
+
+    def next_forward_number(self) -> int:
+        """Return a number for `start_forward`. Each number is returned once."""
+        self._forwards += 1
+        return self._forwards
+
+    def start_forward(self, number: int, port: int) -> None:
+        """Let the supervisor connect the agent's socket in the shared directory to a port.
+
+        Raises:
+            SandboxGoneError: The sandbox has ended.
+        """
+        if self.client is None:
+            raise SandboxGoneError("the sandbox ended")
+        self.client.send(Message(Request.FORWARD, number, port))

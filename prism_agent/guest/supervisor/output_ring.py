@@ -1,0 +1,134 @@
+"""Ring files: the supervisor writes the output and the exit status of each exec into one."""
+
+import os
+from pathlib import Path
+
+from prism_agent import limits
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.protocol import Output, ProtocolError, RingHeader
+
+_ATTEMPTS = 1000
+#: Bounds for values in a header. Code that has taken over a sandbox's own kernel (gVisor) can write
+#: anything to the file. An offset plus the capacity must still fit into a message.
+_CAPACITY_MAX = 1 << 32
+_OFFSET_MAX = 1 << 62
+
+
+def _is_plausible(header: RingHeader) -> bool:
+    return header.capacity <= _CAPACITY_MAX and max(header.tail, header.head) <= _OFFSET_MAX
+
+
+class Ring:
+    """The ring file of one exec."""
+
+    def __init__(self, descriptor: int) -> None:
+        self._descriptor = descriptor
+
+    @classmethod
+    def create(
+        cls, path: Path, capacity: int = limits.RING_BYTES, prepared: Path | None = None
+    ) -> "Ring":
+        """Create a ring as an empty sparse file.
+
+        Args:
+            path: The new file.
+            capacity: Bytes of output that the ring can hold.
+            prepared: An unused ring to rename. On some file systems this saves a millisecond.
+        """
+        if prepared is not None:
+            os.rename(prepared, path)
+        flags = os.O_NOFOLLOW if prepared is not None else os.O_CREAT | os.O_EXCL
+        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600)
+        try:
+            os.ftruncate(descriptor, protocol.RING_HEADER_BYTES + capacity)
+        except OSError:
+            os.close(descriptor)
+            raise
+        return cls(descriptor)
+
+    @classmethod
+    def open(cls, path: Path) -> "Ring":
+        """Open a ring for reading."""
+        return cls(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+
+    def fileno(self) -> int:
+        """Return the file descriptor."""
+        return self._descriptor
+
+    def close(self) -> None:
+        """Close the file."""
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def header(self) -> RingHeader:
+        """Read the current header.
+
+        Raises:
+            ProtocolError: The file is not a valid ring, or its header stays half written.
+        """
+        for _ in range(_ATTEMPTS):
+            content = os.pread(self._descriptor, protocol.HEADER_BYTES, 0)
+            if len(content) != protocol.HEADER_BYTES:
+                raise ProtocolError("the ring file has no header")
+            header = protocol.decode_header(content)
+            if header is not None and _is_plausible(header):
+                return header
+        raise ProtocolError("the ring's header is not valid, or was never completely written")
+
+    def read(self, offset: int) -> tuple[list[Output], int]:
+        """Return complete records from `offset` on, and the offset after the last one.
+
+        If the output at `offset` was overwritten, the oldest available record comes first.
+
+        The supervisor advances the tail before it overwrites records. So if the tail is still at or
+        before `offset` after the read, the data that was read is intact.
+
+        Raises:
+            ProtocolError: The ring is not valid, or is overwritten faster than it can be read.
+        """
+        header = self.header()
+        offset = max(offset, header.tail)
+        for _ in range(_ATTEMPTS):
+            if offset >= header.head:
+                return [], offset
+            content = self._read_bytes(offset, min(header.head - offset, limits.READ_BYTES), header)
+            tail = self.header().tail
+            if tail > offset:
+                offset = tail
+                header = self.header()
+                continue
+            outputs = protocol.decode_records(content, offset)
+            if not outputs:
+                raise ProtocolError(f"the ring has no complete record at offset {offset}")
+            return outputs, outputs[-1].offset
+        raise ProtocolError("the ring is overwritten faster than it can be read")
+
+    def find_record(self, offset: int) -> int:
+        """Return where a record begins, at `offset` or soon after it.
+
+        This is the ring's tail if the output at `offset` was overwritten, or if no record is found.
+
+        Raises:
+            ProtocolError: The ring is not valid.
+        """
+        header = self.header()
+        if offset <= header.tail:
+            return header.tail
+        length = min(header.head - offset, 2 * (protocol.RECORD_BYTES + protocol.RECORD_DATA_MAX))
+        content = self._read_bytes(offset, length, header)
+        is_end = offset + length == header.head
+        found = protocol.find_record(content, header.sequence if is_end else None)
+        tail = self.header().tail
+        return tail if found is None or tail > offset else offset + found
+
+    def _read_bytes(self, offset: int, length: int, header: RingHeader) -> bytes:
+        if header.capacity == 0:
+            raise ProtocolError("the ring has a capacity of 0, but contains output")
+
+        position = offset % header.capacity
+        first = min(length, header.capacity - position)
+        content = os.pread(self._descriptor, first, protocol.RING_HEADER_BYTES + position)
+        if first < length:
+            content += os.pread(self._descriptor, length - first, protocol.RING_HEADER_BYTES)
+        return content

@@ -1,0 +1,239 @@
+"""Encodes and decodes the supervisor's messages and files. Pure.
+
+`src/protocol.h` defines them, and describes each message. This module also has all names of `wire`,
+which is generated from that file.
+"""
+
+import re
+import struct
+from dataclasses import dataclass
+from typing import Final
+
+from prism_agent.guest.supervisor import wire
+from prism_agent.guest.supervisor.wire import *  # noqa: F403
+from prism_agent.guest.supervisor.wire import MAGIC, Reason, Request, State
+
+LEASE_S_MAX: Final = wire.LEASE_NS_MAX / 1e9
+#: Most records decoded in one call. A program that writes single bytes creates a record for each,
+#: and must not block the event loop for long.
+RECORDS_MAX: Final = 4096
+#: Most output in one record.
+RECORD_DATA_MAX: Final = wire.READ_BYTES
+#: Window of an exec without readers: it never waits, and new output overwrites the oldest.
+OVERWRITE: Final = wire.WINDOW_OVERWRITE
+MESSAGE_BYTES: Final = wire.MESSAGE.size
+RECORD_BYTES: Final = wire.RECORD_HEADER.size
+HEADER_BYTES: Final = wire.RING_HEADER.size
+
+_PORTS: Final = struct.Struct(f"={wire.PORTS_MAX}H")
+#: The length and the stream of a record. A lookahead, because false ones can overlap true ones.
+_RECORD_BEGIN: Final = re.compile(rb"(?=..[\x00\x01]\x00[\x01\x02]\x00\x00\x00)", re.DOTALL)
+_STREAMS: Final = frozenset(map(int, wire.Stream))
+_REASONS: Final = {int(each): each for each in Reason}
+
+
+def exec_terminal(rows: int, columns: int) -> int:
+    """Return the flags of `Request.EXEC` for a terminal of this size."""
+    return wire.EXEC_TERMINAL | rows << wire.EXEC_ROWS_SHIFT | columns << wire.EXEC_COLUMNS_SHIFT
+
+
+class ProtocolError(Exception):
+    """A message or a file of the supervisor is not valid."""
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """One message in either direction. The meaning of `a` and `b` depends on the kind."""
+
+    kind: int
+    exec_number: int = 0
+    a: int = 0
+    b: int = 0
+
+    def encode(self) -> bytes:
+        """Return the packet."""
+        return wire.MESSAGE.pack(MAGIC, self.kind, self.exec_number, self.a, self.b)
+
+    @property
+    def version(self) -> int:
+        """The first version of the protocol that has this request, with all its flags."""
+        versions = [wire.REQUEST_SINCE.get(self.kind, 1)]
+        if self.kind == Request.EXEC:
+            versions += (since for flag, since in wire.EXEC_FLAG_SINCE.items() if self.b & flag)
+        return max(versions)
+
+
+def decode_ports(message: Message) -> list[int]:
+    """Return the ports in an `Event.PORTS`."""
+    return [port for port in _PORTS.unpack(message.encode()[-_PORTS.size :]) if port]
+
+
+def decode_message(packet: bytes) -> Message:
+    """Decode a packet.
+
+    Raises:
+        ProtocolError: The packet is not a valid message.
+    """
+    if len(packet) != MESSAGE_BYTES:
+        raise ProtocolError(f"packet has {len(packet)} bytes instead of {MESSAGE_BYTES}")
+    magic, kind, exec_number, a, b = wire.MESSAGE.unpack(packet)
+    if magic != MAGIC:
+        raise ProtocolError(f"packet begins with {magic:#x} instead of {MAGIC:#x}")
+    return Message(kind, exec_number, a, b)
+
+
+def decode_state(number: int) -> State:
+    """Decode the state of an exec from field `b` of an UPDATE.
+
+    Raises:
+        ProtocolError: The state is unknown.
+    """
+    try:
+        return State(number % (1 << wire.UPDATE_PIPES_SHIFT))
+    except ValueError as problem:
+        raise ProtocolError(str(problem)) from None
+
+
+def decode_open_pipes(number: int) -> int:
+    """Decode the number of open output pipes from field `b` of an UPDATE."""
+    return number >> wire.UPDATE_PIPES_SHIFT
+
+
+def encode_spec(directory: str, argv: list[str], env: dict[str, str], user: str = "") -> bytes:
+    """Return the content of a spec, the file that tells the supervisor what to run.
+
+    Args:
+        directory: The working directory.
+        argv: The command.
+        env: The environment.
+        user: The user, for an exec with the flag `EXEC_USER`.
+    """
+    strings = [directory, *argv, *(f"{key}={value}" for key, value in env.items())]
+    if user:
+        strings.insert(0, user)
+    body = b"".join(text.encode("utf-8", "surrogateescape") + b"\0" for text in strings)
+    return wire.SPEC_HEADER.pack(MAGIC, len(argv), len(env), len(body)) + body
+
+
+@dataclass(frozen=True, slots=True)
+class RingHeader:
+    """Header of a ring file: the state of an exec, and which output the ring holds.
+
+    `head`, `tail` and `drained_head` are logical offsets, as in `src/protocol.h`.
+    """
+
+    state: State
+    capacity: int
+    head: int
+    tail: int
+    sequence: int
+    drained_head: int
+    start_s: float
+    exit_s: float
+    exit_code: int
+    signal: int
+    reason: Reason
+    error: int
+    killed: bool
+    waits_for_space: bool = False
+    pid: int = 0
+
+
+def decode_header(content: bytes) -> RingHeader | None:
+    """Decode a ring header. Return None if it was being written; then read it again.
+
+    Raises:
+        ProtocolError: The content is not a valid header.
+    """
+    found = wire.RingHeaderFields(*wire.RING_HEADER.unpack(content))
+    if found.begin != found.end:
+        return None
+    if found.magic == 0:
+        return RingHeader(State.NEW, 0, 0, 0, 0, 0, 0, 0, 0, 0, Reason.NONE, 0, False)
+    # A newer supervisor may know more reasons. The exit status is still true.
+    reason = _REASONS.get(found.reason, Reason.NONE)
+    try:
+        return RingHeader(
+            State(found.state), found.capacity, found.head, found.tail, found.sequence,
+            found.drained_head, found.start_ns / 1e9, found.exit_ns / 1e9, found.exit_code,
+            found.signal, reason, found.error, bool(found.killed), bool(found.waits_for_space),
+            found.pid,
+        )  # fmt: skip
+    except ValueError as problem:
+        raise ProtocolError(str(problem)) from None
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    """One record of output.
+
+    Attributes:
+        stream: 1 for stdout, 2 for stderr.
+        sequence: Bytes of output up to the end of this record.
+        data: A view of the buffer that was read. This saves a copy, which matters at 200 MB/s.
+        offset: Logical offset of the next record.
+    """
+
+    stream: int
+    sequence: int
+    time_s: float
+    data: memoryview
+    offset: int
+
+
+def decode_records(content: bytes, offset: int) -> list[Output]:
+    """Decode the complete records at the beginning of `content`.
+
+    Returns at most `RECORDS_MAX` records. To get more, call again from the last record's `offset`.
+
+    Args:
+        content: Bytes from the ring.
+        offset: Logical offset of `content` in the ring. A record must begin there.
+
+    Raises:
+        ProtocolError: A record is not valid.
+    """
+    outputs: list[Output] = []
+    view = memoryview(content)
+    at = 0
+    while len(outputs) < RECORDS_MAX and at + RECORD_BYTES <= len(content):
+        length, stream, sequence, time_ns = wire.RECORD_HEADER.unpack_from(content, at)
+        end = at + RECORD_BYTES + length
+        if end > len(content):
+            break
+        if stream not in _STREAMS:
+            raise ProtocolError(f"a record belongs to the unknown stream {stream}")
+        data = view[at + RECORD_BYTES : end]
+        outputs.append(Output(stream, sequence, time_ns / 1e9, data, offset + end))
+        at = end
+    return outputs
+
+
+def find_record(content: bytes, sequence: int | None) -> int | None:
+    """Return where the first record begins in bytes from the middle of a ring; None if none does.
+
+    The bytes of a program's output can look like a record. So another record must follow, with the
+    sequence number that fits.
+
+    Args:
+        content: Bytes from the ring. They should have space for two records.
+        sequence: The sequence number of the last record, if `content` reaches to the ring's end.
+    """
+    for found in _RECORD_BEGIN.finditer(content):
+        at = found.start()
+        if at + RECORD_BYTES > len(content):
+            return None
+        length, _, own_sequence, _ = wire.RECORD_HEADER.unpack_from(content, at)
+        end = at + RECORD_BYTES + length
+        if not 0 < length <= RECORD_DATA_MAX or end > len(content):
+            continue
+        if end == len(content):
+            if own_sequence == sequence:
+                return at
+        elif end + RECORD_BYTES <= len(content):
+            next_length, next_stream, next_sequence, _ = wire.RECORD_HEADER.unpack_from(
+                content, end
+            )
+            if next_stream in _STREAMS and next_sequence == own_sequence + next_length:
+                return at
+    return None

@@ -1,1 +1,0 @@
-"""The session with the leader: the agent registers, gets assignments, and sends reports."""

@@ -1,0 +1,137 @@
+"""The layers of a recording's image. They can come from users, by an import.
+
+A layer is a tar archive. Its first file, `answers.json`, lists the keys and the heads of some
+answers. A file with the body of each follows, in this order. So the position of each body follows
+from the list, and a node reads only the chunks that it needs.
+"""
+
+import tarfile
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from prism_agent.data.chunks.blob import Blob
+from prism_agent.data.chunks.fetcher import Fetcher
+from prism_agent.network.proxy.link import Head
+from prism_contract.errors import WrongStateError
+
+#: Size of the lists of all layers of a recording, which are in memory: about 50,000 answers.
+LISTS_BYTES_MAX: Final = 32 * 1024 * 1024
+#: More than the JSON of any head that is stored. Decoded, it takes up to 14 times as much memory.
+_HEAD_BYTES_MAX: Final = 128 * 1024
+_Key = Annotated[str, msgspec.Meta(min_length=64, max_length=64)]
+_LIST: Final = "answers.json"
+_BLOCK: Final = tarfile.BLOCKSIZE
+#: Missing chunks that are fetched with one request.
+_AHEAD_CHUNKS: Final = 32
+
+
+class NoRecordingError(WrongStateError):
+    """An image is no recording."""
+
+
+class Item(NamedTuple):
+    """An answer for a new layer. `size` is that of its body."""
+
+    key: str
+    head_json: bytes
+    size: int
+    read: Callable[[], Iterable[bytes]]
+
+
+class Recorded(NamedTuple):
+    """An answer in a layer, and the size and the position of its body."""
+
+    head_json: bytes
+    size: int
+    blob_id: str
+    position: int
+
+    @property
+    def head(self) -> Head:
+        """Its head."""
+        return msgspec.json.decode(self.head_json, type=Head)
+
+
+class Listing(NamedTuple):
+    """The answers of a layer by their keys, and the size of their list."""
+
+    answers: dict[str, Recorded]
+    size_bytes: int
+
+
+def encode_list(items: Sequence[Item]) -> bytes:
+    """Return the content of `answers.json`."""
+    return msgspec.json.encode([(each.key, msgspec.Raw(each.head_json)) for each in items])
+
+
+def write_layer(items: Sequence[Item]) -> Generator[bytes, None, None]:
+    """Yield the archive with some answers."""
+    listed = encode_list(items)
+    yield from _file(_LIST, len(listed), [listed])
+    for number, each in enumerate(items):
+        yield from _file(f"body-{number}", each.size, each.read())
+    yield bytes(2 * _BLOCK)
+
+
+def _file(name: str, size: int, parts: Iterable[bytes]) -> Iterator[bytes]:
+    info = tarfile.TarInfo(name)
+    info.size = size
+    yield info.tobuf(tarfile.GNU_FORMAT)
+    yield from parts
+    if size % _BLOCK:
+        yield bytes(-size % _BLOCK)
+
+
+def read_list(
+    blob_id: str, read: Callable[[int, int], bytes], size_bytes: int, list_bytes_max: int
+) -> Listing:
+    """Return the answers in a layer.
+
+    Args:
+        blob_id: Its blob.
+        read: Returns a part of its archive, by the position and the size.
+        size_bytes: Size of the archive.
+        list_bytes_max: The most that its list may have.
+
+    Raises:
+        NoRecordingError: It is no layer of a recording.
+    """
+    try:
+        info = tarfile.TarInfo.frombuf(read(0, min(_BLOCK, size_bytes)), "utf-8", "replace")
+        if info.name != _LIST or not 0 < info.size <= min(list_bytes_max, size_bytes - _BLOCK):
+            raise _damaged()
+        listed = msgspec.json.decode(read(_BLOCK, info.size), type=list[tuple[_Key, msgspec.Raw]])
+        answers, end = {}, _BLOCK + info.size
+        for key, text in listed:
+            if len(text) > _HEAD_BYTES_MAX:
+                raise _damaged()
+            head = msgspec.json.decode(text, type=Head)
+            position = end + -end % _BLOCK + _BLOCK
+            end = position + head.size
+            if head.size < 0 or end > size_bytes or not 200 <= head.status < 600:
+                raise _damaged()
+            answers[key] = Recorded(bytes(text), head.size, blob_id, position)
+    except (tarfile.TarError, ValueError, RecursionError):
+        raise _damaged() from None
+    return Listing(answers, info.size)
+
+
+def _damaged() -> NoRecordingError:
+    return NoRecordingError(
+        "its data is no recording: import a file of `prismctl recording export`"
+    )
+
+
+def read_part(fetcher: Fetcher, blob: Blob, start: int, size: int) -> Iterator[bytes]:
+    """Yield a part of a layer, and get missing chunks from other nodes. Blocking.
+
+    Raises:
+        DataUnavailableError: No node has one of them.
+    """
+    places = list(blob.index.in_stream(start, size))
+    for i, (number, offset, taken) in enumerate(places):
+        while (data := blob.read(number)) is None:
+            fetcher.fetch(blob, [each[0] for each in places[i : i + _AHEAD_CHUNKS]])
+        yield data[offset : offset + taken]

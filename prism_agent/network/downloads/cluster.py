@@ -1,0 +1,111 @@
+"""The calls to the leader and to other nodes, for downloads."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from typing import Final
+
+import grpc.aio
+from prism.agent.v1 import downloads_pb2 as pb
+from prism.agent.v1 import downloads_pb2_grpc as stubs
+
+from prism_agent.network.downloads.store import AnswerFailedError
+from prism_contract.errors import NodeUnreachableError
+from prism_contract.rpc import tls
+from prism_contract.rpc.channels import open_channel
+from prism_contract.rpc.status import from_rpc_error
+from prism_contract.rpc.tls import PeerRole
+
+#: A program waits for this call. Without an answer, the node downloads the file itself.
+_FIND_S: Final = 3.0
+#: Longer than the leader waits.
+_SETTLE_S: Final = 25.0
+#: Other nodes may be saving the same recording first.
+_SAVE_S: Final = 900.0
+#: Channels that are kept. A call on one that is closed fails, and is made again.
+_CHANNELS_MAX: Final = 256
+
+
+class Cluster:
+    """Calls the leader and other nodes.
+
+    Args:
+        node_id: Id of this node.
+        control: Returns the address of the leader; empty: there is no session now.
+    """
+
+    def __init__(self, node_id: str, control: Callable[[], str]) -> None:
+        self._node_id = node_id
+        self._control = control
+        #: The most recently used last.
+        self._channels: dict[tuple[object, ...], grpc.aio.Channel] = {}
+
+    async def find(
+        self, sandbox_id: str, key: str = "", ticket: str = "", failed_ticket: str = ""
+    ) -> pb.FindAnswerResponse:
+        """Call FindAnswer. Raises a PrismError."""
+        request = pb.FindAnswerRequest(
+            node_id=self._node_id, sandbox_id=sandbox_id, key=key, ticket=ticket,
+            failed_ticket=failed_ticket,
+        )  # fmt: skip
+        try:
+            return await (await self._leader()).FindAnswer(request, timeout=_FIND_S)
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error) from None
+
+    async def settle(self, sandbox_id: str) -> pb.FindAnswerResponse:
+        """Call FindAnswer, with `settle`. Raises a PrismError."""
+        request = pb.FindAnswerRequest(node_id=self._node_id, sandbox_id=sandbox_id, settle=True)
+        try:
+            return await (await self._leader()).FindAnswer(request, timeout=_SETTLE_S)
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error) from None
+
+    async def save(self, sandbox_id: str) -> Sequence[pb.RecordingVersion]:
+        """Call SaveRecording. Raises a PrismError."""
+        request = pb.SaveRecordingRequest(node_id=self._node_id, sandbox_id=sandbox_id)
+        try:
+            return (await (await self._leader()).SaveRecording(request, timeout=_SAVE_S)).versions
+        except grpc.aio.AioRpcError as error:
+            raise from_rpc_error(error) from None
+
+    async def read(
+        self, found: pb.FindAnswerResponse, silence_s: float
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the messages of ReadAnswer. Raises an AnswerFailedError."""
+        source = found.source
+        name = source.name if source.is_certified else ""
+        stub: stubs.AnswerServiceAsyncStub
+        stub = stubs.AnswerServiceStub(await self._channel(source.address, PeerRole.AGENT, name))
+        call = stub.ReadAnswer(pb.ReadAnswerRequest(ticket=found.ticket))
+        try:
+            while True:
+                async with asyncio.timeout(silence_s):
+                    response = await call.read()
+                if not isinstance(response, pb.ReadAnswerResponse):
+                    return
+                yield response.data
+        except (grpc.aio.AioRpcError, TimeoutError):
+            raise AnswerFailedError from None
+        finally:
+            call.cancel()
+
+    async def _leader(self) -> "stubs.DownloadServiceAsyncStub":
+        if not (address := self._control()):
+            raise NodeUnreachableError("this node has no session with the control plane")
+        return stubs.DownloadServiceStub(await self._channel(address, PeerRole.CONTROL, ""))
+
+    async def _channel(self, address: str, role: PeerRole, node: str) -> grpc.aio.Channel:
+        key = (address, role, node, id(tls.current_certificate()))
+        known = self._channels.pop(key, None)
+        # It would wait before it connects again, although the other side may be back.
+        is_broken = known and known.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        channel = known if known and not is_broken else open_channel(address, role, node=node)
+        self._channels[key] = channel
+        if len(self._channels) > _CHANNELS_MAX:
+            await self._channels.pop(next(iter(self._channels))).close()
+        return channel
+
+    async def close(self) -> None:
+        """End all calls."""
+        while self._channels:
+            await self._channels.popitem()[1].close()

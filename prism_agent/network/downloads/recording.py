@@ -1,0 +1,263 @@
+"""A recording on this node: its versions, and the answers that no version has yet."""
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Final, TypeAlias
+
+import msgspec
+from prism.agent.v1 import downloads_pb2 as pb
+from prism.image.v1 import image_pb2
+
+from prism_agent.data.images.image import Image, OwnedName
+from prism_agent.data.images.manifests import add_layer, config_of_rootfs, parse_config
+from prism_agent.data.images.records import Layer
+from prism_agent.data.images.store import ImageStore
+from prism_agent.network.downloads import archive
+from prism_agent.network.downloads.archive import Item, Listing, NoRecordingError, Recorded
+from prism_agent.network.downloads.store import Answer, AnswerFailedError, AnswerStore
+from prism_contract.errors import QuotaExceededError, WrongStateError
+from prism_contract.image_names import split_owner
+from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
+
+#: Gets the image of a version from other nodes. Its data may come later.
+FetchVersion: TypeAlias = Callable[[pb.RecordingVersion], Awaitable[Image]]
+
+#: From this number of layers on, a new layer also takes the answers of the small ones below it.
+_LAYERS_MAX: Final = 16
+#: The lists of a project's other recordings on this node, from which on no further one is read.
+_OTHERS_BYTES_MAX: Final = 4 * archive.LISTS_BYTES_MAX
+#: Data that a thread reads at a time.
+_STEP_BYTES: Final = 1024 * 1024
+
+
+class Recording:
+    """The answers of one recording. Of two with the same key, the one that was saved first counts.
+
+    Args:
+        images: Stores the versions.
+        answers: Stores the answers until they are saved.
+        fetch: Gets versions from other nodes.
+        of_project: Returns the recordings of its project on this node.
+    """
+
+    def __init__(
+        self,
+        images: ImageStore,
+        answers: AnswerStore,
+        fetch: FetchVersion,
+        of_project: Callable[[], Iterable["Recording"]],
+    ) -> None:
+        self._of_project = of_project
+        self._images = images
+        self._answers = answers
+        self._fetch = fetch
+        #: The images of the versions; None: the leader has not named them yet.
+        self.versions: list[Image] | None = None
+        #: Whether it has more answers, on nodes that are lost.
+        self.is_incomplete = False
+        #: By the ids of the blobs of their layers, the oldest first.
+        self._listings: dict[str, Listing] = {}
+        #: The size of their lists, or of those that are being read.
+        self.listed_bytes = 0
+        #: The last versions that were no recording. Each request would let the node read them
+        #: again.
+        self._damaged: tuple[list[str], str] | None = None
+        #: By their keys. This object holds them.
+        self.unsaved: dict[str, Answer] = {}
+        #: The gaps that the versions list, and those that they do not list yet.
+        self._gaps: set[Gap] = set()
+        self.unsaved_gaps: set[Gap] = set()
+        #: Held while the versions change, or are extended.
+        self._lock = asyncio.Lock()
+
+    def find(self, key: str) -> Recorded | None:
+        """Return an answer that a version has."""
+        found = (listing.answers.get(key) for listing in self._listings.values())
+        return next(filter(None, found), None)
+
+    def add(self, answer: Answer) -> None:
+        """Keep a complete answer until a version has it."""
+        if answer.label.key in self.unsaved or self.find(answer.label.key):
+            self._answers.drop(answer)
+        else:
+            self._answers.take(answer)
+            self.unsaved[answer.label.key] = answer
+
+    def add_gap(self, gap: Gap) -> Gap | None:
+        """Keep a gap until a version lists it. Return it as it is kept; None if it is not new."""
+        gap, count = gap.cleaned(), len(self._gaps) + len(self.unsaved_gaps)
+        if count >= GAPS_MAX // 2:  # one host that fails must not hide the others
+            gap = Gap(gap.text)
+        if count >= GAPS_MAX or gap in self._gaps or gap in self.unsaved_gaps:
+            return None
+        self.unsaved_gaps.add(gap)
+        return gap
+
+    def _still_open(self, gaps: set[Gap]) -> set[Gap]:
+        """Return the gaps for which no answer has come since, as many as a version can list."""
+        found = (it for it in gaps if it.key not in self.unsaved and not self.find(it.key))
+        return set(sorted(found, key=lambda it: (it.key, it.text))[:GAPS_MAX])
+
+    def give_up(self, keys: Sequence[str]) -> None:
+        """Remove some unsaved answers."""
+        for answer in map(self.unsaved.pop, keys):
+            self._answers.drop(answer)
+            self._answers.release(answer)
+
+    async def read(self, recorded: Recorded, start: int, end: int) -> AsyncGenerator[bytes, None]:
+        """Yield a part of a body. Raises a PrismError or an OSError if it cannot be read."""
+        end = recorded.size if end < 0 else min(end, recorded.size)
+        with self._images.cache.holding() as hold:
+            hold(recorded.blob_id)
+            for position in range(start, end, _STEP_BYTES):
+                step = self._read(recorded, position, min(position + _STEP_BYTES, end))
+                parts: list[bytes] = await self._images.loader.run(list, step)
+                for data in parts:
+                    yield data
+
+    def _read(self, recorded: Recorded, start: int, end: int) -> Iterator[bytes]:
+        fetcher = self._images.fetcher
+        blob = fetcher.open(recorded.blob_id)
+        yield from archive.read_part(fetcher, blob, recorded.position + start, end - start)
+
+    async def load(self, versions: Sequence[pb.RecordingVersion]) -> None:
+        """Use the versions that the leader has named.
+
+        Raises:
+            PrismError: One cannot be fetched or read.
+        """
+        if not self._has(versions):
+            async with self._lock:
+                await self._load(versions)
+
+    def _has(self, versions: Sequence[pb.RecordingVersion]) -> bool:
+        wanted = [each.digest for each in versions]
+        return self.versions is not None and [each.digest for each in self.versions] == wanted
+
+    async def _load(self, versions: Sequence[pb.RecordingVersion]) -> None:
+        if self._has(versions):
+            return
+        digests = [each.digest for each in versions]
+        if self._damaged is not None and self._damaged[0] == digests:
+            raise NoRecordingError(self._damaged[1])
+        try:
+            self.versions, self._listings, self._gaps = await self._read_lists(versions)
+        except NoRecordingError as error:
+            self._damaged = digests, error.message
+            raise
+        finally:
+            self.listed_bytes = _size_of(self._listings)
+        self.give_up([key for key in self.unsaved if self.find(key)])
+        self.unsaved_gaps -= self._gaps
+
+    async def _read_lists(
+        self, versions: Sequence[pb.RecordingVersion]
+    ) -> tuple[list[Image], dict[str, Listing], set[Gap]]:
+        images, listings, gaps = [], dict[str, Listing](), set[Gap]()
+        for version in versions:
+            owner = split_owner(version.reference)[0]
+            image = self._images.load(version.digest, owner) or await self._fetch(version)
+            if image.content_digest != version.content_digest:
+                raise WrongStateError("another node has sent other data than the catalogue names")
+            images.append(image)
+            with self._images.keep(image):
+                gaps.update(read_gaps(self._images.read_config(image)))
+                for layer in self._images.record(image).layers:
+                    left = archive.LISTS_BYTES_MAX - _size_of(listings)
+                    if (listing := self._listings.get(layer.blob)) is None:
+                        self._check_room()
+                        listing = await self._images.loader.run(self._list, layer.blob, left)
+                        self._check_room()  # others may have been read meanwhile
+                    listings[layer.blob] = listing
+                    self.listed_bytes = max(self.listed_bytes, _size_of(listings))
+        return images, listings, gaps
+
+    def _check_room(self) -> None:
+        if sum(it.listed_bytes for it in self._of_project() if it is not self) >= _OTHERS_BYTES_MAX:
+            raise QuotaExceededError(
+                "the project uses too many large recordings on this node: use fewer at a time"
+            )
+
+    def _list(self, blob_id: str, bytes_max: int) -> Listing:
+        fetcher = self._images.fetcher
+        blob = fetcher.open(blob_id)
+
+        def read(start: int, size: int) -> bytes:
+            return b"".join(archive.read_part(fetcher, blob, start, size))
+
+        return archive.read_list(blob_id, read, blob.index.content_bytes, bytes_max)
+
+    async def extend(self, request: pb.ExtendRecordingRequest) -> image_pb2.Image | None:
+        """Store a version with all answers and gaps; return None if the only base has them.
+
+        Raises:
+            PrismError: It cannot be stored.
+        """
+        async with self._lock:
+            await self._load(request.bases)
+            self.give_up([key for key, each in self.unsaved.items() if each.has_failed])
+            gaps = self._still_open(self._gaps | self.unsaved_gaps)
+            self.unsaved_gaps &= gaps
+            if len(request.bases) == 1 and not self.unsaved and not self.unsaved_gaps:
+                return None
+            name, store = OwnedName.parse(request.reference), self._images
+            async with store.begin(name, request.size_bytes_max) as transfer:
+                layers: list[Layer] = []
+                if self.versions:
+                    record = store.record(self.versions[0])
+                    transfer.borrow(record)
+                    layers += record.layers
+                items = self._take_items(layers)
+                transfer.sizes.update((each.blob, each.size_bytes) for each in layers)
+                try:
+                    if items or not layers:
+                        write = partial(archive.write_layer, items)
+                        layers.append(await store.transfers.store(transfer, write))
+                except AnswerFailedError:
+                    raise WrongStateError("an answer was damaged on the disk") from None
+                config = config_of_rootfs(layers[0].digest)
+                for each in layers[1:]:
+                    config = add_layer(config, each.digest)
+                text = json.dumps(config | {FIELD: sorted(gaps)})
+                stored = await store.save(transfer, parse_config(str(name), text.encode()), layers)
+        return image_pb2.Image(
+            digest=stored.image.digest,
+            content_digest=stored.content_digest,
+            size_bytes=stored.size_bytes,
+            config_json=text,
+        )
+
+    def _take_items(self, layers: list[Layer]) -> list[Item]:
+        """Return the answers for a layer above some others, and remove those that it replaces."""
+        items = {
+            key: Item(
+                key,
+                msgspec.json.encode(each.head),
+                each.size_bytes,
+                partial(each.read_stored, 0, each.size_bytes),
+            )
+            for key, each in self.unsaved.items()
+            if each.head is not None
+        }
+        if len(layers) >= _LAYERS_MAX:
+            # Each answer is written again only when the size of its layer grows by half.
+            size_bytes = layers.pop().size_bytes
+            while layers and (len(layers) >= _LAYERS_MAX or layers[-1].size_bytes < 2 * size_bytes):
+                size_bytes += layers.pop().size_bytes
+        kept = {each.blob for each in layers}
+        for blob_id, listing in self._listings.items():
+            for key, each in () if blob_id in kept else listing.answers.items():
+                if self.find(key) is each:
+                    read = partial(self._read, each, 0, each.size)
+                    items[key] = Item(key, each.head_json, each.size, read)
+        found = list(items.values())
+        listed_bytes = sum(self._listings[each].size_bytes for each in kept)
+        if listed_bytes + len(archive.encode_list(found)) > archive.LISTS_BYTES_MAX:
+            raise QuotaExceededError("it has too many answers: use several recordings")
+        return found
+
+
+def _size_of(listings: dict[str, Listing]) -> int:
+    return sum(each.size_bytes for each in listings.values())

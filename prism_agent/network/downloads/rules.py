@@ -1,0 +1,161 @@
+"""Decides which answers are stored, and for how long they are used. hishel knows RFC 9111."""
+
+import base64
+import re
+import uuid
+from collections.abc import Iterable
+from typing import Any, Final
+from urllib.parse import quote, quote_plus
+
+import hishel
+import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
+
+from prism_agent.network.proxy.headers import Headers
+from prism_agent.network.proxy.link import Head, Lookup
+
+_OPTIONS: Final[hishel.CacheOptions] = {"shared": True}
+#: The store has found the answer by its key, so hishel need not compare URLs.
+_URL: Final = "/"
+#: Size of the headers of an answer, at most. They stay in memory.
+_HEAD_BYTES_MAX: Final = 16 * 1024
+#: Length of an IP address as a text, at most.
+_ADDRESS_MAX: Final = 45
+#: An answer with none of these could never be used again.
+_CACHE_HEADERS: Final = ("cache-control", "expires", "etag", "last-modified")
+#: These statuses, and all from 500 on, say "not now" or "not you". A recording would keep them
+#: for ever.
+_PASSING: Final = frozenset({206, 304, 401, 403, 407, 408, 425, 429})
+#: Shorter secrets are in most large files by chance.
+_SECRET_BYTES_MIN: Final = 8
+_ESCAPE: Final = re.compile("%..")
+#: The errors with which hishel meets dates and numbers that no server should send.
+_MALFORMED: Final = (ValueError, ArithmeticError, LookupError)
+
+
+def key_of(host: str, port: int, lookup: Lookup) -> str:
+    """Return the digest of all that a host gets. Recordings have it, so it must never change."""
+    parts = (host, port, lookup.method, lookup.target, lookup.headers, lookup.body)
+    return blake3(msgspec.msgpack.encode(parts)).hexdigest()
+
+
+def for_cache(head: Head) -> Head | None:
+    """Return a head as the cache keeps it; None if a shared cache must not."""
+    if not _is_small(head) or not any(map(head.get, _CACHE_HEADERS)) or head.status >= 500:
+        return None
+    # An answer with a cookie is for one client, unless its host says otherwise.
+    if head.get("set-cookie") and "public" not in head.get("cache-control").lower():
+        return None
+    try:
+        miss = hishel.CacheMiss(options=_OPTIONS, request=_request(None))
+        state = miss.next(_response(head))
+    except _MALFORMED:
+        return None
+    if not isinstance(state, hishel.StoreAndUse) or "*" in state.response.headers.get("vary", ""):
+        return None
+    return _with_headers(head, state.response.headers)
+
+
+def for_recording(head: Head) -> Head | None:
+    """Return a head as a recording keeps it; None if the request should be tried again."""
+    if head.status in _PASSING or head.status >= 500 or not _is_small(head):
+        return None
+    if head.get("content-type").startswith("text/event-stream"):  # it may have no end
+        return None
+    return _with_headers(head, _response(head).headers)
+
+
+def is_possible(head: Head) -> bool:
+    """Return whether an honest node could have stored a head."""
+    return 200 <= head.status < 500 and len(head.address) <= _ADDRESS_MAX and _is_small(head)
+
+
+def is_fresh(head: Head, age_s_max: int | None) -> bool:
+    """Return whether an answer in the cache may be used without a request to its host."""
+    # From this header hishel would guess a lifetime of up to a week, for each file on its own. A
+    # program would then get an index and packages that do not belong together.
+    stated = replace(head, headers=[each for each in head.headers if each[0] != "last-modified"])
+    return isinstance(_look_at(stated, age_s_max), hishel.FromCache)
+
+
+def conditions(head: Head) -> Headers:
+    """Return the headers with which a host is asked whether an answer is still right."""
+    validators = {b"if-none-match": "etag", b"if-modified-since": "last-modified"}
+    found = ((name, head.get(source)) for name, source in validators.items())
+    return [(name, value.encode("latin-1")) for name, value in found if value]
+
+
+def confirmed(head: Head, confirmation: Head) -> Head | None:
+    """Return a head with the headers of a 304; None if that is about another answer."""
+    request = _request(None)
+    state = hishel.NeedRevalidation(_OPTIONS, request, request, [_entry(head)])
+    try:
+        result = state.next(_response(confirmation))
+    except _MALFORMED:
+        return None
+    if not isinstance(result, hishel.NeedToBeUpdated):
+        return None
+    return for_cache(_with_headers(head, result.updating_entries[0].response.headers))
+
+
+def _look_at(head: Head, age_s_max: int | None) -> Any:
+    try:
+        return hishel.IdleClient(_OPTIONS).next(_request(age_s_max), [_entry(head)])
+    except _MALFORMED:
+        return None
+
+
+def _is_small(head: Head) -> bool:
+    return sum(len(name) + len(value) + 64 for name, value in head.headers) <= _HEAD_BYTES_MAX
+
+
+def _request(age_s_max: int | None) -> hishel.Request:
+    """Return a request for hishel. All headers that a host gets are in the key, so none varies."""
+    control = {} if age_s_max is None else {"cache-control": f"max-age={age_s_max}"}
+    return hishel.Request("GET", _URL, hishel.Headers(control))
+
+
+def _response(head: Head) -> hishel.Response:
+    headers: dict[str, list[str]] = {}
+    for name, value in head.headers:
+        headers.setdefault(name, []).append(value)
+    return hishel.Response(head.status, hishel.Headers(headers))
+
+
+def _entry(head: Head) -> hishel.Entry:
+    return hishel.Entry(uuid.UUID(int=0), _request(None), _response(head))
+
+
+def _with_headers(head: Head, headers: hishel.Headers) -> Head:
+    """Return a head with other headers, of which cookies and the age are left out."""
+    names = (name for name in headers if name not in ("set-cookie", "set-cookie2", "age"))
+    return replace(
+        head, headers=[(it, each) for it in names for each in headers.get_list(it) or ()]
+    )
+
+
+class SecretFinder:
+    """Finds the secrets of a sandbox: as they are, as in URLs, and in Base64."""
+
+    def __init__(self, values: Iterable[str]) -> None:
+        self._texts: set[bytes] = set()
+        for value in map(str.encode, map(str.strip, values)):
+            if len(value) < _SECRET_BYTES_MIN:
+                continue
+            for text in (quote(value), quote(value, safe=""), quote_plus(value)):
+                self._texts |= {text.encode(), _ESCAPE.sub(lambda it: it[0].lower(), text).encode()}
+            self._texts.add(value)
+            # The characters that do not depend on what is before and after the secret.
+            for before, first in enumerate((0, 2, 3)):
+                encoded = base64.b64encode(bytes(before) + value)
+                self._texts.add(encoded[first : (before + len(value)) * 4 // 3])
+        #: So much of a stream can be the beginning of a secret.
+        self.overlap_bytes = max(map(len, self._texts), default=1) - 1
+
+    def __bool__(self) -> bool:
+        return bool(self._texts)
+
+    def is_in(self, *parts: bytes) -> bool:
+        """Return whether one of some texts has a secret."""
+        return any(text in part for part in parts for text in self._texts)

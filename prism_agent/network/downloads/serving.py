@@ -1,0 +1,488 @@
+"""Finds the answer for one request of the proxy: on this node, on another one, or at its host."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncGenerator, Callable, Coroutine
+from dataclasses import dataclass, field
+from functools import partial
+from ipaddress import ip_address
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+from prism.agent.v1 import downloads_pb2
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_agent.network.connection_log import ConnectionLogs
+from prism_agent.network.downloads import rules
+from prism_agent.network.downloads.archive import NoRecordingError
+from prism_agent.network.downloads.cluster import Cluster
+from prism_agent.network.downloads.recording import Recording
+from prism_agent.network.downloads.store import (
+    Answer,
+    AnswerFailedError,
+    AnswerStore,
+    Label,
+    NoRoomError,
+)
+from prism_agent.network.policy import Policy
+from prism_agent.network.proxy import link
+from prism_agent.network.proxy.channel import Note
+from prism_agent.network.proxy.headers import HTTPS_PORT, NOT_RECORDED, RefusedError
+from prism_agent.network.proxy.link import Head, Link, Lookup
+from prism_agent.secret_store import SecretStore
+from prism_contract.downloads import Downloads, Mode
+from prism_contract.errors import PrismError
+from prism_contract.image_names import without_owner
+from prism_daemon_base.recording_gaps import Gap
+
+#: If the download of another sandbox makes no progress for this time, a sandbox begins its own.
+#: The other one may be paused. pip gives up after 15 seconds.
+SILENCE_S: Final = 8.0
+#: For this time, requests whose answer could not be stored go straight to their host.
+_PASS_S, _PASSED_MAX = 60.0, 10_000
+#: Time to wait for the leader, which names the versions of a recording, and between attempts.
+_LEADER_S, _RETRY_S = 30.0, 0.5
+#: Attempts to read from other nodes before this one downloads an answer itself.
+_NEIGHBOURS_MAX: Final = 2
+#: Rounds of one request. In each, a download on this node has failed before its head.
+_ROUNDS_MAX: Final = 16
+#: For this time, a request that was not recorded fails without a question to the leader.
+_LOOK_S: Final = 1.0
+#: Links of one sandbox that are served at a time. Each takes up to 2 MB of the agent's memory.
+_LINKS_MAX: Final = 64
+
+_Body = AsyncGenerator[bytes, None]
+
+
+@dataclass(slots=True)
+class User:
+    """A sandbox that shares downloads."""
+
+    sandbox_id: str
+    downloads: Downloads
+    spec: pb.SandboxSpec
+    recording: Recording | None
+    #: When its replay has last asked for later versions; None: never.
+    looked_s: float | None = None
+    slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LINKS_MAX))
+    #: Its requests whose bodies the proxy is downloading for its recording.
+    unfinished: set["Request"] = field(default_factory=set)
+    _finder: tuple[list[str], rules.SecretFinder] | None = None
+
+    def finder(self, secrets: SecretStore) -> rules.SecretFinder:
+        """Return what finds the present values of its secrets."""
+        values = secrets.values(self.spec)
+        if self._finder is None or self._finder[0] != values:
+            self._finder = values, rules.SecretFinder(values)
+        return self._finder[1]
+
+    def entry(self, host: str, port: int) -> pb.Connection:
+        """Return an entry for its log of connections, about requests that were allowed."""
+        return pb.Connection(
+            name=host, port=port, protocol=pb.CONNECTION_PROTOCOL_HTTP,
+            result=pb.CONNECTION_RESULT_ALLOWED,
+            rule=f"--downloads {without_owner(self.spec.downloads)}",
+        )  # fmt: skip
+
+    def missing(self, secrets: SecretStore, note: Note) -> pb.Connection:
+        """Return the entry for a request that its recording does not have."""
+        entry, (path, has_query, _) = self.entry(note.host, note.port), note.target.partition(b"?")
+        # A query often has a token.
+        shown = "/..." if self.finder(secrets).is_in(path) else path.decode("latin-1")
+        scheme = "https" if note.port == HTTPS_PORT else "http"
+        entry.url = f"{scheme}://{note.host}{shown}{'?...' if has_query else ''}"
+        entry.detail = f"not recorded: {note.why}"
+        if self.downloads.mode is Mode.REPLAY:
+            entry.result, entry.rule = pb.CONNECTION_RESULT_REFUSED, ""
+        return entry
+
+
+@dataclass(slots=True)
+class Shared:
+    """What all requests on this node share.
+
+    Attributes:
+        start: Runs work that goes on after its request.
+        on_complete: Called with each answer that was stored.
+        on_gap: Called with each request whose answer was not stored.
+        problems: By the scope: why a recording cannot be saved.
+        passed: By the scope and the key: until when a request is not shared, and why.
+    """
+
+    answers: AnswerStore
+    cluster: Cluster
+    secrets: SecretStore
+    logs: ConnectionLogs
+    start: Callable[[Callable[[], Coroutine[None, None, None]]], None]
+    on_complete: Callable[[Answer], None]
+    on_gap: Callable[[User, Gap], None]
+    problems: dict[str, str] = field(default_factory=dict)
+    passed: dict[tuple[str, str], tuple[float, str]] = field(default_factory=dict)
+
+
+class _Known(NamedTuple):
+    """A stale answer, on this node or on another one. Its host may say that it is still right."""
+
+    head: Head
+    body: _Body
+
+
+class _PassError(Exception):
+    """The request goes to its host, and the answer is not stored. The text says why."""
+
+
+class Request:
+    """Serves one link of the proxy. `link` describes its messages."""
+
+    def __init__(
+        self, shared: Shared, user: User, policy: Policy, host: str, port: int, proxy: Link
+    ) -> None:
+        self._shared, self._answers = shared, shared.answers
+        self._user, self._policy, self._proxy = user, policy, proxy
+        self._host, self._port = host, port
+        self._mode, self._scope = user.downloads.mode, user.downloads.scope
+        self._lookup = Lookup(b"", b"", [])
+        self._key = ""
+        self._known: _Known | None = None
+        self._finder = rules.SecretFinder(())
+
+    async def serve(self) -> None:
+        """Serve the request. Raises an OSError, an EOFError or an AnswerFailedError if it fails."""
+        lookup = await self._proxy.receive()
+        if not isinstance(lookup, Lookup):
+            return
+        self._lookup, self._key = lookup, rules.key_of(self._host, self._port, lookup)
+        try:
+            try:
+                await self._serve()
+            except _PassError as why:
+                if self._mode is not Mode.CACHE:
+                    self._log_missing(str(why))
+                if self._mode is Mode.REPLAY:
+                    name = self._user.downloads.recording
+                    raise RefusedError(
+                        NOT_RECORDED, f"not in the recording {name}: {why}"
+                    ) from None
+                await self._proxy.send(link.Pass())
+        except RefusedError as error:
+            await self._proxy.send(link.Refuse(error.status, error.text))
+
+    async def _serve(self) -> None:
+        lookup, recording = self._lookup, self._user.recording
+        if lookup.ticket:
+            own = self._answers.by_ticket(lookup.ticket)
+            if own is not None and (own.label.scope, own.label.key) == (self._scope, self._key):
+                await self._follow(own, is_own=True)
+                return
+        await self._check_secrets()
+        if recording is not None and recording.versions is None:
+            await self._load()
+        for _ in range(_ROUNDS_MAX):
+            if await self._find_here() or await self._get():
+                return
+
+    async def _check_secrets(self) -> None:
+        user = self._user
+        try:
+            await self._shared.secrets.wait(user.spec)
+        except PrismError as error:
+            raise RefusedError(503, error.message) from None
+        self._finder, lookup = user.finder(self._shared.secrets), self._lookup
+        if self._finder.is_in(lookup.target, lookup.body, *(value for _, value in lookup.headers)):
+            raise _PassError("the request has a secret")
+
+    async def _load(self, found: downloads_pb2.FindAnswerResponse | None = None) -> None:
+        """Use the versions that the leader has named. If that fails, ask it again for a while."""
+        recording, deadline_s = self._user.recording, time.monotonic() + _LEADER_S
+        while recording is not None:
+            try:
+                found = found or await self._shared.cluster.find(self._user.sandbox_id)
+                await recording.load(found.versions)
+                recording.is_incomplete = found.is_incomplete
+            except PrismError as error:
+                if isinstance(error, NoRecordingError) or time.monotonic() > deadline_s:
+                    raise self._unreadable(error) from None
+                found = None
+                await asyncio.sleep(_RETRY_S)
+            else:
+                return
+
+    def _unreadable(self, error: PrismError) -> RefusedError:
+        why = f"the node cannot read the recording {self._user.downloads.recording}"
+        self._log_missing(f"{why}: {error.message}", is_refused=True)
+        return RefusedError(503, f"{why}: {error.message}")
+
+    # ── what this node has ──
+
+    async def _find_here(self) -> bool:
+        """Send an answer that this node has, or is getting. Return whether it has one."""
+        recording = self._user.recording
+        if recording is not None and (recorded := recording.find(self._key)):
+            try:
+                await self._send(recorded.head, partial(recording.read, recorded))
+            except PrismError as error:
+                recording.versions = None  # later ones may have taken their place
+                raise self._unreadable(error) from None
+            return True
+        unsaved = None if recording is None else recording.unsaved.get(self._key)
+        if unsaved is not None and await self._follow(unsaved):
+            return True
+        while (answer := self._answers.find(self._scope, self._key)) is not None:
+            # An answer that is still arriving is as new as one can get.
+            if answer.is_complete and answer.head and not self._is_fresh(answer.head):
+                return False
+            if await self._follow(answer):
+                return True
+        return False
+
+    def _is_fresh(self, head: Head) -> bool:
+        return self._mode is not Mode.CACHE or rules.is_fresh(head, self._lookup.age_s_max)
+
+    def _may_have(self, head: Head) -> bool:
+        return not head.address or self._policy.may_reach(head.address, self._port)
+
+    async def _follow(self, answer: Answer, *, is_own: bool = False) -> bool:
+        """Send an answer while it arrives. Return False if it has failed before its head."""
+        is_patient = self._lookup.is_patient or answer.label.sandbox_id == self._user.sandbox_id
+        silence_s, head = None if is_patient else SILENCE_S, None
+        with self._answers.holding(answer):
+            try:
+                head = await answer.wait_for_head(silence_s)
+                await self._send(head, partial(answer.read, silence_s=silence_s), is_own=is_own)
+            except AnswerFailedError:
+                self._answers.drop(answer)
+                if head is not None or is_own:
+                    raise
+                if answer.is_declined and self._mode is Mode.CACHE:
+                    raise _PassError from None
+        return head is not None
+
+    async def _find_head_of_get(self) -> bool:
+        """Answer HEAD from a recorded GET. Return whether there is one.
+
+        uv sends HEAD only for the first file that it needs, and chance decides which that is.
+        """
+        recording = self._user.recording
+        if recording is None or self._lookup.method != b"HEAD":
+            return False
+        key = rules.key_of(self._host, self._port, replace(self._lookup, method=b"GET"))
+        if (recorded := recording.find(key)) is None:
+            return False
+        head = recorded.head
+        headers = [*head.headers, ("content-length", str(recorded.size))]
+        await self._send(replace(head, headers=headers), partial(recording.read, recorded))
+        return True
+
+    async def _send(
+        self, head: Head, read: Callable[[int, int], _Body], *, is_own: bool = False
+    ) -> None:
+        if not self._may_have(head):
+            raise _PassError(f"the sandbox may not reach {head.address}, which has answered")
+        await self._proxy.send(link.Found(head))
+        wanted, sent_bytes = await self._proxy.receive(), 0
+        if not isinstance(wanted, link.Read) or wanted.start < 0:
+            return
+        async with contextlib.aclosing(read(wanted.start, wanted.end)) as body:
+            async for data in body:
+                await self._proxy.send(data)
+                sent_bytes += len(data)
+        if not is_own:
+            entry = self._user.entry(self._host, self._port)
+            entry.cached_bytes = sent_bytes
+            self._shared.logs.add(self._user.sandbox_id, entry)
+        await self._proxy.send(link.End())
+
+    # ── what it does not have ──
+
+    async def _get(self) -> bool:
+        """Get the answer from another node or from its host. Return whether the proxy has it."""
+        if self._mode is Mode.REPLAY:
+            await self._look_for_later_versions()
+            if not (await self._find_here() or await self._find_head_of_get()):
+                if self._user.recording is not None and self._user.recording.is_incomplete:
+                    raise _PassError("a part of it is on a lost node: see `prismctl recording ls`")
+                raise _PassError("no sandbox has recorded this request")
+            return True
+        until_s, why = self._shared.passed.get((self._scope, self._key), (0, ""))
+        if time.monotonic() < until_s or (self._mode is Mode.CACHE and self._lookup.is_partial):
+            raise _PassError(why)
+        if problem := self._shared.problems.get(self._scope):
+            raise self._not_saved(problem)
+        stale = self._answers.find(self._scope, self._key)
+        async with contextlib.AsyncExitStack() as stack:
+            if stale is not None:
+                stack.enter_context(self._answers.holding(stale))
+                self._known = _Known(stale.head, stale.read(0, -1, None)) if stale.head else None
+            answer = self._answers.begin(Label(self._scope, self._key, self._user.sandbox_id))
+            stack.enter_context(self._answers.holding(answer))
+            is_copied = False
+            try:
+                is_copied = await self._copy(answer, stale.label.ticket if stale else "", stack)
+                recording = self._user.recording
+                if not is_copied:
+                    if recording is not None and recording.find(self._key):
+                        return False
+                    await self._download(answer)
+                    return True
+            finally:
+                if not is_copied:
+                    self._answers.fail(answer)
+                    if stale is not None and not answer.is_declined:
+                        self._answers.restore(stale, answer)
+            return await self._follow(answer)
+
+    async def _look_for_later_versions(self) -> None:
+        user, cluster = self._user, self._shared.cluster
+        if user.looked_s is None or time.monotonic() > user.looked_s + _LOOK_S:
+            with contextlib.suppress(PrismError):
+                ask = cluster.settle if user.looked_s is None else cluster.find
+                await self._load(await ask(user.sandbox_id))
+                user.looked_s = time.monotonic()
+
+    async def _copy(self, answer: Answer, failed: str, stack: contextlib.AsyncExitStack) -> bool:
+        """Begin to read an answer from another node. Return False if none has a fresh one.
+
+        Args:
+            answer: Gets the head and the body.
+            failed: The ticket of the stale answer that this node has; empty: it has none.
+            stack: Closes the body of a stale answer, which the host may confirm.
+        """
+        cluster, recording = self._shared.cluster, self._user.recording
+        ticket = answer.label.ticket
+        for attempt in range(_NEIGHBOURS_MAX):
+            try:
+                found = await cluster.find(self._user.sandbox_id, self._key, ticket, failed)
+            except PrismError:
+                return False
+            await self._load(found)
+            if not found.ticket or (recording is not None and recording.find(self._key)):
+                return False
+            # The other node waits for the head half as long, and says so.
+            body, failed = cluster.read(found, 2 * SILENCE_S), found.ticket
+            with contextlib.suppress(AnswerFailedError, msgspec.MsgspecError, NoRoomError):
+                head = msgspec.json.decode(await anext(body, b""), type=Head)
+                if not rules.is_possible(head):
+                    raise AnswerFailedError
+                # After the first attempt, it was downloaded later than this request was made.
+                if attempt or self._is_fresh(head):
+                    self._answers.start(answer, head)
+                    self._answers.take(answer)
+                    self._shared.start(partial(self._copy_body, answer, body))
+                    return True
+                if self._known is None or rules.conditions(self._known.head) != rules.conditions(
+                    head
+                ):
+                    self._known = _Known(head, body)
+            stack.push_async_callback(body.aclose)
+        return False
+
+    async def _copy_body(self, answer: Answer, body: _Body) -> None:
+        try:
+            with contextlib.suppress(NoRoomError):
+                await self._store(answer, body)
+        finally:
+            self._answers.fail(answer)
+            self._answers.release(answer)
+
+    async def _store(self, answer: Answer, body: _Body) -> None:
+        async with contextlib.aclosing(body):
+            async for data in body:
+                await self._answers.write(answer, data)
+        if answer.head is None or answer.head.size not in (-1, answer.size_bytes):
+            raise AnswerFailedError
+        await self._answers.finish(answer)
+        self._shared.on_complete(answer)
+
+    async def _download(self, answer: Answer) -> None:
+        """Let the proxy download an answer, and store it."""
+        known = self._known if self._known and self._may_have(self._known.head) else None
+        await self._proxy.send(link.Turn([] if known is None else rules.conditions(known.head)))
+        head, start = await self._proxy.receive(), await self._proxy.receive()
+        if not isinstance(head, Head) or not isinstance(start, bytes):
+            raise EOFError
+        body = self._receive(start)
+        if self._mode is Mode.RECORD:
+            self._user.unfinished.add(self)
+        try:
+            stored = self._check(head, start, known.head if known else None)
+            if head.status == 304 and known is not None:
+                body = known.body
+            self._answers.start(answer, stored)
+            await self._proxy.send(link.Accepted(answer.label.ticket))
+            await self._store(answer, body)
+        except (_PassError, NoRoomError) as error:
+            answer.is_declined, is_full = True, isinstance(error, NoRoomError)
+            if is_full and self._mode is Mode.RECORD:
+                raise self._not_saved("the node has no room: raise its --download-disk") from None
+            # An error of the host may be over in a moment.
+            if head.status == 200 or answer.head is not None:
+                passed = self._shared.passed
+                passed[self._scope, self._key] = time.monotonic() + _PASS_S, str(error)
+                if len(passed) > _PASSED_MAX:
+                    del passed[next(iter(passed))]
+            raise _PassError(str(error)) from None
+        except (OSError, EOFError):
+            self.log_interruption()
+            raise
+        finally:
+            self._user.unfinished.discard(self)
+
+    def log_interruption(self) -> None:
+        """Add a gap to the recording if the download is unfinished. A second call does nothing.
+
+        A program that needs only the beginning succeeds now, and would fail in a replay.
+        """
+        if self in self._user.unfinished:
+            self._user.unfinished.remove(self)
+            self._log_missing("the download was interrupted")
+
+    def _check(self, head: Head, start: bytes, known: Head | None) -> Head:
+        """Return the head to store. Raises a _PassError."""
+        texts = (f"{name}: {value}".encode("latin-1") for name, value in head.headers)
+        if self._finder.is_in(start, *texts):
+            raise _PassError("the answer has a secret")
+        if self._finder and head.get("content-encoding") not in ("", "identity"):
+            raise _PassError("the answer is compressed, and could have a secret")
+        needs_rule = self._policy.needs_rule(ip_address(head.address))
+        head = replace(head, address=head.address if needs_rule else "")
+        if self._mode is Mode.RECORD:
+            stored = rules.for_recording(head)
+        elif head.status == 304 and known is not None:
+            stored = rules.confirmed(known, head)
+        else:
+            stored = rules.for_cache(head)
+        if stored is None and head.status == 200:
+            raise _PassError("the answer is a stream of events, or its headers are too large")
+        if stored is None:
+            raise _PassError(f"the host has answered with {head.status}")
+        return stored
+
+    async def _receive(self, start: bytes) -> _Body:
+        """Yield the body that the proxy sends. No part of a secret is yielded."""
+        data = start
+        while True:
+            end = max(0, len(data) - self._finder.overlap_bytes)
+            yield data[:end]
+            more = await self._proxy.receive()
+            if not isinstance(more, bytes):
+                yield data[end:]
+                return
+            data = data[end:] + more
+            if self._finder.is_in(data):
+                raise _PassError("the answer has a secret")
+
+    def _not_saved(self, problem: str) -> RefusedError:
+        text = f"the recording {self._user.downloads.recording} cannot grow: {problem}"
+        self._log_missing(text, is_refused=True)
+        return RefusedError(507, text)
+
+    def _log_missing(self, why: str, *, is_refused: bool = False) -> None:
+        note = Note(self._user.sandbox_id, self._host, self._port, self._lookup.target, why)
+        entry = self._user.missing(self._shared.secrets, note)
+        if is_refused:
+            entry.result = pb.CONNECTION_RESULT_REFUSED
+        else:
+            self._shared.on_gap(self._user, Gap(f"{self._host}: {why}", self._key))
+        self._shared.logs.add(self._user.sandbox_id, entry)

@@ -1,0 +1,378 @@
+"""The answers on this node's disk. Each is a blob, whose last chunk describes it."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import secrets
+from collections import Counter, OrderedDict
+from collections.abc import AsyncGenerator, Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES, open_chunk
+from prism_agent.data.chunks.store import ChunkStore, Draft
+from prism_agent.network.proxy.link import Head
+from prism_contract.image_names import split_owner
+from prism_daemon_base.cancellation import join_thread
+
+logger = logging.getLogger(__name__)
+
+#: Each answer counts as this part of the store at least, because it takes memory and files too.
+_ANSWERS_MAX: Final = 50_000
+#: Space that answers leave free on the disk, as images do: at most, and as a part of the disk.
+_RESERVE_BYTES, _RESERVE_PART = 2 << 30, 0.05
+#: Chunks that a thread reads or writes at a time.
+_STEP_BYTES: Final = 4 * CHUNK_BYTES
+
+
+class NoRoomError(Exception):
+    """The store has no room for more of a project's answers."""
+
+
+class AnswerFailedError(Exception):
+    """An answer will never be complete, has become silent, or cannot be read."""
+
+
+class Label(msgspec.Struct, frozen=True):
+    """What an answer belongs to. The field names are part of the file format.
+
+    Attributes:
+        sandbox_id: The sandbox that has asked for it first on this node.
+        ticket: Random. Who knows it can read the answer.
+    """
+
+    scope: str
+    key: str
+    sandbox_id: str
+    ticket: str = msgspec.field(default_factory=lambda: secrets.token_hex(16))
+
+
+class Answer:
+    """An answer that is on this node, or is arriving. Readers can follow it while it grows."""
+
+    def __init__(self, label: Label, chunks: ChunkStore) -> None:
+        self.label = label
+        self.owner = split_owner(label.scope)[0]
+        #: None: the host has not answered yet.
+        self.head: Head | None = None
+        self.is_complete = False
+        self.has_failed = False
+        #: Whether it has failed because it must not be stored.
+        self.is_declined = False
+        #: The part of the body that can be read.
+        self.size_bytes = 0
+        #: What it counts as, and how many need it. The table of the store is one of them.
+        self.counted_bytes = self.holds = 0
+        self.draft: Draft | None = None
+        self.blob_id = ""
+        #: While it grows: the names of its chunks, and the data after them.
+        self.names: list[str] = []
+        self.tail = bytearray()
+        self._chunks = chunks
+        self._changed = asyncio.Event()
+
+    def notify(self) -> None:
+        """Wake those who wait for a change."""
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def _wait(self, is_there: Callable[[], bool], silence_s: float | None) -> None:
+        while not is_there():
+            if self.has_failed:
+                raise AnswerFailedError
+            try:
+                async with asyncio.timeout(silence_s):
+                    await self._changed.wait()
+            except TimeoutError:
+                raise AnswerFailedError from None
+
+    async def wait_for_head(self, silence_s: float | None) -> Head:
+        """Return the head. Raises an AnswerFailedError if it does not come within a time."""
+        await self._wait(lambda: self.head is not None and not self.has_failed, silence_s)
+        return self.head or Head(0, [])
+
+    async def read(
+        self, start: int, end: int, silence_s: float | None
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield a part of the body; an `end` of -1 is that of the body. The caller must hold it.
+
+        The last byte comes only when all of the answer is stored. So no program has an answer that
+        a recording will lack.
+
+        Raises:
+            AnswerFailedError: The answer has failed, or has not grown for `silence_s`.
+        """
+
+        def limit() -> int:
+            wanted = self.size_bytes if end < 0 else end - (not self.is_complete)
+            return min(self.size_bytes, wanted)
+
+        while True:
+            await self._wait(lambda: self.is_complete or start < limit(), silence_s)  # noqa: B023
+            if start >= (stop := min(limit(), start + _STEP_BYTES)):
+                return
+            in_chunks = self.size_bytes - len(self.tail)
+            if start >= in_chunks:
+                parts = [bytes(self.tail[start - in_chunks : stop - in_chunks])]
+            else:
+                parts = await asyncio.to_thread(list, self.read_stored(start, min(stop, in_chunks)))
+            for data in parts:
+                start += len(data)
+                yield data
+
+    def read_stored(self, start: int, end: int) -> Iterator[bytes]:
+        """Yield a part of the body that is in chunks. Blocking; for any thread."""
+        for number in range(start // CHUNK_BYTES, -(-end // CHUNK_BYTES)):
+            position = number * CHUNK_BYTES
+            try:
+                data = self._read_chunk(number)
+            except OSError:
+                data = None
+            if data is None:
+                self.has_failed = True
+                raise AnswerFailedError
+            yield data[max(0, start - position) : end - position]
+
+    def _read_chunk(self, number: int) -> bytes | None:
+        # The draft can become the blob at any moment.
+        draft, names = self.draft, self.names
+        if draft is not None and number < len(names):
+            descriptor = open_chunk(f"{draft.directory}/{names[number]}", CHUNK_BYTES)
+            if descriptor is not None:
+                with open(descriptor, "rb", buffering=0) as file:
+                    return os.pread(file.fileno(), CHUNK_BYTES, 0)
+        return self._chunks.open(self.blob_id).read(number)
+
+
+class AnswerStore:
+    """Keeps answers within their disk space. Methods run on the event loop.
+
+    If it is full, the project with the most data loses the answer that it has used least recently.
+    Answers that are in use, or that wait for their recording, stay. One project can have at most
+    half of the store.
+
+    Args:
+        directory: The directory; created if necessary.
+        limit_bytes: The disk space; None: a tenth of the disk.
+    """
+
+    def __init__(self, directory: Path, limit_bytes: int | None) -> None:
+        self._chunks = ChunkStore(directory)
+        disk = os.statvfs(directory)
+        self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 10
+        #: By the owner, and then by the scope and the key; the most recently used last.
+        self._tables: dict[str, OrderedDict[tuple[str, str], Answer]] = {}
+        self._by_ticket: dict[str, Answer] = {}
+        self._used = Counter[str]()
+        self._garbage = asyncio.Queue[Answer]()
+
+    async def recover(self) -> list[Answer]:
+        """Load and return the answers of earlier agent processes."""
+        answers = await asyncio.to_thread(self._load)
+        for answer in answers:
+            self._count(answer, self._size_of(answer.size_bytes))
+            self._enter(answer)
+        return [answer for answer in answers if answer.holds]
+
+    def _load(self) -> list[Answer]:
+        self._chunks.recover()
+        found = []
+        for blob_id in self._chunks.ids():
+            try:
+                blob = self._chunks.open(blob_id)
+                description = blob.read(blob.index.count - 1) or b""
+                label, head = msgspec.json.decode(description, type=tuple[Label, Head])
+                written_s = os.stat(blob.path).st_mtime
+            except (OSError, msgspec.MsgspecError):
+                self._chunks.remove(self._chunks.discard(blob_id))
+                continue
+            answer = Answer(label, self._chunks)
+            answer.head, answer.blob_id, answer.size_bytes = head, blob_id, head.size
+            answer.is_complete = True
+            found.append((written_s, answer))
+        return [answer for _, answer in sorted(found, key=lambda each: each[0])]
+
+    async def remove_garbage(self) -> None:
+        """Remove the data of answers that nobody needs, until cancelled."""
+        while True:
+            answer = await self._garbage.get()
+            try:
+                await asyncio.to_thread(self._remove_data, answer)
+            except OSError as error:
+                logger.warning("cannot remove a download", extra={"error": str(error)})
+
+    def _remove_data(self, answer: Answer) -> None:
+        if answer.draft is not None:
+            self._chunks.remove(answer.draft.directory)
+        if answer.is_complete:
+            self._chunks.remove(self._chunks.discard(answer.blob_id))
+
+    # ── the table ──
+
+    def find(self, scope: str, key: str) -> Answer | None:
+        """Return an answer that is complete or arriving. This counts as a use."""
+        table = self._tables.get(split_owner(scope)[0])
+        if table is None or (answer := table.get((scope, key))) is None:
+            return None
+        table.move_to_end((scope, key))
+        if answer.has_failed:
+            self.drop(answer)
+        return None if answer.has_failed else answer
+
+    def by_ticket(self, ticket: str) -> Answer | None:
+        """Return an answer that somebody holds."""
+        return self._by_ticket.get(ticket)
+
+    def begin(self, label: Label) -> Answer:
+        """Return a new answer, which replaces the one with its key."""
+        answer = Answer(label, self._chunks)
+        self._enter(answer)
+        return answer
+
+    def restore(self, answer: Answer, instead_of: Answer) -> None:
+        """Let an answer that the caller holds have its place again, if the new one has failed."""
+        if instead_of.has_failed and self.find(answer.label.scope, answer.label.key) is None:
+            self._enter(answer)
+
+    def _enter(self, answer: Answer) -> None:
+        label = answer.label
+        self.take(answer)
+        if (older := self.find(label.scope, label.key)) is not None:
+            self.drop(older)
+        self._tables.setdefault(answer.owner, OrderedDict())[label.scope, label.key] = answer
+
+    def drop(self, answer: Answer) -> None:
+        """Let nobody find an answer any more. Those who hold it go on."""
+        table, place = self._tables.get(answer.owner), (answer.label.scope, answer.label.key)
+        if table is not None and table.get(place) is answer:
+            del table[place]
+            if not table:
+                del self._tables[answer.owner]
+            self.release(answer)
+
+    def take(self, answer: Answer) -> None:
+        """Keep the data of an answer until `release`."""
+        answer.holds += 1
+        self._by_ticket[answer.label.ticket] = answer
+
+    def release(self, answer: Answer) -> None:
+        """Undo `take`."""
+        answer.holds -= 1
+        if not answer.holds:
+            del self._by_ticket[answer.label.ticket]
+            self._count(answer, 0)
+            if answer.draft is not None or answer.is_complete:
+                self._garbage.put_nowait(answer)
+
+    @contextlib.contextmanager
+    def holding(self, answer: Answer) -> Iterator[None]:
+        """Keep the data of an answer during the block."""
+        self.take(answer)
+        try:
+            yield
+        finally:
+            self.release(answer)
+
+    # ── writing ──
+
+    def start(self, answer: Answer, head: Head) -> None:
+        """Give an answer its head. Raises a NoRoomError."""
+        if head.size > self.limit_bytes // 2:
+            raise NoRoomError
+        self._make_room(answer, 0)
+        answer.head = head
+        answer.notify()
+
+    async def write(self, answer: Answer, data: bytes) -> None:
+        """Add to the body of an answer that the caller holds.
+
+        Raises:
+            NoRoomError: There is no room, or the disk has failed.
+        """
+        self._make_room(answer, answer.size_bytes + len(data))
+        answer.tail += data
+        answer.size_bytes += len(data)
+        answer.notify()
+        if len(answer.tail) >= _STEP_BYTES:
+            size = len(answer.tail) - len(answer.tail) % CHUNK_BYTES
+            await self._in_thread(self._add_chunks, answer, bytes(answer.tail[:size]))
+            del answer.tail[:size]
+
+    async def finish(self, answer: Answer) -> None:
+        """Store an answer whose body is complete. The errors are those of `write`."""
+        head = replace(answer.head or Head(0, []), size=answer.size_bytes)
+        description = msgspec.json.encode((answer.label, head))
+
+        def keep(answer: Answer, rest: bytes) -> None:
+            draft = self._add_chunks(answer, rest)
+            draft.add(description)
+            answer.blob_id = draft.finish(head.size)
+            self._chunks.keep(draft.directory, answer.blob_id)
+
+        await self._in_thread(keep, answer, bytes(answer.tail))
+        answer.head, answer.draft, answer.names, answer.tail = head, None, [], bytearray()
+        answer.is_complete = True
+        answer.notify()
+
+    def fail(self, answer: Answer) -> None:
+        """Give up an answer, unless it is complete."""
+        if not answer.is_complete:
+            answer.has_failed = True
+            answer.notify()
+            self.drop(answer)
+
+    async def _in_thread(
+        self, work: Callable[[Answer, bytes], object], answer: Answer, data: bytes
+    ) -> None:
+        try:
+            await join_thread(asyncio.get_running_loop().run_in_executor(None, work, answer, data))
+        except OSError as error:
+            logger.warning("cannot store a download", extra={"error": str(error)})
+            raise NoRoomError from None
+
+    def _add_chunks(self, answer: Answer, data: bytes) -> Draft:
+        draft = answer.draft = answer.draft or Draft(self._chunks)
+        for start in range(0, len(data), CHUNK_BYTES):
+            answer.names.append(draft.add(data[start : start + CHUNK_BYTES]))
+        return draft
+
+    # ── room ──
+
+    def _size_of(self, size_bytes: int) -> int:
+        return max(size_bytes, self.limit_bytes // _ANSWERS_MAX, 1)
+
+    def _count(self, answer: Answer, size_bytes: int) -> None:
+        self._used[answer.owner] += size_bytes - answer.counted_bytes
+        answer.counted_bytes = size_bytes
+        if not self._used[answer.owner]:
+            del self._used[answer.owner]
+
+    def _make_room(self, answer: Answer, size_bytes: int) -> None:
+        """Count an answer with a new size. Raises a NoRoomError."""
+        more_bytes, owner = self._size_of(size_bytes) - answer.counted_bytes, answer.owner
+        if more_bytes <= 0:
+            return
+        while self._used[owner] + more_bytes > self.limit_bytes // 2:
+            if not self._evict(owner):
+                raise NoRoomError
+        disk = os.statvfs(self._chunks.directory)
+        reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
+        is_short = disk.f_bavail * disk.f_frsize < reserve
+        # On a disk that is almost full, the store does not grow.
+        limit_bytes = min(self.limit_bytes, self._used.total()) if is_short else self.limit_bytes
+        while self._used.total() + more_bytes > limit_bytes:
+            larger = (it for it, size in self._used.most_common() if size >= self._used[owner])
+            if not any(map(self._evict, larger)):
+                raise NoRoomError
+        self._count(answer, answer.counted_bytes + more_bytes)
+
+    def _evict(self, owner: str) -> bool:
+        answers = self._tables[owner].values() if owner in self._tables else ()
+        unused = next((each for each in answers if each.holds == 1 and each.is_complete), None)
+        if unused is not None:
+            self.drop(unused)
+        return unused is not None

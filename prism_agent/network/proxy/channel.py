@@ -1,0 +1,188 @@
+"""The messages between the agent and the process of the proxy, with open files."""
+
+import asyncio
+import socket
+from collections.abc import Callable
+from typing import Any, Final, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from prism_agent.network.proxy.headers import HTTPS_PORT
+from prism_contract.downloads import Mode
+
+#: More than the certificate and the host names of a sandbox with all secrets.
+_MESSAGE_BYTES_MAX: Final = 192 * 1024
+
+
+class PutSecret(Struct, frozen=True, array_like=True, tag=1):
+    """To the proxy: the value of a secret. An empty one removes the secret."""
+
+    name: str
+    value: str
+    header: str = ""
+
+    def __repr__(self) -> str:
+        """Return a text without the value, because it can get into a log."""
+        return f"PutSecret({self.name!r})"
+
+
+class Serve(Struct, frozen=True, array_like=True, tag=2):
+    """To the proxy, with a listening socket: accept connections of a sandbox.
+
+    Attributes:
+        certificate: Key and certificate for all hosts with secrets.
+        hosts: Names of the secrets, by the names of their hosts.
+        mode: How the downloads from other hosts are served.
+        port: The port to which programs have connected. That of HTTPS comes first, and ends the
+            connections that the sandbox has.
+    """
+
+    sandbox_id: str
+    certificate: bytes
+    hosts: dict[str, list[str]]
+    mode: Mode = Mode.DIRECT
+    port: int = HTTPS_PORT
+
+    def __repr__(self) -> str:
+        """Return a text without the key."""
+        return f"Serve({self.sandbox_id!r})"
+
+
+class Limit(Struct, frozen=True, array_like=True, tag=9):
+    """To the proxy, before `Serve` and after a change: the memory limit of a sandbox."""
+
+    sandbox_id: str
+    memory_bytes: int
+
+
+class Forget(Struct, frozen=True, array_like=True, tag=3):
+    """To the proxy: end all connections of a sandbox."""
+
+    sandbox_id: str
+
+
+class Connect(Struct, frozen=True, array_like=True, tag=4):
+    """To the agent: connect to a host or an address, from the network of a sandbox."""
+
+    number: int
+    sandbox_id: str
+    host: str
+    port: int = HTTPS_PORT
+
+
+class Admit(Struct, frozen=True, array_like=True, tag=6):
+    """To the agent: return a certificate for a host, if a sandbox may download from it."""
+
+    number: int
+    sandbox_id: str
+    host: str
+    port: int
+
+
+class OpenLink(Struct, frozen=True, array_like=True, tag=7):
+    """To the agent: return a socket for a `Link`, for one request of a sandbox to a host."""
+
+    number: int
+    sandbox_id: str
+    host: str
+    port: int
+
+
+class Note(Struct, frozen=True, array_like=True, tag=8):
+    """To the agent: log that a recording lacks a request, or that a program distrusts the proxy.
+
+    Attributes:
+        target: The path of the request; empty: there was none.
+        is_refused: Whether the handshake of TLS has failed. Otherwise the program may just not have
+            needed the connection.
+    """
+
+    sandbox_id: str
+    host: str
+    port: int
+    target: bytes = b""
+    why: str = ""
+    is_refused: bool = False
+
+
+class Connected(Struct, frozen=True, array_like=True, tag=5):
+    """To the proxy, with the socket or the certificate; or the reason why there is none."""
+
+    number: int
+    error: str = ""
+    certificate: bytes = b""
+
+    def __repr__(self) -> str:
+        """Return a text without the key."""
+        return f"Connected({self.number}, {self.error!r})"
+
+
+Message: TypeAlias = (
+    PutSecret | Serve | Limit | Forget | Connect | Connected | Admit | OpenLink | Note
+)
+
+_decoder: Final = msgspec.msgpack.Decoder(Message)
+
+
+class Channel:
+    """One end of the connection between the agent and the proxy.
+
+    Args:
+        end: A Unix socket that keeps messages apart (SOCK_SEQPACKET).
+    """
+
+    def __init__(self, end: socket.socket) -> None:
+        end.setblocking(False)
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _MESSAGE_BYTES_MAX)
+        self._end = end
+
+    async def send(self, message: Message, file: socket.socket | None = None) -> None:
+        """Send a message with at most one socket, which the caller keeps. One call at a time."""
+        data = msgspec.msgpack.encode(message)
+        files = [] if file is None else [file.fileno()]
+        while True:
+            try:
+                socket.send_fds(self._end, [data], files)
+                return
+            except BlockingIOError:
+                loop = asyncio.get_running_loop()
+                await wait_until_ready(self._end, loop.add_writer, loop.remove_writer)
+
+    async def receive(self) -> tuple[Message, socket.socket | None]:
+        """Return the next message, and the socket that came with it. One call at a time.
+
+        Raises:
+            EOFError: The other process has ended.
+        """
+        while True:
+            try:
+                data, files, _, _ = socket.recv_fds(
+                    self._end, _MESSAGE_BYTES_MAX, 1, socket.MSG_CMSG_CLOEXEC
+                )
+            except BlockingIOError:
+                loop = asyncio.get_running_loop()
+                await wait_until_ready(self._end, loop.add_reader, loop.remove_reader)
+                continue
+            except ConnectionError:
+                raise EOFError from None
+            if not data:
+                raise EOFError
+            return _decoder.decode(data), socket.socket(fileno=files[0]) if files else None
+
+
+async def wait_until_ready(
+    end: socket.socket, add: Callable[..., Any], remove: Callable[[socket.socket], Any]
+) -> None:
+    """Wait until a socket can be read or written, with two methods of the event loop."""
+    ready = asyncio.get_running_loop().create_future()
+
+    def set_ready() -> None:
+        if not ready.done():
+            ready.set_result(None)
+
+    add(end, set_ready)
+    try:
+        await ready
+    finally:
+        remove(end)

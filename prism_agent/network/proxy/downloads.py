@@ -1,0 +1,324 @@
+"""Answers the requests of one connection from the agent's store of downloads (docs/adr/0154)."""
+
+import asyncio
+import contextlib
+import http
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
+
+import h11
+from blake3 import blake3
+from msgspec.structs import replace
+
+from prism_agent.network.proxy import link, sharing
+from prism_agent.network.proxy.exchange import CONNECTION_ERRORS, Connect, Exchange, HttpStream
+from prism_agent.network.proxy.headers import NOT_RECORDED, Headers, RefusedError
+from prism_agent.network.proxy.link import Head, Link, Lookup
+from prism_agent.network.proxy.turns import wait_for_turn
+from prism_contract.downloads import Mode
+
+#: Attempts to get an answer. The download of another sandbox ends when that sandbox does.
+_ATTEMPTS: Final = 5
+#: After so many, the proxy waits for a slow download: probably its host is slow.
+_IMPATIENT_ATTEMPTS: Final = 2
+#: The agent sees this much of a body, or what comes in this time, before it takes an answer.
+_START_BYTES, _START_S = 256 * 1024, 0.2
+_REASONS: Final = {each.value: each.phrase for each in http.HTTPStatus}
+
+_Body = AsyncGenerator[bytes, None]
+
+
+class Site(NamedTuple):
+    """A host, as one sandbox reaches it.
+
+    Attributes:
+        connect: Opens a connection to the host.
+        open_link: Opens a link to the agent's store.
+        note: Logs that a request is not recorded. Takes its target and the reason.
+    """
+
+    host: str
+    port: int
+    mode: Mode
+    connect: Connect
+    open_link: Callable[[], Awaitable[Link]]
+    note: Callable[[bytes, str], Awaitable[None]]
+
+
+class _SourceFailedError(Exception):
+    """An answer has not come completely. The program's connection is still good."""
+
+
+@dataclass(slots=True)
+class _Delivery:
+    """What a program has got of the answer to a request."""
+
+    wishes: sharing.Wishes
+    #: The head that it has got; None: none yet.
+    fitted: sharing.Fitted | None = None
+    sent_bytes: int = 0
+    digest: Any = field(default_factory=blake3)
+
+
+class DownloadExchange(Exchange):
+    """Serves one connection of a program to a host without secrets."""
+
+    def __init__(self, program: HttpStream, site: Site) -> None:
+        super().__init__(program, site.host, list, site.connect, site.port)
+        self._site = site
+        #: For shared requests only. On the other connection a program chooses what the host reads,
+        #: and could leave an answer behind for the next request.
+        self._shared: HttpStream | None = None
+
+    async def run(self) -> None:
+        """Answer requests until one side closes its connection."""
+        try:
+            await super().run()
+        finally:
+            self._drop_shared()
+
+    async def _answer(self, request: h11.Request) -> bool:
+        mode, headers = self._site.mode, list(request.headers)
+        why = sharing.why_private(
+            request.method, request.target, headers, records=mode is not Mode.CACHE
+        )
+        if why:
+            if mode is not Mode.CACHE:
+                await self._site.note(request.target, why)
+            if mode is Mode.REPLAY:
+                raise RefusedError(NOT_RECORDED, f"recordings do not have this request: {why}")
+            return await super()._answer(request)
+        body = await self._read_body() if request.method == b"POST" else b""
+        lookup, wishes = sharing.make_lookup(request.method, request.target, headers, body)
+        if not await self._share(lookup, _Delivery(wishes)):
+            return await super()._answer(request)
+        if request.method != b"POST":
+            await self._program.receive()  # the end of the request
+        if not self._program.is_done:
+            return False
+        self._program.protocol.start_next_cycle()
+        return True
+
+    async def _read_body(self) -> bytes:
+        body = bytearray()
+        while isinstance(event := await self._program.receive(), h11.Data):
+            body += event.data
+            if len(body) > link.REQUEST_BYTES_MAX:
+                raise RefusedError(413, "the request is too large for a recording")
+        return bytes(body)
+
+    async def _share(self, lookup: Lookup, delivery: _Delivery) -> bool:
+        """Give a program its answer. Return False if its own request must go to the host."""
+        for attempt in range(_ATTEMPTS):
+            lookup = replace(lookup, is_patient=attempt >= _IMPATIENT_ATTEMPTS)
+            with contextlib.suppress(_SourceFailedError), await self._site.open_link() as store:
+                match await _ask(store, lookup):
+                    case link.Found() as found:
+                        await self._read(store, found, lookup, delivery)
+                    case link.Turn(conditions):
+                        await self._take_turn(store, lookup, conditions, delivery)
+                    case _ if delivery.fitted is None and lookup.method != b"POST":
+                        return False
+                    case _:
+                        head, _, body = await self._download(lookup, [])
+                        await self._deliver_own(head, body, lookup, delivery)
+                return True
+        raise RefusedError(502, f"{self._site.host} has not sent its whole answer")
+
+    async def _read(
+        self, store: Link, found: link.Found, lookup: Lookup, delivery: _Delivery
+    ) -> None:
+        fitted = sharing.fit(found.head, lookup.method, delivery.wishes)
+
+        async def parts() -> _Body:
+            message = await _ask(store, link.Read(fitted.start, fitted.end))
+            while isinstance(message, bytes):
+                yield message
+                await wait_for_turn()
+                message = await _ask(store, None)
+
+        await self._deliver(fitted, parts(), delivery)
+
+    async def _take_turn(
+        self, store: Link, lookup: Lookup, conditions: Headers, delivery: _Delivery
+    ) -> None:
+        """Download an answer as fast as the host sends it. The program reads it like any other."""
+        head, is_checked, body = await self._download(lookup, conditions)
+        start = await self._read_start() if is_checked else b""
+        verdict: link.Message = link.Pass()
+        if is_checked:
+            with contextlib.suppress(OSError):  # the next call fails too
+                await store.send(head)
+            verdict = await _ask(store, start)
+        elif self._site.mode is Mode.RECORD:
+            await self._site.note(lookup.target, "the host does not say how long its answer is")
+        if not isinstance(verdict, link.Accepted):
+            store.close()  # those who wait for it go on
+            if conditions and head.status == 304:
+                raise _SourceFailedError
+            await self._deliver_own(head, _chain(start, body), lookup, delivery)
+            return
+
+        async def upload() -> None:
+            with contextlib.suppress(_SourceFailedError, OSError), store:
+                async with contextlib.aclosing(body):
+                    async for data in body:
+                        await store.send(data)
+                await store.send(link.End())
+
+        has_failed = False
+        async with asyncio.TaskGroup() as both:
+            uploading = both.create_task(upload())
+            try:
+                with await self._site.open_link() as own:
+                    found = await _ask(own, replace(lookup, ticket=verdict.ticket))
+                    if not isinstance(found, link.Found):
+                        raise _SourceFailedError
+                    await self._read(own, found, lookup, delivery)
+            except _SourceFailedError:
+                has_failed = True
+                uploading.cancel()
+        if has_failed:
+            raise _SourceFailedError
+
+    async def _download(self, lookup: Lookup, conditions: Headers) -> tuple[Head, bool, _Body]:
+        """Send a request to the host. Return the result of `make_head`, and the body."""
+        headers = [*sharing.headers_for_host(lookup, self._site.host), *conditions]
+        server = self._shared
+        if server is None or server.has_ended or server.protocol.our_state is not h11.IDLE:
+            self._drop_shared()
+            server = self._shared = await self._site.connect()
+        try:
+            await server.send(
+                h11.Request(method=lookup.method, target=lookup.target, headers=headers)
+            )
+            if lookup.body:
+                await server.send(h11.Data(data=lookup.body))
+            await server.send(h11.EndOfMessage())
+            while isinstance(event := await server.receive(), h11.InformationalResponse):
+                pass
+        except CONNECTION_ERRORS:
+            raise _SourceFailedError from None
+        head, is_checked = sharing.make_head(
+            lookup.method, event.status_code, event.headers, server.address
+        )
+        # A host that has not read a body would take it for the next request. And one that answers
+        # HEAD with a body would let that be the next answer.
+        return head, is_checked, self._body(server, may_go_on=lookup.method == b"GET")
+
+    async def _read_start(self) -> bytes:
+        """Return the beginning of the body that the host is sending."""
+        server, start = self._shared, bytearray()
+        try:
+            async with asyncio.timeout(_START_S):
+                while server and len(start) < _START_BYTES and (data := await _next(server)):
+                    start += data
+        except TimeoutError:
+            pass
+        return bytes(start)
+
+    async def _body(self, server: HttpStream, *, may_go_on: bool) -> _Body:
+        while data := await _next(server):
+            yield data
+        if may_go_on and server.is_done and not server.protocol.trailing_data[0]:
+            server.protocol.start_next_cycle()
+
+    def _drop_shared(self) -> None:
+        if self._shared is not None:
+            self._shared.abort()
+            self._shared = None
+
+    async def _deliver_own(
+        self, head: Head, body: _Body, lookup: Lookup, delivery: _Delivery
+    ) -> None:
+        """Give a program an answer that is not stored."""
+        fitted = sharing.fit(head, lookup.method, delivery.wishes)
+
+        async def parts() -> _Body:
+            position = 0
+            async with contextlib.aclosing(body):
+                async for data in body:
+                    end = len(data) if fitted.end < 0 else fitted.end - position
+                    if part := data[max(0, fitted.start - position) : end]:
+                        yield part
+                    position += len(data)
+                    if 0 <= fitted.end <= position != head.size:
+                        return
+
+        await self._deliver(fitted, parts(), delivery)
+
+    async def _deliver(self, fitted: sharing.Fitted, parts: _Body, delivery: _Delivery) -> None:
+        """Send an answer. If the program has the beginning of an earlier one, send only the rest.
+
+        Raises:
+            EOFError: The beginning differs. The program must not get parts of two answers.
+        """
+        known, again = delivery.fitted, blake3()
+        left_bytes = delivery.sent_bytes
+        if known is not None:
+            is_same_size = known.end == fitted.end or known.end < 0
+            if (known.status, known.start) != (fitted.status, fitted.start) or not is_same_size:
+                raise EOFError
+        async with contextlib.aclosing(parts):
+            async for data in parts:
+                await self._begin(fitted, delivery)
+                rest = data[left_bytes:]
+                if left_bytes:
+                    again.update(data[:left_bytes])
+                    left_bytes -= len(data) - len(rest)
+                    if not left_bytes and again.digest() != delivery.digest.digest():
+                        raise EOFError
+                if rest:
+                    delivery.digest.update(rest)
+                    delivery.sent_bytes += len(rest)
+                    await self._program.send(h11.Data(data=rest))
+        if left_bytes:
+            raise EOFError
+        await self._begin(fitted, delivery)
+        await self._program.send(h11.EndOfMessage())
+
+    async def _begin(self, fitted: sharing.Fitted, delivery: _Delivery) -> None:
+        if delivery.fitted is None:
+            delivery.fitted = fitted
+            reason = _REASONS.get(fitted.status, "")
+            await self._program.send(
+                h11.Response(status_code=fitted.status, headers=fitted.headers, reason=reason)
+            )
+
+
+async def _ask(store: Link, message: link.Message | None) -> link.Message:
+    """Send a message, if there is one, and return the agent's next one.
+
+    Raises:
+        RefusedError: That is the agent's answer.
+    """
+    try:
+        if message is not None:
+            await store.send(message)
+        answer = await store.receive()
+    except (OSError, EOFError):
+        raise _SourceFailedError from None
+    if isinstance(answer, link.Refuse):
+        raise RefusedError(answer.status, answer.text)
+    return answer
+
+
+async def _next(server: HttpStream) -> bytes:
+    """Return the next part of the body that a host sends; empty at its end."""
+    try:
+        while server.protocol.their_state is h11.SEND_BODY:
+            event = await server.receive()
+            if isinstance(event, h11.Data) and event.data:
+                return bytes(event.data)
+    except CONNECTION_ERRORS:
+        raise _SourceFailedError from None
+    return b""
+
+
+async def _chain(start: bytes, rest: _Body) -> _Body:
+    async with contextlib.aclosing(rest):
+        if start:
+            yield start
+        async for data in rest:
+            yield data

@@ -1,0 +1,368 @@
+"""Forwards the HTTP requests of one connection to the host for which it was opened."""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any, Final, TypeAlias
+
+import h11
+
+from prism_agent.network.proxy.headers import (
+    HTTPS_PORT,
+    NOT_RECORDED,
+    HeaderSecret,
+    RefusedError,
+    answer_headers,
+    check_request,
+    closes,
+    request_headers,
+)
+from prism_agent.network.proxy.turns import wait_for_turn
+
+#: Maximum size of all headers of a request or an answer.
+_HEADERS_BYTES_MAX: Final = 64 * 1024
+_BLOCK_BYTES: Final = 64 * 1024
+#: Time without any data after which a connection is closed: between two requests, and during one.
+#: Language models can think for minutes before they answer.
+_KEEP_ALIVE_S: Final = 60.0
+_SILENCE_S: Final = 900.0
+#: Time without data after which the program gets the end of what the host has sent. A secret in an
+#: answer can be in two packets, which follow each other faster.
+_PAUSE_S: Final = 0.05
+#: Time for the end of a request whose answer is already complete.
+_LATE_S: Final = 1.0
+#: Errors with which a connection ends if the other side or the network does something unexpected.
+CONNECTION_ERRORS: Final = (OSError, EOFError, h11.ProtocolError)
+
+Connect: TypeAlias = Callable[[], Awaitable["HttpStream"]]
+
+
+class Redaction:
+    """Replaces texts by asterisks, also if they are spread over several parts of the stream.
+
+    The length does not change. The end of each part is held back, because it may be the beginning
+    of a text. How much that is depends only on the length of the texts. If it depended on their
+    characters, a program could find them one by one: it would let a host return its guesses.
+
+    Args:
+        texts: The texts to hide, none of them empty.
+    """
+
+    def __init__(self, texts: Iterable[bytes]) -> None:
+        unique = sorted(set(texts), key=len)
+        self._held_max = len(unique[-1]) - 1 if unique else 0
+        #: Without those that contain another one, which is hidden anyway.
+        self._texts = [
+            text for i, text in enumerate(unique) if not any(each in text for each in unique[:i])
+        ]
+        self._held = b""
+
+    @property
+    def has_texts(self) -> bool:
+        """Whether there is anything to hide."""
+        return bool(self._texts)
+
+    @property
+    def holds(self) -> bool:
+        """Whether a part of the stream is held back."""
+        return bool(self._held)
+
+    def hide(self, data: bytes) -> bytes:
+        """Return a complete text without the secrets."""
+        for text in self._texts:
+            data = data.replace(text, b"*" * len(text))
+        return data
+
+    def feed(self, data: bytes) -> bytes:
+        """Return what can be passed on after the next part of the stream."""
+        data = self.hide(self._held + data)
+        end = max(0, len(data) - self._held_max)
+        self._held = data[end:]
+        return data[:end]
+
+    def end(self) -> bytes:
+        """Return what is held back: the stream has ended, or pauses."""
+        rest, self._held = self._held, b""
+        return rest
+
+
+class HttpStream:
+    """One HTTP connection: a stream, and the state of the protocol on it.
+
+    Args:
+        role: h11.SERVER or h11.CLIENT: what the proxy is on this connection.
+    """
+
+    def __init__(
+        self, role: Any, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self.protocol = h11.Connection(role, max_incomplete_event_size=_HEADERS_BYTES_MAX)
+        self._reader = reader
+        self._writer = writer
+
+    @property
+    def address(self) -> str:
+        """The IP address of the other side."""
+        return str(self._writer.get_extra_info("peername")[0])
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the other side has closed the connection."""
+        return self._reader.at_eof() or self._writer.is_closing()
+
+    @property
+    def is_done(self) -> bool:
+        """Whether another request can follow the last one."""
+        return self.protocol.our_state is h11.DONE and self.protocol.their_state is h11.DONE
+
+    async def read(self, timeout_s: float | None = _SILENCE_S) -> bytes:
+        """Return the next data; empty: the other side has closed the connection."""
+        await wait_for_turn()
+        async with asyncio.timeout(timeout_s):
+            return await self._reader.read(_BLOCK_BYTES)
+
+    async def write(self, data: bytes) -> None:
+        """Write data, and wait until the other side takes more."""
+        self._writer.write(data)
+        async with asyncio.timeout(_SILENCE_S):
+            await self._writer.drain()
+
+    async def receive(self, timeout_s: float = _SILENCE_S) -> Any:
+        """Return the next event."""
+        await wait_for_turn()  # data can have thousands of events
+        while (event := self.protocol.next_event()) is h11.NEED_DATA:
+            self.protocol.receive_data(await self.read(timeout_s))
+        return event
+
+    async def send(self, event: Any) -> None:
+        """Send an event."""
+        data = self.protocol.send(event)
+        if data:
+            await self.write(data)
+
+    def close(self) -> None:
+        """Close the connection, if it is open. Data that was written is still sent."""
+        if not self._writer.is_closing():
+            self._writer.close()
+
+    def abort(self) -> None:
+        """Close the connection at once."""
+        self._writer.transport.abort()
+
+
+class Exchange:
+    """Serves one connection of a program in a sandbox.
+
+    Each of them has at most one connection to the host, so requests of several programs never mix.
+
+    Args:
+        program: The connection of the program.
+        host: The host that the program has named when it opened the connection.
+        secrets: Returns the secrets for this host.
+        connect: Opens a connection to the host; raises RefusedError if that is not possible.
+        port: The port of the host.
+    """
+
+    def __init__(
+        self,
+        program: HttpStream,
+        host: str,
+        secrets: Callable[[], Sequence[HeaderSecret]],
+        connect: Connect,
+        port: int = HTTPS_PORT,
+    ) -> None:
+        #: Whether the program has sent a request.
+        self.is_used = False
+        self._port = port
+        self._program = program
+        self._host = host
+        self._secrets = secrets
+        self._connect = connect
+        self._server: HttpStream | None = None
+
+    async def run(self) -> None:
+        """Forward requests until one side closes its connection."""
+        try:
+            while await self._forward():
+                pass
+        except* RefusedError as group:
+            await self._refuse(_first(group))
+        except* CONNECTION_ERRORS:
+            # The program must not take an incomplete answer for a complete one.
+            self._program.abort()
+        finally:
+            self._program.close()
+            if self._server is not None:
+                self._server.abort()
+
+    async def _forward(self) -> bool:
+        """Forward one request and its answer. Return whether another one may follow."""
+        request = await self._program.receive(_KEEP_ALIVE_S)
+        if not isinstance(request, h11.Request):
+            return False
+        self.is_used, headers = True, request.headers.raw_items()
+        check_request(request.method, request.target, headers, self._host, self._port)
+        return await self._answer(request)
+
+    async def _answer(self, request: h11.Request) -> bool:
+        """Do the same as `_forward` for a request that was checked."""
+        program = self._program
+        headers, hidden = request_headers(request.headers.raw_items(), self._secrets())
+        if self._server is None or self._server.has_ended:
+            if self._server is not None:
+                self._server.abort()
+            self._server = await self._connect()
+        server = self._server
+        await server.send(
+            h11.Request(method=request.method, target=request.target, headers=headers)
+        )
+        redaction, is_sent = Redaction(hidden), asyncio.Event()
+        async with asyncio.TaskGroup() as both:
+            sender = both.create_task(self._send_rest(server, is_sent))
+            has_changed = await self._return_answer(server, redaction)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_LATE_S):
+                    await is_sent.wait()
+            sender.cancel()
+        if has_changed:
+            await self._tunnel(server, redaction)
+            return False
+        if not (program.is_done and server.is_done):
+            return False
+        program.protocol.start_next_cycle()
+        server.protocol.start_next_cycle()
+        return True
+
+    async def _send_rest(self, server: HttpStream, is_sent: asyncio.Event) -> None:
+        """Send the body of the request, then wait until the program closes its connection.
+
+        The host must then not continue an answer that nobody reads, and that may cost money.
+        """
+        await self._send_body(server)
+        is_sent.set()
+        data = await self._program.read(None)
+        if not data:
+            raise EOFError
+        self._program.protocol.receive_data(data)  # the next request
+
+    async def _send_body(self, server: HttpStream) -> None:
+        while True:
+            event = await self._program.receive()
+            if not isinstance(event, h11.Data | h11.EndOfMessage):
+                return  # the program waits for the answer, or has closed its connection
+            try:
+                await server.send(event)
+            except OSError:
+                return  # the host reads no further, but it may still answer
+            if isinstance(event, h11.EndOfMessage):
+                return
+
+    async def _return_answer(self, server: HttpStream, redaction: Redaction) -> bool:
+        """Pass the answer of the host on to the program, without the secrets.
+
+        Returns:
+            Whether the connection now has another protocol, such as WebSocket.
+        """
+        program = self._program
+        while True:
+            event = await self._next_event(server, redaction)
+            if isinstance(event, h11.InformationalResponse):
+                headers = _hide(event.headers.raw_items(), redaction)
+                if event.status_code == 101:
+                    headers += [(b"Connection", b"Upgrade"), (b"Upgrade", b"websocket")]
+                reason = redaction.hide(event.reason)
+                await program.send(
+                    h11.InformationalResponse(
+                        status_code=event.status_code, headers=headers, reason=reason
+                    )
+                )
+                if event.status_code == 101:
+                    return True
+            elif isinstance(event, h11.Response):
+                headers = _hide(event.headers.raw_items(), redaction)
+                if closes(event.headers.raw_items(), event.http_version):
+                    headers.append((b"Connection", b"close"))
+                reason = redaction.hide(event.reason)
+                await program.send(
+                    h11.Response(status_code=event.status_code, headers=headers, reason=reason)
+                )
+            elif isinstance(event, h11.Data):
+                await program.send(h11.Data(data=redaction.feed(bytes(event.data))))
+            elif isinstance(event, h11.EndOfMessage):
+                await program.send(h11.Data(data=redaction.end()))
+                await program.send(h11.EndOfMessage())
+                return False
+            else:
+                raise EOFError
+
+    async def _next_event(self, server: HttpStream, redaction: Redaction) -> Any:
+        """Return the next event of an answer. If the host pauses, the program gets all data."""
+        if redaction.holds:
+            try:
+                return await server.receive(_PAUSE_S)
+            except TimeoutError:
+                await self._program.send(h11.Data(data=redaction.end()))
+        return await server.receive()
+
+    async def _tunnel(self, server: HttpStream, redaction: Redaction) -> None:
+        """Copy data in both directions until one side closes its connection."""
+        program = self._program
+
+        async def send() -> None:
+            data = program.protocol.trailing_data[0] or await program.read()
+            while data:
+                await server.write(data)
+                data = await program.read()
+
+        async def receive() -> None:
+            data = server.protocol.trailing_data[0] or await server.read()
+            while data:
+                await program.write(redaction.feed(data))
+                try:
+                    data = await server.read(_PAUSE_S)
+                except TimeoutError:
+                    await program.write(redaction.end())
+                    data = await server.read()
+            await program.write(redaction.end())
+
+        async with asyncio.TaskGroup() as both:
+            tasks = both.create_task(send()), both.create_task(receive())
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for task in tasks:
+                task.cancel()
+
+    async def _refuse(self, refused: RefusedError) -> None:
+        """Answer a request that does not reach the host, if its answer has not begun."""
+        if self._program.protocol.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
+            self._program.abort()
+            return
+        text = f"prism: {refused.text}\n".encode()
+        headers = [
+            ("Content-Type", "text/plain; charset=utf-8"),
+            ("Content-Length", str(len(text))),
+            ("Connection", "close"),
+        ]
+        with contextlib.suppress(*CONNECTION_ERRORS):
+            # Most programs show the reason, and not the body.
+            reason = b"Not Recorded" if refused.status == NOT_RECORDED else b""
+            await self._program.send(
+                h11.Response(status_code=refused.status, headers=headers, reason=reason)
+            )
+            await self._program.send(h11.Data(data=text))
+            await self._program.send(h11.EndOfMessage())
+
+
+def _hide(
+    headers: Sequence[tuple[bytes, bytes]], redaction: Redaction
+) -> list[tuple[bytes, bytes]]:
+    kept = answer_headers(headers, has_secrets=redaction.has_texts)
+    return [(redaction.hide(name), redaction.hide(value)) for name, value in kept]
+
+
+def _first(group: BaseExceptionGroup[RefusedError]) -> RefusedError:
+    error: BaseException = group
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    if not isinstance(error, RefusedError):
+        raise error
+    return error

@@ -1,0 +1,86 @@
+"""Finds the host in the first bytes of a connection, without taking them from the socket.
+
+The name only chooses what the proxy does with the connection. TLS and HTTP are then read by their
+libraries, and a request for another host is refused.
+"""
+
+import asyncio
+import re
+import socket
+from typing import Final
+
+from prism_agent.network.proxy.channel import wait_until_ready
+
+#: A record of TLS with its header. The headers of a request must name the host within as much.
+_BYTES_MAX: Final = 5 + 16 * 1024
+_HANDSHAKE: Final = b"\x16"
+_SERVER_NAME, _PROTOCOLS = 0, 16
+_NAME: Final = re.compile(rb"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
+_NAME_BYTES_MAX: Final = 253
+_LINE_START: Final = re.compile(rb"[A-Z]{0,20}|[A-Z]{1,20} (/[ -~\x80-\xff]*\r?)?")
+_LINE: Final = re.compile(rb"[A-Z]{1,20} /[^ ]* HTTP/1\.[01]\r?")
+#: "*+" never gives spaces back. Otherwise a line full of them would take seconds.
+_HOST: Final = re.compile(rb"\nhost:[ \t]*+([^ \t\r\n:]*)(:80)?[ \t]*\r?\n")
+
+
+def host_in_tls(data: bytes) -> str | None:
+    """Return the host for which a ClientHello asks, if it allows HTTP/1.1.
+
+    Returns:
+        None if more data is needed, and an empty text if it is anything else.
+    """
+    if not data.startswith(_HANDSHAKE):
+        return ""
+    end = 5 + int.from_bytes(data[3:5])
+    if len(data) < max(5, end):
+        return None
+    # After the headers of the record and the message, the version and the random number.
+    rest = data[5 + 4 + 2 + 32 : end]
+    for length_bytes in (1, 2, 1):  # the session, the ciphers, the compression
+        _, rest = _take(rest, length_bytes)
+    rest, name = _take(rest, 2)[0], b""
+    while rest:
+        kind, (content, rest) = int.from_bytes(rest[:2]), _take(rest[2:], 2)
+        if kind == _SERVER_NAME:
+            name = _take(content[3:], 2)[0]
+        elif kind == _PROTOCOLS and b"\x08http/1." not in content:
+            return ""
+    return _name(name)
+
+
+def host_in_http(data: bytes) -> str | None:
+    """Do the same as `host_in_tls` for a request of HTTP/1."""
+    line, has_ended, _ = data.partition(b"\n")
+    if not (_LINE if has_ended else _LINE_START).fullmatch(line):
+        return ""
+    head, has_ended, _ = data.replace(b"\r\n", b"\n").partition(b"\n\n")
+    if found := _HOST.search(head.lower() + has_ended):
+        return _name(found[1])
+    return "" if has_ended else None
+
+
+def _take(data: bytes, length_bytes: int) -> tuple[bytes, bytes]:
+    """Return a field that begins with its length, and the data after it."""
+    end = length_bytes + int.from_bytes(data[:length_bytes])
+    return data[length_bytes:end], data[end:]
+
+
+def _name(text: bytes) -> str:
+    text = text.lower()
+    is_name = len(text) <= _NAME_BYTES_MAX and _NAME.fullmatch(text)
+    return text.decode() if is_name and not text.rpartition(b".")[2].isdigit() else ""
+
+
+async def peek_host(program: socket.socket, *, is_tls: bool) -> str:
+    """Return the host that a program wants; empty if it names none, or speaks another protocol."""
+    loop, seen = asyncio.get_running_loop(), 0
+    while True:
+        await wait_until_ready(program, loop.add_reader, loop.remove_reader)
+        data = program.recv(_BYTES_MAX, socket.MSG_PEEK)
+        host = (host_in_tls if is_tls else host_in_http)(data)
+        if host is not None or len(data) in (seen, _BYTES_MAX):
+            program.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
+            return host or ""
+        seen = len(data)
+        # The socket is not ready again before more has come, or the program has closed it.
+        program.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, seen + 1)

@@ -1,0 +1,150 @@
+"""The messages with which the proxy gets one answer from the agent's store, or puts one there.
+
+    proxy                agent
+    Lookup        ─►
+                  ◄─     Found, Pass, Refuse or Turn
+    after Found:  Read ─►, then ◄─ bytes …, End
+    after Turn:   Head ─►, bytes ─►, then ◄─ Accepted, Pass or Refuse;
+                  after Accepted: bytes …, End ─►
+
+A link that closes before `End` has failed.
+"""
+
+import asyncio
+import socket
+import struct
+from typing import Final, Self, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from prism_agent.network.proxy.headers import Headers
+
+#: The body of a request that is recorded, at most. It is in memory.
+REQUEST_BYTES_MAX: Final = 1024 * 1024
+_MESSAGE_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
+_BUFFER_BYTES: Final = 256 * 1024
+_SIZE: Final = struct.Struct("<I")
+
+
+class Head(Struct, frozen=True, tag=1):
+    """An answer without its body. The field names are part of the format of recordings.
+
+    Attributes:
+        headers: Their names are in lower case. They include none for one connection.
+        size: Of the body; -1: not known yet.
+        address: Where it has come from. In the store only addresses that need a rule of their own.
+    """
+
+    status: int
+    headers: list[tuple[str, str]]
+    size: int = -1
+    address: str = ""
+
+    def get(self, name: str) -> str:
+        """Return the first value of a header; empty if there is none."""
+        return next((value for each, value in self.headers if each == name), "")
+
+
+class Lookup(Struct, frozen=True, tag=2):
+    """Asks for the answer to a request. The host would get exactly these headers.
+
+    Attributes:
+        age_s_max: How old the program lets an answer be; None: as old as its host does.
+        is_partial: Whether the program wants only a range.
+        is_patient: Whether to wait for another sandbox's download, however slow it is.
+        ticket: Take this answer, which the proxy is sending on another link.
+    """
+
+    method: bytes
+    target: bytes
+    headers: Headers
+    body: bytes = b""
+    age_s_max: int | None = None
+    is_partial: bool = False
+    is_patient: bool = False
+    ticket: str = ""
+
+
+class Found(Struct, frozen=True, tag=3):
+    """The store has the answer, or is getting it."""
+
+    head: Head
+
+
+class Pass(Struct, frozen=True, tag=4):
+    """The program gets the answer of the host, and the store does not."""
+
+
+class Refuse(Struct, frozen=True, tag=5):
+    """The program gets this error."""
+
+    status: int
+    text: str
+
+
+class Turn(Struct, frozen=True, tag=6):
+    """The proxy is to download the answer, with these further headers."""
+
+    conditions: Headers
+
+
+class Accepted(Struct, frozen=True, tag=7):
+    """The store takes the answer."""
+
+    ticket: str
+
+
+class Read(Struct, frozen=True, tag=8):
+    """Asks for a part of the body. An `end` of -1 is that of the body."""
+
+    start: int
+    end: int
+
+
+class End(Struct, frozen=True, tag=9):
+    """The body is complete."""
+
+
+Message: TypeAlias = bytes | Head | Lookup | Found | Pass | Refuse | Turn | Accepted | Read | End
+
+_decoder: Final = msgspec.msgpack.Decoder(Message)
+
+
+class Link:
+    """One end of a link. Use it in a `with` block."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._reader = reader
+        self._writer = writer
+
+    @classmethod
+    async def open(cls, end: socket.socket) -> Self:
+        """Return the link on a Unix socket, which then belongs to it."""
+        return cls(*await asyncio.open_unix_connection(sock=end, limit=_BUFFER_BYTES))
+
+    def __enter__(self) -> Self:
+        # `send` returns when the kernel has all data, so closing loses none.
+        self._writer.transport.set_write_buffer_limits(0)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the link, if it is open."""
+        self._writer.transport.abort()
+
+    async def send(self, message: Message) -> None:
+        """Send a message. Raises an OSError if the other end has closed the link."""
+        data = msgspec.msgpack.encode(message)
+        self._writer.write(_SIZE.pack(len(data)) + data)
+        await self._writer.drain()
+
+    async def receive(self) -> Message:
+        """Return the next message. Raises an EOFError or an OSError if none will come."""
+        (size,) = _SIZE.unpack(await self._reader.readexactly(_SIZE.size))
+        if size > _MESSAGE_BYTES_MAX:
+            raise EOFError
+        message: Message = _decoder.decode(await self._reader.readexactly(size))
+        return message

@@ -1,0 +1,358 @@
+"""Starts the proxies for secrets and downloads, and connects them with sandboxes and hosts."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import resource
+import socket
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final, Protocol, TypeAlias
+
+from prism_agent.linux.project_processes import charged
+from prism_agent.network.proxy.channel import (
+    Admit,
+    Channel,
+    Connect,
+    Connected,
+    Forget,
+    Limit,
+    Note,
+    OpenLink,
+    PutSecret,
+    Serve,
+)
+from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
+from prism_agent.secret_store import SecretStore
+from prism_contract.downloads import Mode
+from prism_contract.limits import MIB, project_limit
+from prism_daemon_base.cancellation import raise_if_cancelled
+
+logger = logging.getLogger(__name__)
+
+#: Opens a connection from the network of a sandbox to a host and a port.
+Dial: TypeAlias = Callable[[str, int], Awaitable[socket.socket]]
+
+_RESTART_S: Final = 1.0
+#: The process of a project ends after this time without sandboxes.
+_IDLE_S: Final = 60.0
+#: An estimate of the agent's memory for a request of a proxy, with the buffers of its link.
+_REQUEST_BYTES: Final = 1 * MIB
+#: Each request needs an open file. All together get this part of those that the agent may have.
+_FILES_PART: Final = 0.25
+#: Environment variables that the proxy gets. Others could contain secrets of the node.
+_VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR")
+
+
+class Downloads(Protocol):
+    """The downloads of one sandbox. Each method takes a host and a port."""
+
+    mode: Mode
+    #: A listening socket for HTTP in its network. It belongs to the proxy.
+    listener: socket.socket
+
+    async def admit(self, host: str, port: int) -> bytes | None:
+        """Return key and certificate for a host; None if the sandbox may not reach it."""
+
+    async def serve(self, host: str, port: int, end: socket.socket) -> None:
+        """Serve a `Link` on a socket, and close it."""
+
+    def note(self, note: Note) -> None:
+        """Log what the proxy has noticed."""
+
+
+@dataclass(slots=True)
+class Served:
+    """A sandbox that has secrets for hosts, or shares downloads.
+
+    Attributes:
+        project: Its project; empty: the default one.
+        memory_bytes: Its memory limit.
+        listener: A listening socket for HTTPS in its network. It belongs to the proxy.
+        certificate: Key and certificate for all hosts with secrets.
+        hosts: Names of secrets by the names of the hosts that get them.
+        dial: Opens a connection from its network to a host, if its rules allow that.
+        downloads: None: its other requests do not pass the proxy.
+    """
+
+    project: str
+    memory_bytes: int
+    listener: socket.socket
+    certificate: bytes
+    hosts: Mapping[str, Sequence[str]]
+    dial: Dial
+    downloads: Downloads | None = None
+
+
+class SecretProxy:
+    """The proxies of this node: a process for each project whose sandboxes need one.
+
+    Args:
+        store: The secrets of all sandboxes.
+    """
+
+    def __init__(self, store: SecretStore) -> None:
+        self.store = store
+        store.on_change = self._put_secret
+        self._by_project: dict[str, _ProjectProxy] = {}
+        self._by_sandbox: dict[str, _ProjectProxy] = {}
+        self._to_start = asyncio.Queue[str]()
+
+    def add(self, sandbox_id: str, served: Served) -> None:
+        """Serve the requests of a sandbox."""
+        self.remove(sandbox_id)
+        project = served.project
+        if project not in self._by_project:
+            self._by_project[project] = _ProjectProxy(project, self.store, self._has_room)
+            self._to_start.put_nowait(project)
+        proxy = self._by_sandbox[sandbox_id] = self._by_project[project]
+        proxy.add(sandbox_id, served)
+
+    def reset(self, sandbox_id: str) -> None:
+        """End the connections of a sandbox, and let its proxy forget which hosts it may reach."""
+        if proxy := self._by_sandbox.get(sandbox_id):
+            proxy.reset(sandbox_id)
+
+    def resize(self, sandbox_id: str, memory_bytes: int) -> None:
+        """Apply a new memory limit to the next connections of a sandbox, if it has a proxy."""
+        if proxy := self._by_sandbox.get(sandbox_id):
+            proxy.resize(sandbox_id, memory_bytes)
+
+    def remove(self, sandbox_id: str) -> None:
+        """End all connections of a sandbox, if it has any."""
+        if proxy := self._by_sandbox.pop(sandbox_id, None):
+            proxy.remove(sandbox_id)
+
+    def _put_secret(self, name: str) -> None:
+        for proxy in self._by_project.values():
+            proxy.put_secret(name)
+
+    def _has_room(self, own: int) -> bool:
+        """Return whether a proxy with so many requests in progress may have another one."""
+        total = int(_FILES_PART * resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+        used = sum(len(each.requests) for each in self._by_project.values())
+        return own < project_limit(total, used - own)
+
+    async def run(self) -> None:
+        """Run the processes when they are needed, until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                tasks.create_task(self._run_project(await self._to_start.get()))
+
+    async def _run_project(self, project: str) -> None:
+        await self._by_project[project].run()
+        del self._by_project[project]
+
+
+class _IdleError(Exception):
+    """A proxy has had no sandbox for a while."""
+
+
+class _ProjectProxy:
+    """The proxy of one project. `SecretProxy` describes the methods for sandboxes.
+
+    The listening sockets stay open if the process ends, so programs only wait for the next one.
+    """
+
+    def __init__(self, project: str, store: SecretStore, has_room: Callable[[int], bool]) -> None:
+        self._project = project
+        self._store = store
+        self._has_room = has_room
+        self._served: dict[str, Served] = {}
+        #: What the agent is doing for the process.
+        self.requests: set[asyncio.Task[None]] = set()
+        #: What the process must learn next.
+        self._new_secrets: set[str] = set()
+        self._new_limits: set[str] = set()
+        self._new_sandboxes: set[str] = set()
+        self._answers: deque[tuple[Connected, socket.socket | None]] = deque()
+        self._wake = asyncio.Event()
+
+    def add(self, sandbox_id: str, served: Served) -> None:
+        self._served[sandbox_id] = served
+        self._new_secrets.update(*served.hosts.values())
+        self._new_limits.add(sandbox_id)
+        self.reset(sandbox_id)
+
+    def reset(self, sandbox_id: str) -> None:
+        self._new_sandboxes.add(sandbox_id)
+        self._wake.set()
+
+    def resize(self, sandbox_id: str, memory_bytes: int) -> None:
+        self._served[sandbox_id].memory_bytes = memory_bytes
+        self._new_limits.add(sandbox_id)
+        self._wake.set()
+
+    def remove(self, sandbox_id: str) -> None:
+        served = self._served.pop(sandbox_id)
+        served.listener.close()
+        if served.downloads is not None:
+            served.downloads.listener.close()
+        self._new_secrets.update(*served.hosts.values())
+        self._new_limits.discard(sandbox_id)
+        self.reset(sandbox_id)
+
+    def put_secret(self, name: str) -> None:
+        if self._is_used(name):
+            self._new_secrets.add(name)
+            self._wake.set()
+
+    async def run(self) -> None:
+        """Keep a process running. Return when the project has no sandbox that needs it."""
+        while self._served:
+            is_idle = False
+            try:
+                await self._run_process()
+            except* _IdleError:
+                is_idle = True
+            except* (EOFError, ConnectionError):
+                logger.error("a proxy has ended", extra={"project": self._project})
+            except* Exception:
+                # The process reads what hostile code sends. Whatever it does, the agent goes on.
+                logger.exception("the connection with a proxy has failed")
+            raise_if_cancelled()
+            if not is_idle:
+                await asyncio.sleep(_RESTART_S)
+
+    async def _run_process(self) -> None:
+        """Run one process until it ends."""
+        own, child = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with own:
+            with child:
+                process = await asyncio.to_thread(_start, child)
+            try:
+                with (
+                    os.fdopen(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
+                    charged("proxy", self._project, pidfd.fileno(), self._requests_bytes),
+                ):
+                    await self._talk(Channel(own))
+            finally:
+                process.kill()
+                while self._answers:
+                    if connection := self._answers.pop()[1]:
+                        connection.close()
+                await asyncio.to_thread(process.wait)
+
+    def _requests_bytes(self) -> int:
+        return len(self.requests) * _REQUEST_BYTES
+
+    async def _talk(self, channel: Channel) -> None:
+        """Tell a new process about the sandboxes, and serve its requests."""
+        for sandbox_id, served in self._served.items():
+            self.add(sandbox_id, served)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._send(channel))
+            while True:
+                message, _ = await channel.receive()
+                match message:
+                    case Connect() | OpenLink() if not self._has_room(len(self.requests)):
+                        error = "the project has too many requests on this node: try again"
+                        self._answer(Connected(message.number, error))
+                        continue
+                    case Connect():
+                        request = tasks.create_task(self._connect(message))
+                    case Admit() | OpenLink() | Note():
+                        request = tasks.create_task(self._serve_downloads(message))
+                    case _:
+                        continue
+                self.requests.add(request)
+                request.add_done_callback(self.requests.discard)
+
+    async def _send(self, channel: Channel) -> None:
+        """Tell the process what has changed: secrets before the sandboxes that need them."""
+        while True:
+            if self._new_secrets:
+                name = self._new_secrets.pop()
+                # The process only has the secrets that a sandbox uses now.
+                found = self._store.header_secret(name) if self._is_used(name) else ("", "")
+                await channel.send(PutSecret(name, *found))
+            elif self._new_limits:
+                sandbox_id = self._new_limits.pop()
+                await channel.send(Limit(sandbox_id, self._served[sandbox_id].memory_bytes))
+            elif self._new_sandboxes:
+                sandbox_id = self._new_sandboxes.pop()
+                served = self._served.get(sandbox_id)
+                if served is None:
+                    await channel.send(Forget(sandbox_id))
+                else:
+                    await _send_listeners(channel, sandbox_id, served)
+            elif self._answers:
+                answer, connection = self._answers.popleft()
+                with connection or contextlib.nullcontext():
+                    await channel.send(answer, connection)
+            else:
+                self._wake.clear()
+                try:
+                    async with asyncio.timeout(None if self._served else _IDLE_S):
+                        await self._wake.wait()
+                except TimeoutError:
+                    raise _IdleError from None
+
+    def _is_used(self, name: str) -> bool:
+        return any(name in names for each in self._served.values() for names in each.hosts.values())
+
+    async def _connect(self, request: Connect) -> None:
+        connection, error = None, "the sandbox has ended"
+        served = self._served.get(request.sandbox_id)
+        if served is not None:
+            try:
+                connection, error = await served.dial(request.host, request.port), ""
+            except (OSError, RuntimeError) as failure:  # also: no new thread can start
+                reason = getattr(failure, "strerror", "") or "it does not answer"
+                error = f"cannot connect to {request.host}: {reason}"
+        self._answer(Connected(request.number, error), connection)
+
+    async def _serve_downloads(self, request: Admit | OpenLink | Note) -> None:
+        served = self._served.get(request.sandbox_id)
+        downloads = None if served is None else served.downloads
+        if isinstance(request, Note):
+            if downloads is not None:
+                downloads.note(request)
+        elif downloads is None:
+            self._answer(Connected(request.number, "the sandbox has ended"))
+        elif isinstance(request, Admit):
+            certificate = await downloads.admit(request.host, request.port)
+            error = "its rules do not allow the host" if certificate is None else ""
+            self._answer(Connected(request.number, error, certificate or b""))
+        else:
+            try:
+                own, other = socket.socketpair()
+            except OSError as failure:
+                self._answer(Connected(request.number, f"the node fails: {failure.strerror}"))
+                return
+            self._answer(Connected(request.number), other)
+            await downloads.serve(request.host, request.port, own)
+
+    def _answer(self, message: Connected, file: socket.socket | None = None) -> None:
+        self._answers.append((message, file))
+        self._wake.set()
+
+
+async def _send_listeners(channel: Channel, sandbox_id: str, served: Served) -> None:
+    hosts = {host: list(names) for host, names in served.hosts.items()}
+    mode, listeners = Mode.DIRECT, {HTTPS_PORT: served.listener}
+    if served.downloads is not None:
+        mode, listeners[HTTP_PORT] = served.downloads.mode, served.downloads.listener
+    with contextlib.ExitStack() as stack:
+        # Copies, because the sandbox can end before the process reads the messages.
+        copies = {port: stack.enter_context(each.dup()) for port, each in listeners.items()}
+        for port, listener in copies.items():
+            await channel.send(Serve(sandbox_id, served.certificate, hosts, mode, port), listener)
+
+
+def _start(end: socket.socket) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(  # noqa: S603
+        [sys.executable, "-m", "prism_agent.network.proxy.process", str(end.fileno())],
+        stdin=subprocess.DEVNULL,
+        pass_fds=[end.fileno()],
+        start_new_session=True,
+        cwd="/",
+        env={
+            **{name: os.environ[name] for name in _VARIABLES if name in os.environ},
+            "PYTHONPATH": os.pathsep.join(filter(None, sys.path)),
+        },
+    )

@@ -1,0 +1,441 @@
+"""The process that adds secrets to requests, and serves downloads.
+
+It is `python -m prism_agent.network.proxy.process`, and serves the sandboxes of one project.
+It ends the TLS connections of programs in sandboxes, and reads what they send. So it runs as the
+user "nobody", in a network namespace without devices. The agent gives it listening sockets in the
+networks of sandboxes, and connections from there to the hosts. So the rules of each
+sandbox's network hold for its requests too.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import resource
+import socket
+import ssl
+import sys
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import h11
+
+from prism_agent.linux.libc import check, libc
+from prism_agent.linux.missing_calls import add_missing_calls
+from prism_agent.linux.project_processes import raise_oom_score
+from prism_agent.network.proxy.channel import (
+    Admit,
+    Channel,
+    Connect,
+    Connected,
+    Forget,
+    Limit,
+    Message,
+    Note,
+    OpenLink,
+    PutSecret,
+    Serve,
+    wait_until_ready,
+)
+from prism_agent.network.proxy.downloads import DownloadExchange, Site
+from prism_agent.network.proxy.exchange import CONNECTION_ERRORS, Exchange, HttpStream
+from prism_agent.network.proxy.greeting import peek_host
+from prism_agent.network.proxy.headers import (
+    HTTPS_PORT,
+    NOT_RECORDED,
+    HeaderSecret,
+    RefusedError,
+)
+from prism_agent.network.proxy.link import Link
+from prism_agent.network.proxy.turns import share_turns, wait_for_turn
+from prism_agent.secret_store import placeholder
+from prism_contract.downloads import Mode
+from prism_contract.limits import MIB
+from prism_daemon_base.process import forbid_core_files, give_up_rights, raise_open_files_limit
+
+logger = logging.getLogger(__name__)
+
+#: Open connections of one sandbox. Further ones wait.
+_CONNECTIONS_MAX: Final = 64
+#: The same for each port, if the proxy serves its downloads. uv opens 50 for each host.
+_DOWNLOADS_MAX: Final = 128
+#: A sandbox needs this much of a memory limit for each connection to a port. So the quota of a
+#: project also bounds what its connections take here, in the agent and in the kernel.
+_MEMORY_OF_CONNECTION_BYTES: Final = 4 * MIB
+#: Open files for one connection: itself, two connections to its host, and two links to the agent.
+_FILES_OF_CONNECTION: Final = 5
+#: Each port gets this many. It gets no more if connections can need half of the files that the
+#: proxy may open.
+_CONNECTIONS_ASSURED: Final = 8
+#: Hosts of one sandbox whose certificates are kept.
+_HOSTS_MAX: Final = 32
+#: The part of a URL that the log of connections gets.
+_PATH_BYTES_MAX: Final = 4096
+#: Time for the first bytes of a program. Browsers connect before they have a request.
+_GREETING_S: Final = 60.0
+_HANDSHAKE_S: Final = 15.0
+#: Time for the agent to resolve the name of a host, and to connect to it.
+_CONNECT_S: Final = 30.0
+_BUFFER_BYTES: Final = 64 * 1024
+#: Wait after an error of the listening socket, or while the proxy has too many connections.
+_ACCEPT_PAUSE_S: Final = 0.5
+_CLONE_NEWNET: Final = 0x4000_0000
+
+
+class _ProgramTls(ssl.SSLObject):
+    """The TLS connection of a program. It knows the name that the program has asked for."""
+
+    host = ""
+
+
+def server_context(certificate: bytes, hosts: Mapping[str, Any]) -> ssl.SSLContext:
+    """Return the TLS settings for the connections of one sandbox.
+
+    Args:
+        certificate: Key and certificate for all hosts.
+        hosts: The only names that programs may ask for.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_alpn_protocols(["http/1.1"])
+    context.sslobject_class = _ProgramTls
+
+    def choose(connection: Any, name: str | None, _: ssl.SSLContext) -> int | None:
+        if name is None or name.lower() not in hosts:
+            return ssl.ALERT_DESCRIPTION_UNRECOGNIZED_NAME
+        connection.host = name.lower()
+        return None
+
+    context.sni_callback = choose
+    # The module ssl reads certificates only from files. This one is in memory.
+    file = os.memfd_create("certificate")
+    try:
+        os.write(file, certificate)
+        context.load_cert_chain(f"/proc/self/fd/{file}")
+    finally:
+        os.close(file)
+    return context
+
+
+def client_context() -> ssl.SSLContext:
+    """Return the TLS settings for connections to hosts. SSL_CERT_FILE can name authorities."""
+    context = ssl.create_default_context()
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.set_alpn_protocols(["http/1.1"])
+    return context
+
+
+class _Listener(NamedTuple):
+    """A port of a sandbox.
+
+    Attributes:
+        contexts: For the hosts that the agent has admitted: their TLS settings; None: it is HTTP.
+    """
+
+    sandbox: Serve
+    context: ssl.SSLContext | None
+    contexts: dict[str, ssl.SSLContext | None]
+
+
+class Proxy:
+    """Accepts the connections of the sandboxes of a project.
+
+    Args:
+        channel: The connection to the agent.
+        context: TLS settings for connections to hosts.
+    """
+
+    def __init__(self, channel: Channel, context: ssl.SSLContext) -> None:
+        self._channel = channel
+        self._context = context
+        self._secrets: dict[str, HeaderSecret] = {}
+        self._listeners: dict[str, list[asyncio.Task[None]]] = {}
+        #: By the sandbox: the connections to a port that its memory limit allows.
+        self._allowed: dict[str, int] = {}
+        #: Requests that the agent has not answered yet.
+        self._awaited: dict[int, asyncio.Future[tuple[Connected, socket.socket | None]]] = {}
+        self._last_number = 0
+        #: The open connections of all sandboxes.
+        self._connections: set[asyncio.Task[None]] = set()
+        self._send_lock = asyncio.Lock()
+
+    async def run(self) -> None:
+        """Serve until the agent ends.
+
+        Raises:
+            EOFError: The agent has ended.
+        """
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                message, file = await self._channel.receive()
+                match message:
+                    case PutSecret(name, value, header):
+                        self._secrets.pop(name, None)
+                        if value:
+                            self._secrets[name] = HeaderSecret(placeholder(name), value, header)
+                    case Serve() if file is not None:
+                        if message.port == HTTPS_PORT:
+                            self._forget(message.sandbox_id)
+                        listener = tasks.create_task(self._serve(message, file))
+                        _close_after(listener, file)
+                        self._listeners.setdefault(message.sandbox_id, []).append(listener)
+                    case Limit(sandbox_id, memory_bytes):
+                        self._allowed[sandbox_id] = memory_bytes // _MEMORY_OF_CONNECTION_BYTES
+                    case Forget(sandbox_id):
+                        self._allowed.pop(sandbox_id, None)
+                        self._forget(sandbox_id)
+                    case Connected():
+                        self._resolve(message, file)
+
+    def _forget(self, sandbox_id: str) -> None:
+        for listener in self._listeners.pop(sandbox_id, ()):
+            listener.cancel()
+
+    def _resolve(self, message: Connected, file: socket.socket | None) -> None:
+        waiting = self._awaited.pop(message.number, None)
+        if waiting is not None and not waiting.done():
+            waiting.set_result((message, file))
+        elif file is not None:
+            file.close()
+
+    async def _serve(self, sandbox: Serve, listener: socket.socket) -> None:
+        """Accept connections of one sandbox until cancelled. Then all of them end."""
+        listener.setblocking(False)
+        has_secrets = sandbox.hosts and sandbox.port == HTTPS_PORT
+        context = server_context(sandbox.certificate, sandbox.hosts) if has_secrets else None
+        port = _Listener(sandbox, context, {})
+        own, has_ended = set[asyncio.Task[None]](), asyncio.Event()
+        share_turns()
+        with listener:
+            async with asyncio.TaskGroup() as connections:
+                while True:
+                    while len(own) >= self._connections_max(sandbox):
+                        has_ended.clear()
+                        with contextlib.suppress(TimeoutError):  # the maximum can change too
+                            async with asyncio.timeout(_ACCEPT_PAUSE_S):
+                                await has_ended.wait()
+                    await wait_for_turn()
+                    try:
+                        program = await _next_connection(listener)
+                    except OSError:
+                        await asyncio.sleep(_ACCEPT_PAUSE_S)
+                        continue
+                    connection = connections.create_task(self._handle(port, program))
+                    _close_after(connection, program)
+                    for each in (own, self._connections):
+                        each.add(connection)
+                        connection.add_done_callback(each.discard)
+                    connection.add_done_callback(lambda _: has_ended.set())
+
+    def _connections_max(self, sandbox: Serve) -> int:
+        """Return how many connections a sandbox may have to one port now."""
+        crowd = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * _FILES_OF_CONNECTION)
+        allowed = self._allowed.get(sandbox.sandbox_id, 0) if len(self._connections) < crowd else 0
+        most = _CONNECTIONS_MAX if sandbox.mode is Mode.DIRECT else _DOWNLOADS_MAX
+        return min(most, max(allowed, _CONNECTIONS_ASSURED))
+
+    async def _handle(self, port: _Listener, program: socket.socket) -> None:
+        """Serve one connection of a program. No error of it may end those of other sandboxes."""
+        sandbox = port.sandbox
+        try:
+            with program:
+                host = ""
+                if sandbox.mode is not Mode.DIRECT:
+                    async with asyncio.timeout(_GREETING_S):
+                        host = await peek_host(program, is_tls=sandbox.port == HTTPS_PORT)
+                if port.context and (sandbox.mode is Mode.DIRECT or host in sandbox.hosts):
+                    await self._exchange(sandbox, program, port.context, host)
+                elif host and await self._admit(port, host):
+                    await self._exchange(sandbox, program, port.contexts[host], host)
+                else:
+                    await self._tunnel(sandbox, program)
+        except* (*CONNECTION_ERRORS, RefusedError):
+            pass  # the program has gone, speaks no TLS, or cannot reach its host
+        except* Exception as group:  # noqa: BLE001  # code in the sandbox controls the input
+            # Without the text, which could contain a secret.
+            logger.error("a request of a sandbox failed: %s", [type(e) for e in group.exceptions])
+
+    async def _admit(self, port: _Listener, host: str) -> bool:
+        """Return whether the rules of a sandbox allow a host by its name."""
+        if host not in port.contexts:
+            answer, _ = await self._ask(Admit, port.sandbox, host)
+            if answer.error:
+                return False
+            if len(port.contexts) >= _HOSTS_MAX:
+                del port.contexts[next(iter(port.contexts))]
+            is_tls = port.sandbox.port == HTTPS_PORT
+            port.contexts[host] = server_context(answer.certificate, {host: ()}) if is_tls else None
+        return True
+
+    async def _exchange(
+        self, sandbox: Serve, program: socket.socket, context: ssl.SSLContext | None, host: str
+    ) -> None:
+        """Serve the requests on a connection. `host` is empty if it is not known yet."""
+        is_used, writer = False, None
+        with contextlib.suppress(ssl.SSLError, ConnectionError):
+            reader, writer = await _accept(socket.socket(fileno=program.detach()), context)
+            try:
+                if context is not None:
+                    host = writer.get_extra_info("ssl_object").host
+                if host:  # otherwise the program has named none
+                    stream = HttpStream(h11.SERVER, reader, writer)
+                    exchange = self._make_exchange(sandbox, stream, host)
+                    await exchange.run()
+                    is_used = exchange.is_used
+                    # It needs memory, and counts, until the program has read the end.
+                    await writer.wait_closed()
+            finally:
+                writer.transport.abort()
+        # Some programs look at the certificate only after the handshake.
+        if host and context is not None and not is_used:
+            await self._send(
+                Note(sandbox.sandbox_id, host, sandbox.port, is_refused=writer is None)
+            )
+
+    def _make_exchange(self, sandbox: Serve, program: HttpStream, host: str) -> Exchange:
+        connect = partial(self._connect, sandbox, host)
+        names = sandbox.hosts.get(host) if sandbox.port == HTTPS_PORT else None
+
+        def secrets() -> list[HeaderSecret]:
+            if any(name not in self._secrets for name in names or ()):
+                raise RefusedError(
+                    503, f"the node does not have the secret for {host} yet: try again"
+                )
+            return [self._secrets[name] for name in names or ()]
+
+        async def open_link() -> Link:
+            return await Link.open(await self._ask_for_socket(OpenLink, sandbox, host))
+
+        async def note(target: bytes, why: str) -> None:
+            path = b"".join(target.partition(b"?")[:2])[:_PATH_BYTES_MAX]
+            await self._send(Note(sandbox.sandbox_id, host, sandbox.port, path, why))
+
+        if names is not None:
+            return Exchange(program, host, secrets, connect)
+        site = Site(host, sandbox.port, sandbox.mode, connect, open_link, note)
+        return DownloadExchange(program, site)
+
+    async def _tunnel(self, sandbox: Serve, program: socket.socket) -> None:
+        """Connect a program with the address that it has chosen, which its firewall has allowed."""
+        loop = asyncio.get_running_loop()
+
+        async def copy(source: socket.socket, target: socket.socket) -> None:
+            while data := await loop.sock_recv(source, _BUFFER_BYTES):
+                await loop.sock_sendall(target, data)
+                await wait_for_turn()
+            target.shutdown(socket.SHUT_WR)
+
+        address = program.getsockname()[0].removeprefix("::ffff:")
+        with await self._ask_for_socket(Connect, sandbox, address) as server:
+            server.setblocking(False)
+            async with asyncio.TaskGroup() as both:
+                both.create_task(copy(program, server))
+                both.create_task(copy(server, program))
+
+    async def _send(self, message: Message) -> None:
+        async with self._send_lock:
+            await self._channel.send(message)
+
+    async def _ask(
+        self, kind: type[Connect | Admit | OpenLink], sandbox: Serve, host: str
+    ) -> tuple[Connected, socket.socket | None]:
+        """Send a request to the agent, and return its answer."""
+        self._last_number += 1
+        number = self._last_number
+        self._awaited[number] = asyncio.get_running_loop().create_future()
+        waiting = self._awaited[number]
+        try:
+            async with asyncio.timeout(_CONNECT_S):
+                await self._send(kind(number, sandbox.sandbox_id, host, sandbox.port))
+                return await waiting
+        except TimeoutError:
+            raise RefusedError(504, f"{host} does not answer") from None
+        finally:
+            self._awaited.pop(number, None)
+
+    async def _ask_for_socket(
+        self, kind: type[Connect | OpenLink], sandbox: Serve, host: str
+    ) -> socket.socket:
+        answer, file = await self._ask(kind, sandbox, host)
+        if file is None:
+            raise RefusedError(NOT_RECORDED if sandbox.mode is Mode.REPLAY else 502, answer.error)
+        return file
+
+    async def _connect(self, sandbox: Serve, host: str) -> HttpStream:
+        """Open a connection to a host, from the network of a sandbox. TLS is verified."""
+        connection = await self._ask_for_socket(Connect, sandbox, host)
+        tls: dict[str, Any] = {}
+        if sandbox.port == HTTPS_PORT:
+            tls = {"ssl": self._context, "ssl_handshake_timeout": _HANDSHAKE_S}
+            tls["server_hostname"] = host
+        try:
+            reader, writer = await asyncio.open_connection(
+                sock=connection, limit=_BUFFER_BYTES, **tls
+            )
+        except ssl.SSLCertVerificationError as error:
+            reason = error.verify_message
+            raise RefusedError(502, f"{host} has no valid certificate: {reason}") from None
+        except OSError:
+            raise RefusedError(502, f"{host} has ended the TLS connection") from None
+        return HttpStream(h11.CLIENT, reader, writer)
+
+
+def _close_after(task: asyncio.Task[None], file: socket.socket) -> None:
+    """Close a socket when its task ends. A task that is cancelled before it starts runs no code."""
+    task.add_done_callback(lambda _: file.close())
+
+
+async def _next_connection(listener: socket.socket) -> socket.socket:
+    """Accept a connection. `sock_accept` of asyncio can leave one open when it is cancelled."""
+    loop = asyncio.get_running_loop()
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            program, _ = listener.accept()
+            program.setblocking(False)
+            return program
+        await wait_until_ready(listener, loop.add_reader, loop.remove_reader)
+
+
+async def _accept(
+    program: socket.socket, context: ssl.SSLContext | None
+) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    loop = asyncio.get_running_loop()
+    # The head and the body of an answer are two writes.
+    program.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    reader = asyncio.StreamReader(limit=_BUFFER_BYTES)
+    protocol = asyncio.StreamReaderProtocol(reader)
+    transport, _ = await loop.connect_accepted_socket(
+        lambda: protocol,
+        program,
+        ssl=context,
+        ssl_handshake_timeout=_HANDSHAKE_S if context else None,
+    )
+    return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
+
+
+def restrict_process() -> None:
+    """Continue as the user nobody, without a network, and unable to start a process."""
+    forbid_core_files()
+    raise_open_files_limit()
+    raise_oom_score()
+    if os.geteuid() == 0:
+        check(libc.unshare(_CLONE_NEWNET), "create a network namespace")
+        resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
+    give_up_rights()
+
+
+def main() -> None:
+    """Run the process. Its argument is the descriptor of the connection to the agent."""
+    add_missing_calls()
+    end = socket.socket(fileno=int(sys.argv[1]))
+    context = client_context()  # reads files
+    restrict_process()
+    try:
+        asyncio.run(Proxy(Channel(end), context).run())
+    except* EOFError:
+        pass
+
+
+if __name__ == "__main__":
+    main()

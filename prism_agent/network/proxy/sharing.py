@@ -1,0 +1,147 @@
+"""Decides which requests can share an answer, and fits a shared answer to a request. Pure.
+
+A host gets nothing of a shared request but what its key consists of. So no sandbox can influence
+the answer that another request gets (docs/adr/0154).
+"""
+
+import re
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from prism_agent.network.proxy.headers import OF_CONNECTION, Headers
+from prism_agent.network.proxy.link import Head, Lookup
+
+#: Headers that the host gets, and that are a part of the key.
+_KEYED: Final = frozenset(
+    {b"accept", b"cargo-protocol", b"git-protocol", b"content-type", b"content-encoding"}
+)
+#: Headers that the proxy handles itself, or that only describe the program. Any other header may
+#: be a credential.
+_DROPPED: Final = frozenset(
+    b"""
+    accept-charset accept-encoding accept-language cache-control connection content-length host
+    if-modified-since if-none-match if-range keep-alive npm-auth-type npm-command npm-in-ci
+    npm-scope npm-session pacote-integrity pacote-pkg-id pacote-req-type pacote-version pragma
+    priority range referer sec-fetch-mode te transfer-encoding user-agent x-amzn-trace-id
+    x-request-id x-expected-sha256 x-gemfile-source cache-store expires
+    anaconda-telemetry-channels anaconda-telemetry-install anaconda-telemetry-packages
+    anaconda-telemetry-search anaconda-telemetry-sys-info anaconda-telemetry-virtual-packages
+    anaconda-tos-accept
+    """.split()
+)
+#: The POST requests that only read: `git fetch`, and `npm audit`, which `npm install` calls.
+_READING: Final = re.compile(rb"[^?]*(/git-upload-pack|/-/npm/v1/security/[a-z/]+)")
+_GIT: Final = re.compile(rb"[^?]*(/git-upload-pack|/info/refs\?service=git-upload-pack)")
+_RANGE: Final = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
+_MAX_AGE: Final = re.compile(r"max-age=([0-9]{1,9})")
+#: A program cannot ask for an answer that is younger than this. pip and apt ask for age 0 with each
+#: index, and a thousand sandboxes must not cause a thousand requests.
+_AGE_S_MIN: Final = 30
+#: Headers of an answer that are not passed on.
+_UNSHARED: Final = OF_CONNECTION | {b"alt-svc", b"transfer-encoding"}
+
+
+class Wishes(NamedTuple):
+    """The headers of a request with which a program asks for a part of an answer, or for none."""
+
+    range: str
+    if_range: str
+    if_none_match: str
+    if_modified_since: str
+
+
+class Fitted(NamedTuple):
+    """What a program gets of an answer: the body from `start` to `end`; -1: to its end."""
+
+    status: int
+    headers: Headers
+    start: int
+    end: int
+
+
+def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool) -> str:
+    """Return why a request cannot share an answer; empty if it can.
+
+    Args:
+        method: Its method.
+        target: Its path and query.
+        headers: Its headers, with names in lower case.
+        records: Whether the sandbox has a recording, which also keeps some POST requests.
+    """
+    if unknown := sorted({name for name, _ in headers} - _KEYED - _DROPPED):
+        return f"its header {unknown[0].decode()[:40]} may be a credential"
+    if method == b"POST" and records and _READING.fullmatch(target):
+        return ""
+    if method not in (b"GET", b"HEAD"):
+        return f"the method {method.decode()[:20]} may change something"
+    values = dict(headers)
+    has_body = b"transfer-encoding" in values or values.get(b"content-length", b"0") != b"0"
+    return "it has a body" if has_body else ""
+
+
+def make_lookup(
+    method: bytes, target: bytes, headers: Headers, body: bytes
+) -> tuple[Lookup, Wishes]:
+    """Return what the store is asked for a request that `why_private` has passed."""
+    keyed = {b"accept": b"*/*"} | {name: value for name, value in headers if name in _KEYED}
+    values = {name.decode(): value.decode("latin-1") for name, value in headers}
+    wishes = Wishes(*(values.get(name.replace("_", "-"), "") for name in Wishes._fields))
+    control = f"{values.get('cache-control', '')} {values.get('pragma', '')}".lower()
+    age = "0" if "no-cache" in control else (found := _MAX_AGE.search(control)) and found[1]
+    age_s_max = max(int(age), _AGE_S_MIN) if age else None
+    lookup = Lookup(method, target, sorted(keyed.items()), body, age_s_max, bool(wishes.range))
+    return lookup, wishes
+
+
+def headers_for_host(lookup: Lookup, host: str) -> Headers:
+    """Return the headers with which the proxy downloads a shared answer."""
+    # Some servers speak the protocol of git only with programs of this name.
+    agent = b"git/2 (prism)" if _GIT.fullmatch(lookup.target) else b"prism"
+    length = [(b"content-length", b"%d" % len(lookup.body))] if lookup.method == b"POST" else []
+    # Without compression, the agent can look for secrets in the answer.
+    own = [(b"user-agent", agent), (b"accept-encoding", b"identity")]
+    return [(b"host", host.encode()), *lookup.headers, *own, *length]
+
+
+def make_head(
+    method: bytes, status: int, headers: Iterable[tuple[bytes, bytes]], address: str
+) -> tuple[Head, bool]:
+    """Return the head of a host's answer, and whether the proxy would notice if it is cut off."""
+    values = dict(headers := list(headers))
+    is_chunked = b"transfer-encoding" in values
+    size = -1 if is_chunked else int(values.get(b"content-length", -1))
+    if method == b"HEAD" or status in (204, 304):
+        size = 0
+    left_out = _UNSHARED if method == b"HEAD" else _UNSHARED | {b"content-length"}
+    kept = [
+        (name.decode(), value.decode("latin-1")) for name, value in headers if name not in left_out
+    ]
+    return Head(status, kept, size, address), is_chunked or size >= 0
+
+
+def fit(head: Head, method: bytes, wishes: Wishes) -> Fitted:
+    """Return what a program gets of an answer."""
+    headers = [(name.encode(), value.encode("latin-1")) for name, value in head.headers]
+    tag, modified = head.get("etag"), head.get("last-modified")
+    if head.status == 200 and method != b"POST":
+        if wishes.if_none_match:
+            is_known = wishes.if_none_match == tag
+        else:
+            is_known = bool(modified) and wishes.if_modified_since == modified
+        if is_known:
+            return Fitted(304, headers, 0, 0)
+    if method == b"HEAD" or head.status == 204:
+        return Fitted(head.status, headers, 0, 0)
+    if head.size < 0:
+        return Fitted(head.status, headers, 0, -1)
+    status, start, end = head.status, 0, head.size
+    asked = _RANGE.fullmatch(wishes.range) if wishes.if_range in ("", tag, modified) else None
+    if asked and any(asked.groups()) and status == 200 and method == b"GET":
+        first, last = asked.groups()
+        start = int(first) if first else max(0, end - int(last))
+        end = min(end, int(last) + 1) if first and last else end
+        status, part = 206, f"{start}-{end - 1}"
+        if start >= end:
+            status, part, start, end = 416, "*", 0, 0
+        headers.append((b"content-range", f"bytes {part}/{head.size}".encode()))
+    return Fitted(status, [*headers, (b"content-length", b"%d" % (end - start))], start, end)

@@ -1,0 +1,198 @@
+"""What clients do with a running exec: signals, input, and the pace of its output.
+
+While clients follow an exec, it may write only as much as its ring holds beyond what the slowest of
+them has read. So no client misses output. An exec without clients never waits: new output
+overwrites the oldest. If its start asked for that, it is killed.
+
+A client that lost its connection has some time to attach again before either happens. Some clients
+want that the exec also goes on when they have stopped reading (`skip_unread_output`).
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from signal import SIGKILL
+from typing import Final
+
+from prism_agent import limits
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.link import SupervisorLink
+from prism_agent.guest.supervisor.protocol import Message, Request
+from prism_agent.runtime.guest import ExecChannel
+from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.overdue import OverdueExecs
+from prism_contract.errors import SandboxGoneError, WrongStateError
+
+#: Ctrl-D, which ends the input of a terminal.
+_END_OF_INPUT = b"\x04"
+#: Offset of a client that has stopped reading. No exec reaches it.
+_FAR: Final = 1 << 60
+
+
+class ExecControl:
+    """Sends the supervisor all requests about running execs. Base class of `ExecManager`.
+
+    Args:
+        disconnect_grace_s: Time without a client after which execs with `kill_on_disconnect` are
+            killed.
+    """
+
+    def __init__(self, disconnect_grace_s: float) -> None:
+        self._disconnect_grace_s = disconnect_grace_s
+        self.link = SupervisorLink()
+        #: Brings the files of execs to the supervisor; None before the first connection.
+        self._channel: ExecChannel | None = None
+        self._overdue = OverdueExecs(self.link.disconnected.set)
+
+    # ── signals and input ──
+
+    def signal(self, exec_: Exec, number: int, *, first_only: bool = False) -> None:
+        """Send a signal to all processes of an exec, or only to the one that was started.
+
+        Raises:
+            WrongStateError: The exec has ended.
+            SandboxGoneError: The agent has no connection to the sandbox.
+        """
+        if not exec_.running:
+            raise WrongStateError(f"exec {exec_.record.exec_id} has ended", reason="EXEC_ENDED")
+        if self.link.client is None:
+            raise SandboxGoneError("the sandbox ended")
+        self.link.client.send(Message(Request.SIGNAL, exec_.record.number, number, int(first_only)))
+        if number == SIGKILL:
+            self._overdue.expect_end(exec_, 0)
+
+    def resize(self, exec_: Exec, rows: int, columns: int) -> None:
+        """Set the size of an exec's terminal.
+
+        Raises:
+            WrongStateError: The exec has no terminal.
+        """
+        if not exec_.record.terminal:
+            raise WrongStateError(
+                f"exec {exec_.record.exec_id} has no terminal", reason="NO_TERMINAL"
+            )
+        if exec_.running:
+            self.link.send(Message(Request.RESIZE, exec_.record.number, rows, columns))
+
+    async def write_stdin(self, exec_: Exec, data: bytes, sequence: int = 0) -> None:
+        """Write to an exec's stdin, as `ExecInput.write` does."""
+        await exec_.input.write(data, lambda: self._open_input(exec_), sequence)
+
+    async def _open_input(self, exec_: Exec) -> int:
+        """Return a descriptor for an exec's stdin, or -1 if it has none or closed it."""
+        client, channel = self.link.client, self._channel
+        if not exec_.running or not exec_.record.stdin or client is None or channel is None:
+            return -1
+        return await channel.open_input(client, exec_.record.number)
+
+    async def close_stdin(self, exec_: Exec) -> None:
+        """Close an exec's stdin. The exec can still read the data that was written before."""
+        if exec_.record.terminal and exec_.record.stdin:
+            await self.write_stdin(exec_, _END_OF_INPUT)
+        await exec_.input.close_after_writes(lambda: self._end_input(exec_))
+
+    def _end_input(self, exec_: Exec) -> None:
+        if self._channel is not None:
+            self._channel.end_input(exec_.record.number)
+        self.link.send(Message(Request.CLOSE_STDIN, exec_.record.number))
+
+    def request_update(self, exec_: Exec, offset: int) -> None:
+        """Request an UPDATE when the exec has output after `offset`. It sets `exec_.changed`."""
+        if not exec_.forgotten and not exec_.lost:
+            self.link.send(Message(Request.WAIT, exec_.record.number, offset))
+
+    # ── execs with clients ──
+
+    def set_reader_offset(self, exec_: Exec, token: object, offset: int) -> None:
+        """Record that a client has read up to `offset`. The first call adds the client.
+
+        Args:
+            exec_: The exec that the client follows.
+            token: Identifies the client.
+            offset: Logical offset in the ring.
+        """
+        exec_.readers[token] = offset
+        self._cancel_timers(exec_)
+        window = min(exec_.readers.values()) + exec_.ring_bytes
+        # Sent only after a quarter of the ring, to save messages.
+        if exec_.window < 0 or window - exec_.window >= exec_.ring_bytes // 4:
+            self._set_window(exec_, window)
+
+    @contextlib.contextmanager
+    def sending(self, exec_: Exec, token: object, is_reading: Callable[[], bool]) -> Iterator[None]:
+        """Let the exec go on if a client does not take its output in the block for some time.
+
+        The time is short while the client says that nobody reads.
+        """
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + limits.UNREAD_GRACE_S
+        timer: asyncio.TimerHandle
+
+        def check() -> None:
+            nonlocal timer
+            if is_reading() and loop.time() < end_s:
+                timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
+            else:
+                self._pass_reader(exec_, token)
+
+        timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def _pass_reader(self, exec_: Exec, token: object) -> None:
+        """Do not wait for a client until it reads again."""
+        exec_.readers[token] = _FAR
+        if min(exec_.readers.values()) == _FAR and exec_.running:
+            self._set_window(exec_, protocol.OVERWRITE)
+
+    def remove_reader(self, exec_: Exec, token: object) -> None:
+        """Remove a client. After the last one, the times of `_start_timers` begin."""
+        exec_.readers.pop(token, None)
+        self._start_timers(exec_)
+
+    def _restore_window(self, exec_: Exec) -> None:
+        """Send the window again after a reconnect. Clients may have read more in the meantime."""
+        if exec_.readers:
+            self._set_window(exec_, exec_.window)
+        self._start_timers(exec_)
+
+    def _set_window(self, exec_: Exec, window: int) -> None:
+        exec_.window = window
+        self.link.send(Message(Request.WINDOW, exec_.record.number, window))
+
+    # ── execs without a client ──
+
+    def _start_timers(self, exec_: Exec) -> None:
+        """If a running exec has no client, let it overwrite output and kill it when it is time."""
+        if exec_.readers or not exec_.running:
+            return
+        loop = asyncio.get_running_loop()
+        if exec_.overwrite_timer is None:
+            exec_.overwrite_timer = loop.call_later(
+                limits.ATTACH_GRACE_S, self._allow_overwrite, exec_
+            )
+        if exec_.record.kill_on_disconnect and exec_.kill_timer is None:
+            exec_.kill_timer = loop.call_later(
+                self._disconnect_grace_s, self._kill_disconnected, exec_
+            )
+
+    def _cancel_timers(self, exec_: Exec) -> None:
+        for timer in (exec_.overwrite_timer, exec_.kill_timer):
+            if timer is not None:
+                timer.cancel()
+        exec_.overwrite_timer = exec_.kill_timer = None
+
+    def _allow_overwrite(self, exec_: Exec) -> None:
+        exec_.overwrite_timer = None
+        if exec_.running:
+            self._set_window(exec_, protocol.OVERWRITE)
+
+    def _kill_disconnected(self, exec_: Exec) -> None:
+        exec_.kill_timer = None
+        if exec_.running:
+            # Without a connection to the supervisor, the reconnect starts the timer again.
+            with contextlib.suppress(SandboxGoneError):
+                self.signal(exec_, SIGKILL)
+                exec_.record.disconnected = True

@@ -1,0 +1,379 @@
+"""One exec: a command that runs or has run in a sandbox, and its record on disk."""
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import os
+import signal
+from pathlib import Path
+from typing import Annotated, Final
+
+import msgspec
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent import limits
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.output_store import RingStore
+from prism_agent.guest.supervisor.protocol import (
+    RING_HEADER_BYTES,
+    ProtocolError,
+    Reason,
+    RingHeader,
+    State,
+)
+from prism_agent.sandboxes.execs.stdin import ExecInput
+from prism_contract.causes import DATA_UNAVAILABLE
+from prism_daemon_base.files import write_all, write_atomically
+
+logger = logging.getLogger(__name__)
+
+VERSION = 1
+#: Reason of an exec that a stop of its sandbox has ended.
+SANDBOX_ENDED: Final = "SANDBOX_ENDED"
+#: The record of a saved machine is hostile, and its numbers must fit into the fields of the API.
+_Amount = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+
+
+class ExecUsage(msgspec.Struct, array_like=True, gc=False):
+    """What a sandbox has used during an exec. The API's message of this name has the details."""
+
+    cpu_ns: _Amount
+    peak_memory_bytes: _Amount
+    written_bytes: _Amount
+    oom_kills: _Amount
+    overlaps: bool
+
+
+class ExecRecord(msgspec.Struct, kw_only=True):
+    """What a restarted agent needs to know about an exec, in addition to its ring.
+
+    Written before the exec starts, and again when it has ended.
+    """
+
+    version: int = VERSION
+    exec_id: str
+    #: Number in the sandbox. Used in file names and in messages to the supervisor.
+    number: int
+    request_id: str
+    #: Digest of the request, to refuse a different request with the same id.
+    digest: str
+    #: At most `limits.ARGV_KEPT_MAX` characters.
+    argv: list[str]
+    start_time_s: float
+    #: How often the kernel had killed a process of the sandbox for lack of memory when the exec
+    #: started.
+    oom_kills: int
+    stdin: bool
+    #: The exec has a terminal. Its output is then a single stream.
+    terminal: bool = False
+    #: The exec has ended, and `out_of_memory` is final.
+    settled: bool = False
+    #: The kernel killed the exec for lack of memory. Exit code and signal are in the ring's header.
+    out_of_memory: bool = False
+    #: A read of the sandbox's image has failed while the exec ran.
+    data_unavailable: bool = False
+    #: Kill the exec when it has had no client for some time.
+    kill_on_disconnect: bool = False
+    #: The exec was sent a SIGKILL because it had no client.
+    disconnected: bool = False
+    #: The stop of its sandbox has ended the exec.
+    interrupted: bool = False
+    #: A tool runs the exec for its own purposes. People do not see it in lists and logs.
+    helper: bool = False
+    #: The exec was started in the background: no client has waited for its end.
+    detached: bool = False
+    #: Seconds after which the supervisor ends the exec; 0: no time limit.
+    timeout_s: float = 0.0
+    #: The number of its step in the history of the sandbox; 0: it has none.
+    step: int = 0
+    #: None: the exec runs, or was not measured.
+    usage: ExecUsage | None = None
+
+
+def request_digest(start: sandbox_pb2.ExecStart) -> str:
+    """Return a digest of a request. Repetitions of a request have the same digest."""
+    copy = sandbox_pb2.ExecStart()
+    copy.CopyFrom(start)
+    copy.request_id = ""
+    copy.wait_ready = False
+    return hashlib.sha256(copy.SerializeToString(deterministic=True)).hexdigest()
+
+
+class Exec:
+    """The state of one exec.
+
+    Args:
+        ring_store: Where the sandbox's rings and records are.
+        record: The exec's record; `save` writes it.
+    """
+
+    def __init__(self, ring_store: RingStore, record: ExecRecord) -> None:
+        self.record = record
+        self._ring_store = ring_store
+        self.ring_path = ring_store.ring(record.number)
+        self.record_path = ring_store.records / f"{record.number}.json"
+        #: Capacity of the ring; 0: not known yet, read it from the file's size.
+        self._ring_bytes = 0
+        #: The ring's header when it was last read; None: not read yet, or the ring was deleted.
+        self.header: RingHeader | None = None
+        #: Set at each change, and then replaced by a new event.
+        self.changed = asyncio.Event()
+        #: The sandbox ended first, so there is no exit status.
+        self.lost = False
+        #: The connection broke before the supervisor received the request. The exec never ran.
+        self.not_received = False
+        #: The exec has ended, its pipes are closed, and the supervisor has removed it.
+        self.forgotten = False
+        #: The errno if the supervisor could not start the exec, or 0.
+        self.start_errno = 0
+        #: Clients that follow the exec, and the offset up to which each has read.
+        self.readers: dict[object, int] = {}
+        #: The window that was last sent to the supervisor.
+        self.window = 0
+        #: Allows the exec to overwrite output, some time after the last client left.
+        self.overwrite_timer: asyncio.TimerHandle | None = None
+        #: Kills an exec with `kill_on_disconnect`, some time after the last client left.
+        self.kill_timer: asyncio.TimerHandle | None = None
+        self.input = ExecInput()
+        self._unreadable_logged = False
+
+    @property
+    def ring_bytes(self) -> int:
+        """Capacity of the ring."""
+        if not self._ring_bytes:
+            try:
+                self._ring_bytes = self.ring_path.stat().st_size - RING_HEADER_BYTES
+            except FileNotFoundError:
+                return limits.RING_BYTES
+        return self._ring_bytes
+
+    @ring_bytes.setter
+    def ring_bytes(self, size: int) -> None:
+        self._ring_bytes = size
+
+    @property
+    def running(self) -> bool:
+        """Whether the exec runs, as far as the agent knows."""
+        ended = self.header is not None and self.header.state >= State.EXITED
+        return not self.lost and not self.start_errno and not ended
+
+    @property
+    def pid(self) -> int:
+        """Id of the first process inside the sandbox; 0: it has not started."""
+        return self.header.pid if self.header else 0
+
+    def save(self) -> None:
+        """Append the record to its file as a line. The last complete line is valid.
+
+        Creating or replacing a file for each write would be several times slower.
+        """
+        line = b"\n" + msgspec.json.encode(self.record) + b"\n"
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
+        descriptor = os.open(self.record_path, flags, 0o600)
+        try:
+            write_all(descriptor, line)
+        finally:
+            os.close(descriptor)
+
+    def truncate_argv(self, length_max: int) -> None:
+        """Truncate the command in memory and on disk.
+
+        Repetitions of the request are still recognised by their digest.
+        """
+        argv = truncate_argv(self.record.argv, length_max)
+        if argv == self.record.argv:
+            return
+        self.record.argv = argv
+        # Replace the file, since its older lines contain the long command. This must be atomic: the
+        # file must contain the request id at any time.
+        try:
+            write_atomically(
+                self.record_path, msgspec.json.encode(self.record) + b"\n", durable=False
+            )
+        except OSError as error:
+            # The disk is full. The file keeps the long command until the sandbox is deleted.
+            logger.warning(
+                "cannot truncate the record of an exec",
+                extra={"path": str(self.record_path), "error": str(error)},
+            )
+
+    def notify(self) -> None:
+        """Wake all tasks that wait for `changed`."""
+        changed, self.changed = self.changed, asyncio.Event()
+        changed.set()
+
+    async def wait(self) -> None:
+        """Wait until the exec has ended."""
+        while self.running:
+            await self.changed.wait()
+
+    def refresh(self) -> RingHeader | None:
+        """Read the ring's header again. If the ring was deleted, return the last known header."""
+        if self.header is not None and self.header.state is State.DRAINED:
+            # The exit status is final. Only background processes may still write output.
+            return self.header
+        ring = self.open_ring()
+        if ring is None:
+            return self.header
+        try:
+            header = ring.header()
+            # An ended exec cannot run again, although a supervisor that was taken over may say so.
+            if self.header is None or header.state >= self.header.state:
+                self.header = header
+        except ProtocolError as error:
+            # The disk fails, or the sandbox's kernel was taken over. Logged once, since the header
+            # is read after each message of the supervisor.
+            if not self._unreadable_logged:
+                self._unreadable_logged = True
+                logger.error(
+                    "cannot read the output of an exec",
+                    extra={"path": str(self.ring_path), "error": str(error)},
+                )
+        finally:
+            ring.close()
+        return self.header
+
+    def open_ring(self) -> Ring | None:
+        """Open the ring for reading. Return None if it was deleted."""
+        with contextlib.suppress(FileNotFoundError):
+            return Ring.open(self.ring_path)
+        # Another thread may have moved it from memory to the disk.
+        self.ring_path = self._ring_store.ring(self.record.number)
+        with contextlib.suppress(FileNotFoundError):
+            return Ring.open(self.ring_path)
+        return None
+
+    def disk_bytes(self) -> int:
+        """Return the disk space that the ring uses; 0 if it was deleted."""
+        try:
+            return os.stat(self.ring_path).st_blocks * 512
+        except FileNotFoundError:
+            return 0
+
+    def remove(self) -> None:
+        """Delete the exec's files."""
+        for path in (self.ring_path, self.record_path, self.ring_path.with_suffix(".in")):
+            path.unlink(missing_ok=True)
+
+    def exit(self) -> sandbox_pb2.ExecExit | None:
+        """Return the exit status, or None if the exec runs or has no known exit status."""
+        header = self.header
+        if header is None or header.state < State.EXITED:
+            return None
+        reason = "" if header.reason is Reason.NONE else header.reason.name
+        if self.record.out_of_memory:
+            reason = "OUT_OF_MEMORY"
+        elif self.record.disconnected and header.signal == signal.SIGKILL:
+            reason = "DISCONNECTED"
+        elif self.record.interrupted and not reason:
+            reason = SANDBOX_ENDED
+        elif self.record.data_unavailable:
+            reason = DATA_UNAVAILABLE
+        status = sandbox_pb2.ExecExit(
+            exit_code=header.exit_code, signal=header.signal, reason=reason, step=self.record.step
+        )
+        if (used := self.record.usage) is not None:
+            usage = status.usage
+            usage.cpu_time.seconds, usage.cpu_time.nanos = divmod(used.cpu_ns, 10**9)
+            usage.peak_memory_bytes = used.peak_memory_bytes
+            usage.written_bytes = used.written_bytes
+            usage.oom_kills = used.oom_kills
+            usage.overlaps = used.overlaps
+        return status
+
+    def result(self) -> str:
+        """Return the value of the metric label `result`."""
+        header = self.header
+        if header is None:
+            return "lost"
+        if self.record.out_of_memory:
+            return "out_of_memory"
+        if header.reason is Reason.TIMEOUT:
+            return "timeout"
+        if header.reason is not Reason.NONE:
+            return "not_started"
+        return "signaled" if header.signal else "exited"
+
+    def info(self, argv_length_max: int | None = None) -> sandbox_pb2.ExecInfo:
+        """Return the exec as an API message.
+
+        Args:
+            argv_length_max: Truncate the command to this many characters; None: don't truncate.
+        """
+        if self.running:
+            self.refresh()
+        info = sandbox_pb2.ExecInfo(
+            exec_id=self.record.exec_id,
+            argv=self.record.argv
+            if argv_length_max is None
+            else truncate_argv(self.record.argv, argv_length_max),
+            running=self.running,
+            exit=self.exit(),
+            sequence=self.header.sequence if self.header else 0,
+            has_terminal=self.record.terminal,
+            helper=self.record.helper,
+            pid=self.pid,
+        )
+        info.start_time.FromNanoseconds(int(self.record.start_time_s * 1e9))
+        if self.header is not None and self.header.state >= State.EXITED:
+            info.end_time.FromNanoseconds(int(self.header.exit_s * 1e9))
+        return info
+
+
+def truncate_argv(argv: list[str], length_max: int) -> list[str]:
+    """Return the first `length_max` characters of a command, with "…" if more followed."""
+    left = length_max
+    for number, argument in enumerate(argv):
+        # Each argument counts one character more, to limit the number of empty arguments too.
+        if len(argument) + 1 > left:
+            return [*argv[:number], f"{argument[:left]}…"]
+        left -= len(argument) + 1
+    return argv
+
+
+def load_execs(ring_store: RingStore) -> list[Exec]:
+    """Return the execs that have a valid record, in the order of their start."""
+    execs: list[Exec] = []
+    for path in _files(ring_store.records, ".json"):
+        record = _read_record(path)
+        if record is not None and record.version == VERSION:
+            execs.append(Exec(ring_store, record))
+    return sorted(execs, key=lambda exec_: exec_.record.number)
+
+
+def _files(directory: Path, suffix: str) -> list[Path]:
+    """Return the files with this suffix. A new sandbox has no directory yet."""
+    try:
+        return [directory / name for name in os.listdir(directory) if name.endswith(suffix)]
+    except FileNotFoundError:
+        return []
+
+
+def _read_record(path: Path) -> ExecRecord | None:
+    """Return the last complete record of a file, or None. One of a saved machine is hostile."""
+    try:
+        lines = path.read_bytes().splitlines()
+    except OSError:
+        return None
+    for line in reversed(lines):
+        with contextlib.suppress(msgspec.MsgspecError, ValueError, RecursionError):
+            record = msgspec.json.decode(line, type=ExecRecord)
+            return record if str(record.number) == path.stem else None
+    return None
+
+
+def remove_orphaned_rings(ring_store: RingStore) -> int:
+    """Delete rings without a record, and return the highest number that is in use.
+
+    An agent creates the ring, then the record, then sends the request. So a ring without a record
+    belongs to an exec that was never started, because the agent died. The number of an unreadable
+    record stays in use, since its exec may be running.
+    """
+    highest = 0
+    for ring in _files(ring_store.directory, ".ring"):
+        if not (ring_store.records / f"{ring.stem}.json").exists():
+            ring.unlink()
+        elif ring.stem.isdecimal():
+            highest = max(highest, int(ring.stem))
+    return highest

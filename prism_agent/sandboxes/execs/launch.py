@@ -1,0 +1,101 @@
+"""Sends an exec to the supervisor, with its command, environment, ring and stdin."""
+
+import contextlib
+import errno
+import os
+import posixpath
+from pathlib import Path
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import Message, Request
+from prism_agent.runtime.guest import ExecChannel, ExecFiles
+from prism_agent.sandboxes.execs.context import ExecContext
+from prism_agent.sandboxes.execs.exec import Exec
+from prism_agent.sandboxes.execs.start_command import MAIN_ID
+from prism_contract.errors import DiskFullError
+
+_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+#: Nearly every program supports this terminal type. A client can set another one in `env`.
+_TERM: Final = "xterm-256color"
+
+
+def launch(
+    exec_: Exec,
+    start: sandbox_pb2.ExecStart,
+    context: ExecContext,
+    client: SupervisorClient,
+    channel: ExecChannel,
+    prepared_ring: Path | None,
+) -> None:
+    """Create the exec's files and write its record, then send it to the supervisor.
+
+    Args:
+        exec_: The exec. It must not have files yet.
+        start: The request.
+        context: User, default directory and environment.
+        client: The connection to the supervisor.
+        channel: Brings the files to the supervisor.
+        prepared_ring: The ring that was prepared at the start of the sandbox; None: create one.
+
+    Raises:
+        SandboxGoneError: The connection to the supervisor is closed.
+        DiskFullError: The node's disk is full. The exec was not sent.
+        OSError: The agent has no descriptors left. The exec was not sent.
+    """
+    spec = _encode_spec(exec_, start, context)
+    flags = _exec_flags(start) | protocol.EXEC_USER
+    if exec_.record.exec_id == MAIN_ID:
+        flags |= protocol.EXEC_CONFIRM
+    record = exec_.record
+    try:
+        with contextlib.ExitStack() as closing:
+            ring = Ring.create(exec_.ring_path, exec_.ring_bytes, prepared_ring).fileno()
+            closing.callback(os.close, ring)
+            exec_.save()
+            exec_.window = protocol.OVERWRITE if start.detach else exec_.ring_bytes
+            files = ExecFiles(record.number, spec, ring, start.stdin, record.terminal)
+            descriptors, stdin = channel.hand_over(files, closing)
+            if stdin >= 0:
+                exec_.input.set_descriptor(os.dup(stdin))
+            # This must be the last step that can fail: once sent, the exec runs, and the caller
+            # must not drop it.
+            client.send(
+                Message(Request.EXEC, record.number, start.timeout.ToNanoseconds(), flags),
+                descriptors,
+            )
+    except OSError as error:
+        if error.errno != errno.ENOSPC:
+            raise
+        text = "the node has no disk space left for the output of a command"
+        raise DiskFullError(text) from None
+
+
+def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext) -> bytes:
+    env = {"PATH": _PATH, "HOME": context.user.home, **context.environment}
+    if exec_.record.terminal:
+        env["TERM"] = _TERM
+    env.update(start.env)
+    for name, option in context.options.items():
+        env[name] = f"{option} {env.get(name, '')}".rstrip()
+    directory = context.directory
+    if start.cwd == "~" or start.cwd.startswith("~/"):  # as in paths of files
+        directory = context.user.home + start.cwd[1:]
+    elif start.cwd:
+        directory = posixpath.join(directory, start.cwd)
+    return protocol.encode_spec(directory, list(start.argv), env, context.user.encode())
+
+
+def _exec_flags(start: sandbox_pb2.ExecStart) -> int:
+    flags = protocol.EXEC_STDIN if start.stdin else 0
+    if not start.cwd:
+        flags |= protocol.EXEC_ANY_DIRECTORY
+    if start.detach:
+        flags |= protocol.EXEC_OVERWRITE
+    if start.HasField("terminal"):
+        flags |= protocol.exec_terminal(start.terminal.rows, start.terminal.columns)
+    return flags

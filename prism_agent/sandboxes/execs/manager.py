@@ -1,0 +1,548 @@
+"""Starts and manages the execs of one sandbox."""
+
+import asyncio
+import logging
+import math
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+from signal import SIGKILL
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent import limits
+from prism_agent.data.images.image import ImageConfig
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.output_store import RingStore
+from prism_agent.guest.supervisor.protocol import Event, Message, Reason, Request, State
+from prism_agent.metrics import AgentMetrics
+from prism_agent.network.proxy.trust import trust_options, trust_variables
+from prism_agent.runtime.guest import ExecChannel
+from prism_agent.sandboxes.execs.activity import Activity
+from prism_agent.sandboxes.execs.context import ExecContext, RunningSandbox, find_context
+from prism_agent.sandboxes.execs.control import ExecControl
+from prism_agent.sandboxes.execs.exec import Exec, ExecRecord, request_digest, truncate_argv
+from prism_agent.sandboxes.execs.launch import launch
+from prism_agent.sandboxes.execs.meter import Meter
+from prism_agent.sandboxes.execs.start_command import (
+    MAIN_ID,
+    main_request,
+    stop_signal,
+    with_image_command,
+)
+from prism_agent.sandboxes.execs.table import ExecTable
+from prism_agent.secret_store import SecretStore
+from prism_contract.errors import QueueFullError, SandboxGoneError
+from prism_contract.limits import DISCONNECT_GRACE_S
+from prism_contract.names import generate_id
+
+logger = logging.getLogger(__name__)
+
+#: Exit statuses from here on mean that a signal has ended the exec.
+_SIGNALED = 128
+
+
+class ExecManager(ExecControl):
+    """Starts the execs of one sandbox, and tracks them until they end.
+
+    It also manages execs that an earlier agent process started. Each request is run once, even if
+    it is repeated after a restart.
+
+    Args:
+        directory: The sandbox's directory on the host. Files of execs are below it.
+        spec: The sandbox's spec. Each exec gets its environment variables.
+        lease_left_s: Returns the seconds until the sandbox's lease ends; None: it has no lease.
+        metrics: The agent's metrics.
+        secrets: The secrets of all sandboxes; None: this one uses none.
+        failed_read: Takes a wall clock time; returns why a read of the image has failed since.
+        disconnect_grace_s: See `ExecControl`.
+    """
+
+    def __init__(
+        self,
+        directory: Path,
+        spec: sandbox_pb2.SandboxSpec,
+        lease_left_s: Callable[[], float | None],
+        metrics: AgentMetrics,
+        secrets: SecretStore | None = None,
+        failed_read: Callable[[float], str] = lambda _: "",
+        disconnect_grace_s: float = DISCONNECT_GRACE_S,
+    ) -> None:
+        super().__init__(disconnect_grace_s)
+        self.directory = directory / "execs"
+        self._spec = spec
+        #: The sandbox's processes and files; None before the first connection.
+        self._running: RunningSandbox | None = None
+        self._failed_read = failed_read
+        self._metrics = metrics
+        self._secrets = secrets or SecretStore()
+        self._lease_left_s = lease_left_s
+        #: Held while connecting. A second connection would make the supervisor drop the first.
+        self._connecting = asyncio.Lock()
+        #: The last client since the start of the sandbox, also if its connection is broken.
+        self._last_client: SupervisorClient | None = None
+        self._ring_store = RingStore(self.directory)
+        self._table = ExecTable(self._ring_store)
+        #: Numbers of the execs that the supervisor has reported on this connection. At most
+        #: EXECS_MAX, the size of the supervisor's table.
+        self._reported: set[int] = set()
+        self._reported_changed = asyncio.Event()
+        #: All processes of the sandbox have ended.
+        self.ended = False
+        self.ended_out_of_memory = False
+        #: They have ended because they were saved, and will go on.
+        self.is_saved = False
+        #: Why the sandbox is being stopped, or was stopped last; empty: it never was.
+        self.stop_reason = ""
+        #: Wall clock time since when it is being stopped.
+        self._stop_s = math.inf
+        self.activity = Activity()
+        self._meter = Meter()
+        self._oom_kills_seen = 0
+        #: Set when any exec starts or changes, and then replaced by a new event.
+        self.changed = asyncio.Event()
+        #: Called when an exec begins, and when it has ended or is lost, before its record is saved.
+        self.on_begin: Callable[[Exec], None] = lambda _: None
+        self.on_end: Callable[[Exec], None] = lambda _: None
+        #: Called instead if it turns out never to have run.
+        self.on_drop: Callable[[Exec], None] = lambda _: None
+
+    # ── connecting, and the end of the sandbox ──
+
+    async def connect(self, running: RunningSandbox, since_s: float | None) -> None:
+        """Connect to the sandbox's supervisor, and adopt the execs that it reports.
+
+        Args:
+            running: The running sandbox.
+            since_s: Wall clock time of the last use, for the idle timeout. None for a reconnect,
+                which does not count as use: code that has taken over the sandbox's kernel can break
+                the connection at any time.
+
+        Raises:
+            SandboxGoneError: The supervisor does not answer.
+        """
+        if since_s is not None:
+            self.activity.reset(since_s)
+            self._last_client = None
+        self._running = running
+        self._meter.footprint = running.guest.footprint
+        channel = running.guest.execs
+        if channel is None:
+            return
+        async with self._connecting:
+            if self.link.client is not None:
+                return
+            try:
+                await self._connect(channel)
+            except BaseException:
+                # The task that monitors the sandbox tries again, or finds out that it has ended.
+                self.link.close()
+                self.link.disconnected.set()
+                raise
+
+    def reload(self) -> None:
+        """Read all execs from their files again, after a saved sandbox has gone on with them."""
+        self.detach()
+        earlier, self._table = self._table, ExecTable(self._ring_store)
+        self._table.removals = earlier.removals
+        self.stop_reason = ""
+
+    async def _connect(self, channel: ExecChannel) -> None:
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        self._ring_store.detect_location()
+        self._reported.clear()
+        client = SupervisorClient(self._on_event, self._on_lost)
+        if self._last_client is not None:
+            client.follow(self._last_client)
+        self._last_client = client
+        self.link.begin_connect(client)
+        await self._wait_for_reports(client, channel.socket)
+        # This does not await, so no exec is started before the existing ones are adopted.
+        self._complete_connect(client, channel)
+
+    async def _wait_for_reports(self, client: SupervisorClient, control_socket: Path) -> None:
+        """Connect, and wait until the supervisor has reported all its execs."""
+        hello = await client.connect(control_socket, self._send_lease)
+        try:
+            async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
+                while client.connected and len(self._reported) < hello.b:
+                    self._reported_changed.clear()
+                    await self._reported_changed.wait()
+        except TimeoutError:
+            raise SandboxGoneError("the sandbox's supervisor does not report its execs") from None
+        if not client.connected:
+            raise SandboxGoneError("the sandbox ended")
+
+    def _send_lease(self) -> None:
+        """Send the lease before any answer: a machine must not escape it by being silent."""
+        left_s = self._lease_left_s()
+        if left_s is not None:
+            self.link.set_lease(left_s)
+
+    def _complete_connect(self, client: SupervisorClient, channel: ExecChannel) -> None:
+        """Send the limits to the supervisor, and adopt the existing execs."""
+        channel.on_connected(self._ring_store.directory)
+        self._channel = channel
+        self._oom_kills_seen = self._oom_kills()
+        self.link.complete_connect(client)
+        self.ended = self.is_saved = False
+        self._stop_s = math.inf
+        bounds = self._spec.limits
+        client.send(
+            Message(Request.LIMITS, 0, bounds.open_files_max, bounds.output_bytes_per_second)
+        )
+        for exec_ in self._table.all():
+            self._adopt_exec(exec_)
+        self._notify()
+
+    def _adopt_exec(self, exec_: Exec) -> None:
+        """Determine whether an exec still runs, has ended, was lost, or was never started."""
+        is_new = exec_.header is None
+        header = exec_.refresh()
+        if header is not None and header.state >= State.EXITED:
+            if is_new:
+                self.activity.record_use(header.exit_s)
+            self.settle(exec_)
+            # If the supervisor still reports it, background processes have its pipes open, or the
+            # FORGET request was not handled yet.
+            exec_.forgotten |= exec_.record.number not in self._reported
+        elif exec_.record.number in self._reported:
+            self._restore_window(exec_)
+            if is_new:
+                self._overdue.expect_time_limit(exec_)
+        elif header is None and exec_.record.settled:
+            # It ran, and its output was deleted since. It must not run again.
+            exec_.lost = True
+        elif header is None or header.state is State.NEW:
+            # The supervisor serves one connection at a time. So an exec that it does not report now
+            # was never started, and cannot start later. The request may run again; `start` does
+            # that if a client still waits for it.
+            self._drop(exec_)
+            exec_.not_received = True
+            exec_.notify()
+        else:
+            exec_.lost = True
+            self._meter.forget(exec_)
+
+    def _on_lost(self) -> None:
+        self.link.mark_disconnected()
+        self._reported_changed.set()
+        self._notify()
+
+    def _drop(self, exec_: Exec) -> None:
+        """Forget an exec that never ran."""
+        self._table.drop(exec_)
+        self._overdue.forget(exec_)
+        self._meter.forget(exec_)
+        self.on_drop(exec_)
+
+    def detach(self) -> None:
+        """Close the connection to the supervisor. The sandbox and its execs continue."""
+        self._disconnect()
+        for exec_ in self._table.running():
+            self._meter.forget(exec_)
+
+    def _disconnect(self) -> None:
+        self.link.close()
+        self._overdue.clear()
+        self._table.save()
+        for exec_ in self._table.all():
+            exec_.input.close()
+            self._cancel_timers(exec_)
+
+    def mark_ended(self, out_of_memory: bool = False) -> None:
+        """Record that all processes of the sandbox have ended.
+
+        Execs whose exit status is not in their ring are lost.
+
+        Args:
+            out_of_memory: They ended because the sandbox had used up its memory.
+        """
+        self.ended = True
+        self.ended_out_of_memory = out_of_memory
+        self._disconnect()
+        for exec_ in self._table.all():
+            if not exec_.running:
+                continue
+            header = exec_.refresh()
+            if header is not None and header.state >= State.EXITED:
+                self.settle(exec_)
+                exec_.forgotten = True
+            else:
+                exec_.lost = True
+                self._meter.forget(exec_)
+                self._metrics.execs.labels("lost").inc()
+                if not self.is_saved:
+                    self.on_end(exec_)
+                if exec_.record.step:
+                    self._table.save(exec_)
+            exec_.notify()
+        self._notify()
+
+    def mark_saved(self) -> None:
+        """Record that all processes are saved. Their clients attach again when they go on."""
+        self.is_saved = True
+        self.mark_ended()
+
+    async def move_output_to_disk(self) -> None:
+        """Move the output of a failed sandbox from memory to the disk.
+
+        The control plane assumes that a failed sandbox uses no memory. All its processes must have
+        ended.
+        """
+        self._ring_store.detect_location()
+        if not self._ring_store.in_memory:
+            return
+        try:
+            await asyncio.to_thread(self._ring_store.move_output_to_disk)
+        except OSError as error:
+            logger.warning(
+                "cannot free the memory of a failed sandbox",
+                extra={"path": str(self.directory), "error": str(error)},
+            )
+        for exec_ in self._table.all():
+            exec_.ring_path = self._ring_store.ring(exec_.record.number)
+
+    @property
+    def busy(self) -> bool:
+        """Whether an exec runs, a client follows an exec, or another call is in progress."""
+        return self.activity.in_call or any(
+            exec_.running or exec_.readers for exec_ in self._table.all()
+        )
+
+    def idle_s(self) -> float:
+        """Return the time since the sandbox was last used; 0 while it is in use."""
+        return 0.0 if self.busy else self.activity.idle_s()
+
+    def _oom_kills(self) -> int:
+        return 0 if self._running is None else self._running.guest.oom_kills()
+
+    def ran_out_of_memory(self) -> bool:
+        """Return whether the kernel killed a process other than an exec for lack of memory."""
+        return self._oom_kills() > self._oom_kills_seen
+
+    # ── events ──
+
+    def _notify(self) -> None:
+        changed, self.changed = self.changed, asyncio.Event()
+        changed.set()
+
+    def _on_event(self, message: Message) -> None:
+        exec_ = self._table.find_number(message.exec_number)
+        if message.kind == Event.UPDATE:
+            if len(self._reported) < protocol.EXECS_MAX:
+                self._reported.add(message.exec_number)
+            self._reported_changed.set()
+            state = protocol.decode_state(message.b)
+            if exec_ is not None:
+                self._on_update(exec_, state, protocol.decode_open_pipes(message.b))
+            elif state is State.DRAINED:
+                self.link.send(Message(Request.FORGET, message.exec_number))
+            self._notify()
+        elif message.kind == Event.ERROR and message.b == Request.EXEC and exec_ is not None:
+            exec_.start_errno = message.a
+            exec_.notify()
+
+    def _on_update(self, exec_: Exec, state: State, open_pipes: int) -> None:
+        exec_.refresh()
+        if state >= State.EXITED:
+            self.settle(exec_)
+        if state is State.DRAINED and not open_pipes:
+            exec_.forgotten = True
+            self.link.send(Message(Request.FORGET, exec_.record.number))
+        exec_.notify()
+
+    def settle(self, exec_: Exec) -> None:
+        """Record the end of an exec. Calls after the first one do nothing.
+
+        The exec ran out of memory if it got a SIGKILL that nobody requested, and the guest counts
+        more such kills than at its start.
+        """
+        header, record = exec_.header, exec_.record
+        if record.settled or header is None:
+            return
+        record.settled = True
+        self._overdue.forget(exec_)
+        killed = header.signal == SIGKILL or header.exit_code == 128 + SIGKILL
+        oom_kills = self._oom_kills()
+        record.usage = self._meter.end(exec_, max(0, oom_kills - record.oom_kills))
+        if killed and header.reason is Reason.NONE and not header.killed:
+            record.out_of_memory = oom_kills > record.oom_kills
+            self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
+        record.data_unavailable = bool(self._failed_read(record.start_time_s))
+        # A program that handles the signal of a stop has a result like any other.
+        record.interrupted = header.exit_s >= self._stop_s and header.exit_code >= _SIGNALED
+        self.activity.record_use(header.exit_s)
+        exec_.input.close()
+        self._metrics.execs.labels(exec_.result()).inc()
+        self.on_end(exec_)
+        self._table.save(exec_)
+
+    # ── starting ──
+
+    async def start(self, start: sandbox_pb2.ExecStart, exec_id: str = "") -> Exec:
+        """Run a command, or return the exec that an earlier copy of the request started.
+
+        Args:
+            start: The request.
+            exec_id: The id of the exec; empty: a new one.
+
+        Raises:
+            QueueFullError: The sandbox cannot run another exec now.
+            RequestIdReusedError: A different request with the same id started an exec.
+            SandboxGoneError: The sandbox has ended, or its supervisor does not answer.
+        """
+        try:
+            async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
+                exec_ = await self._start(start, exec_id)
+                while exec_.not_received:
+                    exec_ = await self._start(start, exec_id)
+        except TimeoutError:
+            raise SandboxGoneError("the sandbox's supervisor does not answer") from None
+        if exec_.start_errno:
+            error = os.strerror(exec_.start_errno)
+            self._drop(exec_)
+            raise QueueFullError(f"the sandbox cannot start a process: {error}", retry_after_s=1.0)
+        return exec_
+
+    async def start_main(self) -> Exec:
+        """Start the command of the sandbox's image as the exec `main`, and return this exec.
+
+        If the program could not be executed, the exec's header has the reason. The exec `main` of
+        an earlier start of the sandbox gets another id, and keeps its output.
+
+        Raises:
+            PrismError: The image has no command, or it cannot be started; see `start`.
+        """
+        request = main_request(self._spec, self._image_config())
+        request.request_id = generate_id("rq")
+        self._table.rename(MAIN_ID, generate_id("ex"))
+        return await self.start(request, MAIN_ID)
+
+    def _image_config(self) -> ImageConfig:
+        return self._running.config if self._running is not None else ImageConfig()
+
+    def begin_stop(self, reason: str) -> None:
+        """Record that the sandbox is being stopped, and that this ends its execs.
+
+        Args:
+            reason: Why, for people; empty: somebody wants it.
+        """
+        self.stop_reason = reason or "it was stopped or deleted"
+        self._stop_s = time.time()
+
+    def signal_main(self) -> Exec | None:
+        """Ask the command of the image to end, as the image wants it; return its exec.
+
+        Returns:
+            None if the command does not run.
+        """
+        main = self._table.find(MAIN_ID)
+        if main is None or not main.running or self._running is None:
+            return None
+        number = stop_signal(self._running.config)
+        # Only the first process: a database could not end in order if its workers ended first.
+        self.link.send(Message(Request.SIGNAL, main.record.number, number, 1))
+        return main
+
+    async def _start(self, start: sandbox_pb2.ExecStart, exec_id: str) -> Exec:
+        """Return an exec once the supervisor has started it, has failed to, or never will."""
+        await self._secrets.wait(self._spec)
+        exec_ = await self._find_earlier(start)
+        if exec_ is None:
+            context = await self._find_context(start)
+            # Meanwhile the connection may have been lost, or a copy of the request may have run.
+            exec_ = await self._find_earlier(start) or self._launch(start, exec_id, context)
+        while exec_.header is None and not (exec_.start_errno or exec_.lost or exec_.not_received):
+            await exec_.changed.wait()
+        return exec_
+
+    async def _find_earlier(self, start: sandbox_pb2.ExecStart) -> Exec | None:
+        """Return the exec of an earlier copy of a request; None: it has not run until now."""
+        while self.link.client is None and not self.ended:
+            # The agent reconnects. Only after that it knows whether this request has already run.
+            await self.changed.wait()
+        return self._table.find_request(start)
+
+    async def _find_context(self, start: sandbox_pb2.ExecStart) -> ExecContext:
+        variables = {
+            **trust_variables(self._spec),
+            **self._spec.env,
+            **self._secrets.environment(self._spec),
+        }
+        options = trust_options(self._spec)
+        return await find_context(self._running, start.user, variables, start.groups, options)
+
+    def _launch(self, start: sandbox_pb2.ExecStart, exec_id: str, context: ExecContext) -> Exec:
+        """Write the record of a new exec, then send it to the supervisor.
+
+        This does not await, so a repeated request cannot start a second exec meanwhile.
+        """
+        if self.link.client is None or self._channel is None:
+            raise SandboxGoneError("the sandbox ended")
+        if (others := len(self._table.running())) >= limits.EXECS_RUNNING_MAX:
+            raise QueueFullError(
+                f"{limits.EXECS_RUNNING_MAX} execs already run in this sandbox, the maximum",
+                retry_after_s=1.0,
+            )
+        self._table.prune()
+        digest = request_digest(start)
+        start = with_image_command(start, self._spec.image, self._image_config())
+        record = ExecRecord(
+            exec_id=exec_id or generate_id("ex"),
+            number=self._table.next_number,
+            request_id=start.request_id or generate_id("rq"),
+            digest=digest,
+            argv=truncate_argv(list(start.listed_argv or start.argv), limits.ARGV_KEPT_MAX),
+            start_time_s=time.time(),
+            oom_kills=self._oom_kills(),
+            stdin=start.stdin,
+            terminal=start.HasField("terminal"),
+            kill_on_disconnect=start.on_disconnect == sandbox_pb2.ON_DISCONNECT_KILL,
+            helper=start.helper,
+            detached=start.detach,
+            timeout_s=start.timeout.ToNanoseconds() / 1e9,
+        )
+        exec_ = Exec(self._ring_store, record)
+        exec_.ring_bytes = self._ring_store.ring_bytes(
+            its.ring_bytes for its in self._table.written()
+        )
+        self._table.add(exec_)
+        try:
+            self._meter.begin(exec_, overlaps=others > 0)
+            self.on_begin(exec_)  # a short command can end before `launch` returns
+            prepared_ring = self._ring_store.take_prepared()
+            launch(exec_, start, context, self.link.client, self._channel, prepared_ring)
+        except BaseException:
+            self._drop(exec_)
+            raise
+        self._overdue.expect_time_limit(exec_)
+        if not start.detach:
+            # The client may be gone before it follows the exec.
+            self._start_timers(exec_)
+        return exec_
+
+    def default_user(self) -> str:
+        """Return the user that runs commands by default, as the image names it.
+
+        Raises:
+            SandboxGoneError: The sandbox has ended.
+        """
+        running = self._running
+        if running is None:
+            raise SandboxGoneError("the sandbox ended")
+        return running.config.user
+
+    def get(self, exec_id: str) -> Exec:
+        """Return the exec with this id.
+
+        Raises:
+            NotFoundError: There is no such exec in the sandbox.
+        """
+        return self._table.get(exec_id)
+
+    def listed(self, *, with_helpers: bool) -> list[Exec]:
+        """Return the execs in the order of their start, with or without those of tools."""
+        return [each for each in self._table.all() if with_helpers or not each.record.helper]

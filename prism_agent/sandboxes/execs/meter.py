@@ -1,0 +1,104 @@
+"""Measures what a sandbox uses while its execs run (docs/adr/0210)."""
+
+import asyncio
+import contextlib
+from dataclasses import dataclass
+from typing import Final
+
+from prism_agent.runtime.guest import Footprint
+from prism_agent.sandboxes.execs.exec import Exec, ExecUsage
+
+#: The peak memory is read while execs run, so that new caches of files do not add up in it. This is
+#: the time until the first reading. It doubles up to the second number.
+_FIRST_INTERVAL_S, _INTERVAL_MAX_S = 0.1, 1.0
+#: After this many readings without a new exec, they become rare: a server can run for days.
+_FREQUENT_READINGS: Final = 600
+_RARE_INTERVAL_S: Final = 30.0
+
+
+@dataclass(slots=True)
+class _Measurement:
+    """The counters of the sandbox at the start of an exec, and what was seen since."""
+
+    cpu_ns: int
+    files_bytes: int
+    overlaps: bool
+    peak_memory_bytes: int = 0
+
+
+class Meter:
+    """Measures the execs of one sandbox. All counters are those of the whole sandbox."""
+
+    def __init__(self) -> None:
+        #: Has the counters of the running sandbox; None: nothing counts for it.
+        self.footprint: Footprint | None = None
+        self._running: dict[Exec, _Measurement] = {}
+        self._timer: asyncio.TimerHandle | None = None
+        #: Readings of the timer since the last exec began.
+        self._readings = 0
+        #: The last known space of the sandbox's files.
+        self._files_bytes = 0
+
+    def begin(self, exec_: Exec, *, overlaps: bool) -> None:
+        """Begin to measure an exec that is about to start. `overlaps`: other execs run."""
+        if (footprint := self.footprint) is None:
+            return
+        if self._running:
+            self._read_peak(footprint)
+        else:
+            footprint.reset_peak_memory()
+        for each in self._running.values():
+            each.overlaps = True
+        self._running[exec_] = _Measurement(
+            footprint.cpu_ns() or 0, self._read_files(footprint), overlaps
+        )
+        if self._timer is None or self._readings:
+            self._read_later(0)
+
+    def end(self, exec_: Exec, oom_kills: int) -> ExecUsage | None:
+        """Return the usage of an exec that has ended; None if its start was not measured.
+
+        Args:
+            exec_: The exec.
+            oom_kills: The OOM kills since its start.
+        """
+        footprint, begun = self.footprint, self._running.get(exec_)
+        if footprint is None or begun is None:
+            return None
+        self._read_peak(footprint)
+        self.forget(exec_)
+        return ExecUsage(
+            cpu_ns=max(0, (footprint.cpu_ns() or 0) - begun.cpu_ns),
+            peak_memory_bytes=begun.peak_memory_bytes,
+            written_bytes=max(0, self._read_files(footprint) - begun.files_bytes),
+            oom_kills=oom_kills,
+            overlaps=begun.overlaps,
+        )
+
+    def forget(self, exec_: Exec) -> None:
+        """End the measurement of an exec, if there is one."""
+        self._running.pop(exec_, None)
+
+    def _read_files(self, footprint: Footprint) -> int:
+        with contextlib.suppress(OSError):  # the sandbox is ending
+            self._files_bytes = footprint.files_bytes()
+        return self._files_bytes
+
+    def _read_peak(self, footprint: Footprint) -> None:
+        peak_bytes = footprint.take_peak_memory_bytes()
+        for each in self._running.values():
+            each.peak_memory_bytes = max(each.peak_memory_bytes, peak_bytes)
+
+    def _read_later(self, readings: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._readings, delay_s = readings, _RARE_INTERVAL_S
+        if readings < _FREQUENT_READINGS:
+            delay_s = min(_FIRST_INTERVAL_S * 2**readings, _INTERVAL_MAX_S)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._on_timer)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        if self._running and self.footprint is not None:
+            self._read_peak(self.footprint)
+            self._read_later(self._readings + 1)

@@ -1,0 +1,320 @@
+"""Streams output to clients: that of one exec from any position on, or the logs of all execs."""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from itertools import groupby
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent import limits
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import Output, State
+from prism_agent.sandboxes.execs.exec import SANDBOX_ENDED, Exec
+from prism_agent.sandboxes.execs.manager import ExecManager
+from prism_contract.errors import (
+    DiskFullError,
+    InvalidArgumentError,
+    NotFoundError,
+    SandboxGoneError,
+    SandboxSavedError,
+)
+
+#: What is read first, from the end. If it has too few lines, the next attempt reads four times as
+#: much.
+_FIRST_BYTES: Final = 64 * 1024
+#: Protobuf tags of `ExecResponse.output`, and of sequence, stream and data in `ExecOutput`.
+_OUTPUT: Final = b"\x12"
+_SEQUENCE: Final = b"\x08"
+_STREAM: Final = b"\x10"
+_DATA: Final = b"\x1a"
+
+
+@dataclass(slots=True)
+class LogPosition:
+    """A position in the output of an exec.
+
+    Attributes:
+        offset: Offset of a record in the ring.
+        lines_before: The number of lines from there on that do not belong to the result.
+    """
+
+    offset: int = 0
+    lines_before: int = 0
+
+    def skip_lines(self, outputs: Iterable[Output]) -> Iterator[Output]:
+        """Yield what comes after the lines to skip."""
+        for output in outputs:
+            if not self.lines_before:
+                yield output
+                continue
+            data = bytes(output.data)
+            lines = data.split(b"\n", self.lines_before)
+            self.lines_before -= len(lines) - 1
+            if not self.lines_before and lines[-1]:
+                yield replace(output, data=memoryview(lines[-1]))
+
+
+async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
+    """Return where the last `count` lines begin, and how many there are.
+
+    What comes after the last newline is a line too.
+    """
+    end = ring.header().head
+    if not count:
+        return LogPosition(end), 0
+    length = _FIRST_BYTES
+    while True:
+        begin = ring.find_record(max(end - length, 0))
+        newlines, is_complete = 0, True
+        offset = begin
+        while offset < end:
+            outputs, offset = ring.read(offset)
+            for output in outputs:
+                data = bytes(output.data)
+                newlines += data.count(b"\n")
+                is_complete = data.endswith(b"\n")
+            await asyncio.sleep(0)  # a ring of single bytes takes a second
+        lines = newlines + (not is_complete)
+        # The first line may have begun before this position, so one more is needed.
+        if lines > count:
+            return LogPosition(begin, lines - count), count
+        if begin <= ring.header().tail:
+            return LogPosition(begin), lines
+        length *= 4
+
+
+async def follow(
+    execs: ExecManager,
+    exec_: Exec,
+    after_sequence: int,
+    check: Callable[[], None],
+    *,
+    is_reading: Callable[[], bool] | None = None,
+) -> AsyncIterator[sandbox_pb2.ExecResponse | bytes]:
+    """Yield the output of an exec as serialized responses, then its exit status.
+
+    Until the caller takes the next response, the exec can write only until its ring is full.
+
+    Args:
+        execs: The execs of the sandbox.
+        exec_: The exec to follow.
+        after_sequence: Skip output up to this sequence number.
+        check: Called after each change of the exec. An exception that it raises ends the stream.
+        is_reading: Lets the exec go on if the caller takes no response for some time, which then
+            misses output; see `ExecManager.sending`. None: the exec always waits.
+
+    Raises:
+        DiskFullError: The exec's output waits for disk space. Nothing of it is lost.
+        NotFoundError: The exec has ended, and its output and exit status were deleted.
+        SandboxGoneError: The sandbox ended before the exec, or its stop ended the exec.
+    """
+    ring = exec_.open_ring()
+    token = object()
+    try:
+        if ring is not None:
+            async for outputs in _follow_ring(execs, exec_, ring, token, check):
+                is_new = False
+                with execs.sending(exec_, token, is_reading) if is_reading else nullcontext():
+                    for response in encode_outputs(outputs, after_sequence):
+                        is_new = True
+                        yield response
+                if not is_new:
+                    # Skipped output never waits for the client. Code that has taken over the
+                    # sandbox's own kernel can create endless such output, which would block the
+                    # event loop.
+                    await asyncio.sleep(0)
+        status = exec_.exit()
+        if status is None and execs.is_saved:
+            raise SandboxSavedError("the command is saved with its sandbox, and goes on with it")
+        if status is None and ring is None:
+            raise NotFoundError(
+                "the exec has ended, and its output and exit status are no longer available",
+                field="exec_id",
+            )
+        if status is None and execs.ended_out_of_memory:
+            raise SandboxGoneError(
+                "the sandbox used up its memory, and ended during the command; give it more memory"
+            )
+        if status is None or status.reason == SANDBOX_ENDED:
+            why = f": {execs.stop_reason}" if execs.stop_reason else ""
+            raise SandboxGoneError(f"the sandbox ended during the command{why}")
+        yield sandbox_pb2.ExecResponse(exit=status)
+    finally:
+        execs.remove_reader(exec_, token)
+        execs.activity.touch()
+        if ring is not None:
+            ring.close()
+
+
+async def _follow_ring(
+    execs: ExecManager, exec_: Exec, ring: Ring, token: object, check: Callable[[], None]
+) -> AsyncIterator[list[Output]]:
+    """Yield the records of each read, until the exec has ended and all its output was yielded."""
+    offset = ring.header().tail
+    execs.set_reader_offset(exec_, token, offset)
+    while True:
+        changed = exec_.changed
+        check()
+        outputs, offset = ring.read(offset)
+        if outputs:
+            yield outputs
+            execs.set_reader_offset(exec_, token, offset)
+        # Also after output: a process in the background may write faster than the client reads.
+        header = ring.header()
+        if header.state is State.DRAINED and offset >= header.drained_head:
+            # The supervisor's UPDATE may not have arrived yet.
+            exec_.refresh()
+            execs.settle(exec_)
+            return
+        if outputs or offset < header.head:
+            continue
+        if exec_.lost or exec_.forgotten:
+            # The supervisor sends no more updates for this exec.
+            return
+        execs.request_update(exec_, offset)
+        try:
+            async with asyncio.timeout(limits.DISK_FULL_WAIT_S if header.waits_for_space else None):
+                await changed.wait()
+        except TimeoutError:
+            raise DiskFullError(
+                "the node has no disk space left for the output of the command: the command "
+                f"waits, and when there is space you can attach to {exec_.record.exec_id} again"
+            ) from None
+
+
+async def stream_logs(
+    execs: ExecManager, request: sandbox_pb2.StreamLogsRequest
+) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
+    """Yield the output of the execs that a request asks for, one exec after the other.
+
+    Execs never wait for a reader of logs. Output that is overwritten before it was read is skipped.
+
+    Args:
+        execs: The execs of the sandbox.
+        request: Which output to yield, and whether to continue until the sandbox ends.
+
+    Raises:
+        InvalidArgumentError: The number of lines is negative.
+        NotFoundError: There is no exec with this id.
+        SandboxGoneError: The sandbox ended; only with `follow`.
+    """
+    if request.tail_lines < 0:
+        raise InvalidArgumentError("tail_lines: must not be negative", field="tail_lines")
+    since_s = request.since.ToNanoseconds() / 1e9
+    positions: defaultdict[str, LogPosition] = defaultdict(LogPosition)
+    if request.HasField("tail_lines"):
+        await _go_to_last_lines(_wanted(execs, request), request.tail_lines, positions)
+    while True:
+        changed = execs.changed
+        found = False
+        wanted = _wanted(execs, request)
+        for exec_ in wanted:
+            async for response in _new_logs(exec_, since_s, positions[exec_.record.exec_id]):
+                found = True
+                yield response
+        if not request.follow:
+            return
+        if found:
+            continue
+        if execs.ended:
+            raise SandboxGoneError("the sandbox ended")
+        for exec_ in wanted:
+            execs.request_update(exec_, positions[exec_.record.exec_id].offset)
+        await changed.wait()
+
+
+def _wanted(execs: ExecManager, request: sandbox_pb2.StreamLogsRequest) -> list[Exec]:
+    """Return the execs whose output a request asks for."""
+    if request.exec_id:
+        return [execs.get(request.exec_id)]
+    return execs.listed(with_helpers=request.with_helpers)
+
+
+async def _go_to_last_lines(
+    wanted: list[Exec], count: int, positions: dict[str, LogPosition]
+) -> None:
+    """Set the positions so that the output of all execs together has `count` lines."""
+    for exec_ in reversed(wanted):
+        ring = exec_.open_ring()
+        if ring is None:
+            continue
+        try:
+            positions[exec_.record.exec_id], found = await find_last_lines(ring, count)
+            count -= found
+        finally:
+            ring.close()
+
+
+async def _new_logs(
+    exec_: Exec, since_s: float, position: LogPosition
+) -> AsyncIterator[sandbox_pb2.StreamLogsResponse]:
+    exec_id = exec_.record.exec_id
+    ring = exec_.open_ring()
+    if ring is None:
+        return
+    try:
+        while True:
+            outputs, position.offset = ring.read(position.offset)
+            if not outputs:
+                return
+            for output in position.skip_lines(outputs):
+                if output.time_s >= since_s:
+                    yield _log_response(exec_id, output)
+            await asyncio.sleep(0)
+    finally:
+        ring.close()
+
+
+def _log_response(exec_id: str, output: Output) -> sandbox_pb2.StreamLogsResponse:
+    response = sandbox_pb2.StreamLogsResponse(
+        exec_id=exec_id,
+        stream=sandbox_pb2.OutputStream.ValueType(output.stream),
+        data=bytes(output.data),
+    )
+    response.time.FromNanoseconds(int(output.time_s * 1e9))
+    return response
+
+
+def encode_outputs(outputs: Iterable[Output], after_sequence: int) -> Iterator[bytes]:
+    """Yield serialized responses with the output after a sequence number.
+
+    Consecutive records of the same stream are combined into one response, since each response has a
+    high fixed cost.
+    """
+    for stream, group in groupby(outputs, key=lambda output: output.stream):
+        parts = list(group)
+        sequence = parts[-1].sequence
+        data: list[bytes | memoryview] = [part.data for part in parts]
+        new_bytes = sequence - after_sequence
+        if new_bytes < sum(map(len, data)):
+            data = [b"".join(data)[-new_bytes:]]
+        if new_bytes > 0:
+            yield encode_output(sequence, stream, data)
+
+
+def encode_output(sequence: int, stream: int, data: Sequence[bytes | memoryview]) -> bytes:
+    """Return a serialized `ExecResponse` with this output.
+
+    This copies the data once. For 64 KiB it takes 5 µs, and the protobuf library takes 28 µs.
+    """
+    fields = (
+        (_SEQUENCE + _varint(sequence) if sequence else b"")
+        + (_STREAM + _varint(stream) if stream else b"")
+        + (_DATA + _varint(sum(map(len, data))) if data else b"")
+    )
+    length = len(fields) + sum(map(len, data))
+    return b"".join([_OUTPUT, _varint(length), fields, *data])
+
+
+def _varint(number: int) -> bytes:
+    """Return a non-negative number as a protobuf varint."""
+    encoded = bytearray()
+    while number > 0x7F:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    encoded.append(number)
+    return bytes(encoded)

@@ -1,0 +1,214 @@
+"""The table of a sandbox's execs. It also deletes the output and records of old execs."""
+
+import logging
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent import limits
+from prism_agent.guest.supervisor.output_store import RingStore
+from prism_agent.sandboxes.execs.exec import Exec, load_execs, remove_orphaned_rings, request_digest
+from prism_agent.storage.file_remover import FileRemover
+from prism_contract.errors import NotFoundError, RequestIdReusedError
+
+logger = logging.getLogger(__name__)
+
+#: When the output of an exec is deleted, its command is truncated to this many characters.
+_ARGV_LENGTH_MAX: Final = 256
+
+
+class ExecTable:
+    """The execs of one sandbox, including those from before a restart of the agent.
+
+    The cost of an exec does not depend on how many there were before. An ended exec is examined
+    once, or repeatedly while background processes can still write to its output.
+
+    Invariant: each exec is in exactly one of `_open`, `_kept` and `_without_output`.
+
+    Args:
+        ring_store: Where the sandbox's rings and records are.
+    """
+
+    def __init__(self, ring_store: RingStore) -> None:
+        self._by_id: dict[str, Exec] = {}
+        self._by_number: dict[int, Exec] = {}
+        self._by_request: dict[str, Exec] = {}
+        #: Running execs, and ended ones that `prune` has not processed yet. The key of this and the
+        #: following dictionaries is the exec's number.
+        self._open: dict[int, Exec] = {}
+        #: Ended execs whose output is kept, in the order in which they ended.
+        self._kept: dict[int, Exec] = {}
+        #: Disk space of the output of each exec in `_kept`, and its sum.
+        self._sizes: dict[int, int] = {}
+        self._kept_bytes = 0
+        #: Execs in `_kept` whose output may still grow.
+        self._growing: dict[int, Exec] = {}
+        #: Execs whose ring may still be written to, by themselves or by background processes.
+        self._written: dict[int, Exec] = {}
+        #: Execs whose output was deleted. Their request id and exit status are still known.
+        self._without_output: dict[int, Exec] = {}
+        #: Execs whose record has changed, and could not be written.
+        self._unsaved: list[Exec] = []
+        self._ring_store = ring_store
+        #: Deletes rings on the disk.
+        self.removals = FileRemover()
+        self.next_number = remove_orphaned_rings(ring_store) + 1
+        for exec_ in load_execs(ring_store):
+            exec_.input.sequence = None
+            self.add(exec_)
+
+    def add(self, exec_: Exec) -> None:
+        """Add a new exec."""
+        record = exec_.record
+        self._by_id[record.exec_id] = exec_
+        self._by_number[record.number] = exec_
+        self._by_request[record.request_id] = exec_
+        self._open[record.number] = self._written[record.number] = exec_
+        self.next_number = max(self.next_number, record.number + 1)
+
+    def rename(self, exec_id: str, new_id: str) -> None:
+        """Change the id of an exec, if there is one with this id."""
+        exec_ = self._by_id.get(exec_id)
+        if exec_ is not None:
+            exec_.record.exec_id = new_id
+            # The order is that of the starts.
+            self._by_id = {each.record.exec_id: each for each in self._by_id.values()}
+            self.save(exec_)
+
+    def drop(self, exec_: Exec) -> None:
+        """Remove an exec from the table, and delete its files."""
+        exec_.input.close()
+        number = exec_.record.number
+        self._by_id.pop(exec_.record.exec_id, None)
+        self._by_number.pop(number, None)
+        self._by_request.pop(exec_.record.request_id, None)
+        self._open.pop(number, None)
+        self._kept.pop(number, None)
+        self._growing.pop(number, None)
+        self._written.pop(number, None)
+        self._without_output.pop(number, None)
+        self._kept_bytes -= self._sizes.pop(number, 0)
+        exec_.remove()
+
+    def all(self) -> list[Exec]:
+        """Return all execs in the order of their start."""
+        return list(self._by_id.values())
+
+    def find_number(self, number: int) -> Exec | None:
+        """Return the exec with this number, or None."""
+        return self._by_number.get(number)
+
+    def find(self, exec_id: str) -> Exec | None:
+        """Return the exec with this id, or None."""
+        return self._by_id.get(exec_id)
+
+    def running(self) -> list[Exec]:
+        """Return the running execs."""
+        return [exec_ for exec_ in self._open.values() if exec_.running]
+
+    def written(self) -> list[Exec]:
+        """Return the execs whose ring may still grow up to its full size.
+
+        This includes deleted rings that background processes can still write to, because the
+        supervisor has them open: they still use space.
+        """
+        for number, exec_ in list(self._written.items()):
+            if not exec_.running and (exec_.forgotten or exec_.lost or exec_.start_errno):
+                del self._written[number]
+        return list(self._written.values())
+
+    def get(self, exec_id: str) -> Exec:
+        """Return the exec with this id.
+
+        Raises:
+            NotFoundError: There is no such exec in the sandbox.
+        """
+        exec_ = self._by_id.get(exec_id)
+        if exec_ is None:
+            raise NotFoundError(f"no exec {exec_id} in this sandbox", field="exec_id")
+        return exec_
+
+    def find_request(self, start: sandbox_pb2.ExecStart) -> Exec | None:
+        """Return the exec that an earlier copy of this request started, or None.
+
+        Raises:
+            RequestIdReusedError: A different request with the same id started an exec.
+        """
+        known = self._by_request.get(start.request_id)
+        if known is not None and known.record.digest != request_digest(start):
+            raise RequestIdReusedError(
+                "start.request_id: this id was already used in this sandbox for a different "
+                "request; use a new one",
+                field="start.request_id",
+            )
+        return known
+
+    # ── records and old output ──
+
+    def save(self, *changed: Exec) -> None:
+        """Write changed records. Those that cannot be written are tried again by the next call."""
+        unsaved, self._unsaved = [*self._unsaved, *changed], []
+        for exec_ in unsaved:
+            if self.find_number(exec_.record.number) is not exec_:
+                continue
+            try:
+                exec_.save()
+            except OSError as error:
+                self._unsaved.append(exec_)
+                logger.warning(
+                    "cannot write the record of an exec",
+                    extra={"path": str(exec_.record_path), "error": str(error)},
+                )
+
+    def prune(self) -> None:
+        """Delete the oldest output of ended execs, and later the records, to stay within limits.
+
+        Nothing is deleted while a changed record is not written. Until then only the ring proves
+        that the exec ran, and a repeated request must not run it again.
+        """
+        self.save()
+        if self._unsaved:
+            return
+        for exec_ in [exec_ for exec_ in self._open.values() if not exec_.running]:
+            number = exec_.record.number
+            del self._open[number]
+            self._kept[number] = self._growing[number] = exec_
+        for number, exec_ in list(self._growing.items()):
+            self._measure(exec_)
+            if exec_.forgotten or exec_.lost:
+                del self._growing[number]
+        bytes_max = self._ring_store.kept_bytes_max()
+        while len(self._kept) > limits.EXECS_KEPT_MAX or self._kept_bytes > bytes_max:
+            oldest = _first_unread(self._kept)
+            if oldest is None:
+                break
+            self._delete_output(oldest)
+        while len(self._kept) + len(self._without_output) > limits.REQUESTS_KEPT_MAX:
+            oldest = _first_unread(self._without_output)
+            if oldest is None:
+                break
+            self.drop(oldest)
+
+    def _measure(self, exec_: Exec) -> None:
+        number = exec_.record.number
+        size = exec_.disk_bytes()
+        self._kept_bytes += size - self._sizes.get(number, 0)
+        self._sizes[number] = size
+
+    def _delete_output(self, exec_: Exec) -> None:
+        number = exec_.record.number
+        del self._kept[number]
+        self._growing.pop(number, None)
+        size = self._sizes.pop(number, 0)
+        self._kept_bytes -= size
+        if self._ring_store.in_memory:
+            exec_.ring_path.unlink(missing_ok=True)
+        else:
+            self.removals.add(exec_.ring_path, size)
+        exec_.truncate_argv(_ARGV_LENGTH_MAX)
+        self._without_output[number] = exec_
+
+
+def _first_unread(execs: dict[int, Exec]) -> Exec | None:
+    """Return the first exec that no client follows, or None."""
+    return next((exec_ for exec_ in execs.values() if not exec_.readers), None)

@@ -1,0 +1,112 @@
+"""The secrets of the sandboxes on this node. They are only in memory, and never in the journal."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from typing import Final
+
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_contract.downloads import Mode, owned_downloads
+from prism_contract.errors import WrongStateError
+
+#: After a start of the agent, sandboxes wait so long for their secrets. By then, the agent normally
+#: has a session with the leader, which sends them.
+_WAIT_S: Final = 15.0
+
+
+def placeholder(name: str) -> str:
+    """Return what programs see instead of a secret. It is the same in each sandbox and copy."""
+    return f"prism-secret-{name.rpartition('/')[2]}"
+
+
+class SecretStore:
+    """The values of the secrets that the leader has sent.
+
+    They have the names that the specs of sandboxes contain, which include the project. Sandboxes
+    only get a placeholder of secrets that are for hosts.
+    """
+
+    def __init__(self) -> None:
+        self._values: dict[str, str] = {}
+        #: Headers in which hosts get secrets, if they are set.
+        self._headers: dict[str, str] = {}
+        #: Called with the name of each secret that has changed.
+        self.on_change: Callable[[str], None] = lambda _: None
+        #: Set when there is a new value, and then replaced by a new event.
+        self._changed = asyncio.Event()
+
+    def put(self, name: str, value: str, header: str = "") -> None:
+        """Store the value of a secret, or replace it. An empty one removes the secret.
+
+        Args:
+            name: Name of the secret.
+            value: Its value.
+            header: Header for the hosts that get it; see `HeaderSecret`.
+        """
+        self._values.pop(name, None)
+        self._headers.pop(name, None)
+        if value:
+            self._values[name] = value
+        if header:
+            self._headers[name] = header
+        self.on_change(name)
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def wait(self, spec: sandbox_pb2.SandboxSpec) -> None:
+        """Wait until all secrets of a sandbox are here.
+
+        Raises:
+            WrongStateError: A secret is still missing after some seconds.
+        """
+        missing = self._missing(spec)
+        if not missing:
+            return
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_WAIT_S):
+                while missing := self._missing(spec):
+                    await self._changed.wait()
+        if missing:
+            name = missing.rpartition("/")[2]
+            raise WrongStateError(
+                f"the node does not have the secret {name}: it has no contact with the leader, or "
+                "the leader cannot decrypt it, as `prismctl info` says, or the cluster was "
+                "restored from a backup without secrets; then store it again "
+                f"with `prismctl secret create {name}`",
+                reason="SECRET_MISSING",
+                retry_after_s=1.0,
+            )
+
+    def _missing(self, spec: sandbox_pb2.SandboxSpec) -> str:
+        return next(
+            (use.name for use in spec.secrets if not use.hosts and use.name not in self._values), ""
+        )
+
+    def _text(self, use: sandbox_pb2.SecretUse) -> str:
+        return placeholder(use.name) if use.hosts else self._values[use.name]
+
+    def header_secret(self, name: str) -> tuple[str, str]:
+        """Return value and header of a secret for hosts; empty if they are not known."""
+        return self._values.get(name, ""), self._headers.get(name, "")
+
+    def values(self, spec: sandbox_pb2.SandboxSpec) -> list[str]:
+        """Return the values of a sandbox's secrets, as far as they are known."""
+        return [self._values[use.name] for use in spec.secrets if use.name in self._values]
+
+    def environment(self, spec: sandbox_pb2.SandboxSpec) -> dict[str, str]:
+        """Return the environment variables of a sandbox that have secrets. Call `wait` before."""
+        return {use.env: self._text(use) for use in spec.secrets if use.env}
+
+    def files(self, spec: sandbox_pb2.SandboxSpec) -> list[tuple[str, str]]:
+        """Return the paths and contents of a sandbox's files with secrets. Call `wait` before."""
+        return [(use.path, self._text(use)) for use in spec.secrets if use.path]
+
+
+def download_mode(spec: sandbox_pb2.SandboxSpec) -> Mode:
+    """Return how the downloads of a sandbox are served. Without a network, it can only replay."""
+    if not spec.downloads:
+        return Mode.DIRECT
+    mode = owned_downloads(spec.downloads).mode
+    has_network = spec.network.mode == sandbox_pb2.NETWORK_MODE_EGRESS
+    return mode if has_network or mode is Mode.REPLAY else Mode.DIRECT

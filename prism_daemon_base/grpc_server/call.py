@@ -1,0 +1,486 @@
+"""A gRPC call that the server is serving."""
+
+import asyncio
+import contextlib
+import logging
+import time
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, Final, Protocol, cast
+
+import grpc
+import grpc.aio
+
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import KIB
+from prism_daemon_base.cancellation import is_end_of_call
+from prism_daemon_base.grpc_server import headers
+from prism_daemon_base.grpc_server.headers import Request
+from prism_daemon_base.grpc_server.large_messages import LARGE_BYTES, LargeMessages
+from prism_daemon_base.notifier import wake
+
+logger = logging.getLogger(__name__)
+
+#: Data of a call that waits in this process: to be read by its handler, or to be sent. When there
+#: is more, the client has to wait, or the handler.
+_WAITING_BYTES_MAX: Final = 256 * KIB
+#: Messages of a call up to this size together need no counting for the whole server.
+_UNCOUNTED_BYTES_MAX: Final = 16 * KIB
+#: Memory of a message besides its content.
+_MESSAGE_OVERHEAD_BYTES: Final = 64
+#: What zlib calls the formats of compressed messages.
+_ZLIB_BITS: Final = {"gzip": 31, "deflate": 15}
+#: What clients learn that have used another format.
+_ACCEPTED_ENCODINGS: Final = b"grpc-accept-encoding\0identity,%b\0" % ",".join(_ZLIB_BITS).encode()
+_STREAM_END: Final = grpc.aio.EOF
+
+
+class Connection(Protocol):
+    """What a call needs of its client's connection. The numbers are those of calls."""
+
+    peer: str
+    is_stranger: bool
+    large_messages: LargeMessages
+
+    @property
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        """What the client's certificate proves."""
+
+    def admit(self) -> None:
+        """Give the client more rights to store data, because it has proved who it is."""
+
+    def start(self, number: int, data: bytes) -> None:
+        """Send the headers of an answer."""
+
+    def write(self, number: int, message: bytes, *, reports: bool) -> None:
+        """Send a message. With `reports`, `ServerCall.set_sent` is called after everything."""
+
+    def finish(self, number: int, trailers: bytes) -> None:
+        """End a call after its messages."""
+
+    def count(self, change: int) -> bool:
+        """Count bytes that handlers have not read. Returns whether the client stores too much."""
+
+    def hold(self, number: int, is_held: bool) -> None:
+        """Let the client send no more of a call, or let it go on."""
+
+
+class _Abort(grpc.aio.AbortError):
+    """Ends a handler whose call has a status already."""
+
+
+_FAILED: Final = object()
+
+
+class _Compressed(bytes):
+    """A message that is decompressed when the handler reads it, after the caller was checked."""
+
+
+class ServerCall(grpc.aio.ServicerContext[Any, Any]):
+    """A call, as its handler sees it. It has the interface of grpc.aio.
+
+    Args:
+        connection: The client's connection.
+        number: The number of the call in its connection.
+        request: What the headers say.
+        deadline_s: When the call must have ended, by the clock of the event loop; None: never.
+        message_bytes_max: Size of a message, in both directions.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        number: int,
+        request: Request,
+        deadline_s: float | None,
+        message_bytes_max: int,
+    ) -> None:
+        self.request = request
+        self.deadline_s = deadline_s
+        #: Whether the client has cancelled the call, or its connection was lost.
+        self.is_closed = False
+        self.task: asyncio.Task[None] | None = None
+        #: Changes each encoded answer before it is sent; None: the client gets it as it is.
+        self.edit_answer: Callable[[bytes], bytes] | None = None
+        #: Its number in `Deadlines`; 0: it has none.
+        self.deadline = 0
+        self._connection = connection
+        self._number = number
+        self._message_bytes_max = message_bytes_max
+        #: Messages that the handler has not read yet, and None at their end.
+        self._messages: deque[bytes | None] = deque()
+        self._waiting_bytes = 0
+        #: How many of them the connection has counted.
+        self._counted_bytes = 0
+        self._uncounted_bytes_max = 0 if connection.is_stranger else _UNCOUNTED_BYTES_MAX
+        #: Whether the client may send only what fits into the window of HTTP/2. The calls of
+        #: strangers begin so.
+        self._is_held = connection.is_stranger
+        #: Done when a message arrives.
+        self._arrival: asyncio.Future[None] | None = None
+        self._serialize: Callable[[Any], bytes] | None = None
+        self._deserialize: Callable[[bytes], Any] | None = None
+        #: Bytes that were written since everything was sent for certain.
+        self._unsent_bytes = 0
+        #: Done when everything was sent.
+        self._sent: asyncio.Future[None] | None = None
+        self._code: grpc.StatusCode | None = None
+        self._details = ""
+        #: Trailing metadata. They are converted early, so that mistakes are the handler's errors.
+        self._trailing_headers = b""
+        self._callbacks: list[Callable[[Any], None]] = []
+        self._is_done = False
+        #: Size of a single request; 0: no limit of its own.
+        self._request_bytes_max = 0
+
+    # ── What the connection reports ──
+
+    def add_message(self, message: bytes | None, is_compressed: bool = False) -> None:
+        """Give a message to the handler; None: the client has sent all messages."""
+        if message is not None:
+            if is_compressed:
+                message = _Compressed(message)
+            self._waiting_bytes += len(message) + _MESSAGE_OVERHEAD_BYTES
+            if self._waiting_bytes > self._uncounted_bytes_max and not self._has_room():
+                return
+        self._messages.append(message)
+        wake(self._arrival)
+
+    def _has_room(self) -> bool:
+        """Let the client wait if too much is waiting here. If that is not enough, end the call."""
+        if self._is_done or self.is_closed:
+            return False
+        change, self._counted_bytes = (
+            self._waiting_bytes - self._counted_bytes,
+            self._waiting_bytes,
+        )
+        if self._connection.count(change):
+            self.fail(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "too many messages wait for their calls: retry later",
+            )
+            return False
+        if self._waiting_bytes > _WAITING_BYTES_MAX and not self._is_held:
+            self._is_held = True
+            self._connection.hold(self._number, True)
+        return True
+
+    def _forget_messages(self) -> None:
+        """Free the messages that the handler has not read."""
+        self._messages.clear()
+        self._connection.count(-self._counted_bytes)
+        self._counted_bytes = 0
+
+    def _let_send(self) -> None:
+        """Let the client send more if the handler has read enough."""
+        if self._is_held and self._waiting_bytes <= _WAITING_BYTES_MAX // 2:
+            self._is_held = False
+            self._connection.hold(self._number, False)
+
+    def _decompress(self, message: bytes) -> bytes | None:
+        """Return the content of a compressed message; None: the call has failed."""
+        bits = _ZLIB_BITS.get(self.request.encoding)
+        if bits is None:
+            self._trailing_headers += _ACCEPTED_ENCODINGS
+            self.fail(
+                grpc.StatusCode.UNIMPLEMENTED, f"unknown compression: {self.request.encoding[:40]}"
+            )
+            return None
+        decompressor = zlib.decompressobj(bits)
+        try:
+            text = decompressor.decompress(message, self._message_bytes_max + 1)
+        except zlib.error:
+            self.fail(grpc.StatusCode.INTERNAL, "a compressed message is damaged")
+            return None
+        if len(text) > self._message_bytes_max:
+            self.fail_too_long()
+            return None
+        if not decompressor.eof:
+            self.fail(grpc.StatusCode.INTERNAL, "a compressed message is not complete")
+            return None
+        return text
+
+    def fail_too_long(self) -> None:
+        """End the call, because a message is longer than allowed."""
+        self.fail(
+            grpc.StatusCode.RESOURCE_EXHAUSTED,
+            f"a message of the client is longer than {self._message_bytes_max} bytes",
+        )
+
+    def fail_late(self) -> None:
+        """End the call, because its deadline has passed."""
+        self.fail(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline of the call has passed")
+
+    def fail(self, code: grpc.StatusCode, details: str) -> None:
+        """End the call with a status, and cancel its handler."""
+        if self._is_done:
+            return
+        self._end(code, details)
+        if self.task is not None:
+            self.task.cancel()
+
+    def set_sent(self) -> None:
+        """Let the handler write more: everything was sent."""
+        self._unsent_bytes = 0
+        wake(self._sent)
+
+    def close(self) -> None:
+        """Cancel the handler: the client does not wait for the call any more."""
+        self.is_closed = True
+        self._wake_others()
+        if self._counted_bytes:
+            self._forget_messages()
+        if self.task is not None and not self._is_done:
+            self.task.cancel()
+
+    # ── Serving ──
+
+    async def serve(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
+        """Run the handler of the call, and send its status."""
+        try:
+            await self._run(handlers)
+        except grpc.aio.AbortError:
+            self._end(self._code or grpc.StatusCode.UNKNOWN, self._details)
+        except asyncio.CancelledError:
+            # Without an earlier status, the server stops. Nobody awaits this task.
+            self._end(grpc.StatusCode.UNAVAILABLE, "the server stops")
+        except (Exception, BaseExceptionGroup) as error:
+            if not is_end_of_call(error):
+                logger.exception("internal error in %s", self.request.method)
+            self._end(grpc.StatusCode.UNKNOWN, f"internal error ({type(error).__name__})")
+        else:
+            self._end(self._code or grpc.StatusCode.OK, self._details)
+
+    async def _run(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
+        handler = self._find_handler(handlers)
+        self._deserialize = handler.request_deserializer
+        self._serialize = handler.response_serializer
+        # The guard has made it so: it reads a single request after it has checked the caller.
+        requests = _Requests(self)
+        if not handler.response_streaming:
+            self._send(await handler.stream_unary(requests, self))
+            return
+        responses = handler.stream_stream(requests, self)
+        if not hasattr(responses, "__aiter__"):
+            await responses  # it calls `write` itself
+            return
+        # Otherwise the handler's cleanup would run later, when nobody waits for it.
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                await self.write(response)
+
+    def _find_handler(self, handlers: Sequence[grpc.GenericRpcHandler]) -> Any:
+        for each in handlers:
+            found = each.service(cast("grpc.HandlerCallDetails", self.request))
+            if found is not None:
+                return found
+        self._code = grpc.StatusCode.UNIMPLEMENTED
+        self._details = f"there is no method {self.request.method[:200]}"
+        raise _Abort
+
+    def _end(self, code: grpc.StatusCode, details: str) -> None:
+        if self._is_done:
+            return
+        self._is_done = True
+        self._code, self._details = code, details
+        trailers = headers.OK if code is grpc.StatusCode.OK else headers.status(code, details)
+        self._connection.finish(self._number, trailers + self._trailing_headers)
+        self._wake_others()
+        if self._counted_bytes:
+            self._forget_messages()
+        for callback in self._callbacks:
+            callback(self)
+
+    def _wake_others(self) -> None:
+        """Let other tasks than the handler go on that read or write, because the call has ended."""
+        wake(self._arrival)
+        wake(self._sent)
+
+    def _send(self, response: Any) -> bool:
+        """Send a message. Returns whether the handler must wait until it was sent."""
+        data = response if self._serialize is None else self._serialize(response)
+        if self.edit_answer is not None:
+            data = self.edit_answer(data)
+        if len(data) > self._message_bytes_max:
+            self._code = grpc.StatusCode.RESOURCE_EXHAUSTED
+            self._details = (
+                f"the answer has {len(data)} bytes, which is more than {self._message_bytes_max}"
+            )
+            raise _Abort
+        self._unsent_bytes += len(data)
+        reports = self._unsent_bytes > _WAITING_BYTES_MAX
+        self._connection.write(self._number, data, reports=reports)
+        return reports
+
+    # ── The interface of grpc.aio for handlers ──
+
+    async def read(self) -> Any:
+        """Return the next message of the client, or `grpc.aio.EOF`."""
+        if self._connection.is_stranger:
+            await asyncio.sleep(0)  # others have their turn before the next message of a stranger
+        while not self._messages:
+            if self._is_done or self.is_closed:
+                raise asyncio.CancelledError  # the handler goes on after it was cancelled
+            self._let_send()
+            self._arrival = asyncio.get_running_loop().create_future()
+            await self._arrival
+        message = self._messages[0]
+        if message is None:
+            return _STREAM_END
+        is_quick = self._deserialize is None or len(message) <= LARGE_BYTES
+        if is_quick and type(message) is not _Compressed:
+            taken = self._take(message)
+        else:
+            # A handler that stops waiting for its turn loses no message.
+            taken = await self._connection.large_messages.decode(lambda: self._take(message))
+        if taken is _FAILED:
+            await asyncio.sleep(0)  # lets the cancellation arrive
+            raise asyncio.CancelledError
+        return taken
+
+    def _take(self, message: bytes) -> Any:
+        """Remove the first message from those that wait, and return it decoded.
+
+        Returns:
+            `_FAILED` if it cannot be decompressed; the call has ended then.
+        """
+        self._messages.popleft()
+        self._waiting_bytes -= len(message) + _MESSAGE_OVERHEAD_BYTES
+        if self._counted_bytes:
+            self._connection.count(self._waiting_bytes - self._counted_bytes)
+            self._counted_bytes = self._waiting_bytes
+            self._let_send()
+        if type(message) is _Compressed:
+            content = self._decompress(message)
+            if content is None:
+                return _FAILED
+            message = content
+        if self._deserialize is None:
+            return message
+        if self._request_bytes_max and len(message) > self._request_bytes_max:
+            raise InvalidArgumentError(
+                f"the request has {len(message)} bytes; use at most {self._request_bytes_max}"
+            )
+        return self._deserialize(message)
+
+    async def read_request(self, bytes_max: int) -> Any:
+        """Return the message of a client that sends only one.
+
+        Raises:
+            InvalidArgumentError: It is longer than `bytes_max`.
+        """
+        self._request_bytes_max = bytes_max
+        request = await self.read()
+        if request is _STREAM_END:
+            await self.abort(grpc.StatusCode.INTERNAL, "the call has no request")
+        return request
+
+    def leave_encoded(self) -> None:
+        """Return further messages of the client as bytes, for a handler that passes them on."""
+        self._deserialize = None
+
+    def admit_client(self) -> None:
+        """Give the client the limits of those that have proved who they are."""
+        if self._connection.is_stranger:
+            self._connection.admit()
+
+    async def write(self, message: Any) -> None:
+        """Send a message. Waits while the client does not read."""
+        must_wait = self._send(message)
+        if self._is_done or self.is_closed:
+            await asyncio.sleep(0)  # lets the cancellation arrive
+        elif must_wait:
+            if self._sent is None or self._sent.done():
+                self._sent = asyncio.get_running_loop().create_future()
+            await asyncio.shield(self._sent)
+
+    async def send_initial_metadata(
+        self, initial_metadata: Iterable[tuple[str, str | bytes]]
+    ) -> None:
+        """Send metadata before the first message."""
+        self._connection.start(self._number, headers.encode(initial_metadata))
+
+    async def abort(
+        self,
+        code: grpc.StatusCode,
+        details: str = "",
+        trailing_metadata: Iterable[tuple[str, str | bytes]] = (),
+    ) -> Any:
+        """End the call with an error. Always raises an AbortError."""
+        self._code, self._details = code, details
+        if trailing_metadata:
+            self.set_trailing_metadata(trailing_metadata)
+        raise _Abort
+
+    async def abort_with_status(self, status: grpc.Status) -> Any:
+        """End the call with an error. Always raises an AbortError."""
+        await self.abort(status.code, status.details, status.trailing_metadata or ())
+
+    def invocation_metadata(self) -> Any:
+        """Return the metadata of the call."""
+        return self.request.invocation_metadata
+
+    def peer(self) -> str:
+        """Return the address of the client, such as ipv4:127.0.0.1:1234 or unix:."""
+        return self._connection.peer
+
+    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
+        """Return what the client's certificate says; empty without TLS."""
+        return self._connection.auth_context
+
+    def peer_identities(self) -> Iterable[bytes] | None:
+        """Return the names in the client's certificate; None without TLS."""
+        return self.auth_context().get(self.peer_identity_key() or "")
+
+    def peer_identity_key(self) -> str | None:
+        """Return the key of the identities; None without TLS."""
+        return "x509_subject_alternative_name" if self.auth_context() else None
+
+    def time_remaining(self) -> float | None:  # type: ignore[override]  # as in grpc.aio
+        """Return the seconds until the deadline; None if there is none."""
+        if self.deadline_s is None:
+            return None
+        return max(0.0, self.deadline_s - time.monotonic())
+
+    def set_trailing_metadata(self, trailing_metadata: Any) -> None:
+        """Set metadata that is sent with the status."""
+        self._trailing_headers = headers.encode(trailing_metadata)
+
+    def set_code(self, code: grpc.StatusCode) -> None:
+        """Set the status that is sent if the handler returns."""
+        self._code = code
+
+    def set_details(self, details: str) -> None:
+        """Set the text of the status."""
+        self._details = details
+
+    def code(self) -> Any:
+        """Return the status; None if it is not known yet."""
+        return self._code
+
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Call a function when the call has ended."""
+        self._callbacks.append(callback)
+
+    def set_compression(self, compression: grpc.Compression) -> None:
+        """Do nothing: answers are not compressed."""
+
+    def disable_next_message_compression(self) -> None:
+        """Do nothing: answers are not compressed."""
+
+
+class _Requests:
+    """The messages of a client as an asynchronous iterator."""
+
+    def __init__(self, call: ServerCall) -> None:
+        self._call = call
+
+    def __aiter__(self) -> "_Requests":
+        return self
+
+    async def __anext__(self) -> Any:
+        message = await self._call.read()
+        if message is _STREAM_END:
+            raise StopAsyncIteration
+        return message

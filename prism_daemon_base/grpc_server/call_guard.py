@@ -1,0 +1,425 @@
+"""Wraps gRPC handlers: checks the caller, limits calls, maps errors to statuses, counts."""
+
+import contextlib
+import inspect
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import Any, Final, cast
+
+import grpc
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
+from prometheus_client import CollectorRegistry, Counter, Histogram
+
+from prism_contract import limits
+from prism_contract.errors import (
+    DeadlineError,
+    InvalidArgumentError,
+    NotServedError,
+    PermissionDeniedError,
+    PrismError,
+)
+from prism_contract.rpc import tls
+from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
+from prism_contract.rpc.tls import PeerRole
+from prism_daemon_base import caller, tracing
+from prism_daemon_base.audit import AuditLog, AuditRecord
+from prism_daemon_base.caller import Caller
+from prism_daemon_base.cancellation import is_end_of_call
+from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
+
+logger = logging.getLogger(__name__)
+
+#: Services whose calls begin no trace: members, agents and monitoring call them all the time.
+_INTERNAL = ("/grpc.", "/prism.raft.", "/prism.agent.")
+
+#: Who can forward the calls of clients.
+_FORWARDERS: Final = (PeerRole.CONTROL, PeerRole.REGION)
+#: The identity before the caller is checked.
+_ANYBODY: Final = Caller()
+
+
+class CallMetrics:
+    """The metrics grpc_server_handled_total and grpc_server_handling_seconds."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.handled = Counter(
+            "grpc_server_handled_total",
+            "Calls that have ended, by status code.",
+            ("grpc_service", "grpc_method", "grpc_code"),
+            registry=registry,
+        )
+        #: Metric children by service, method and code. `labels()` is slower than the counting.
+        self._children: dict[tuple[str, str, grpc.StatusCode], tuple[Counter, Histogram]] = {}
+        self.handling = Histogram(
+            "grpc_server_handling_seconds",
+            "Time from the arrival of a call to its end.",
+            ("grpc_service", "grpc_method"),
+            registry=registry,
+        )
+        self.audit_lost = Counter(
+            "prism_audit_lost_total",
+            "Lines that could not be written to the audit log.",
+            registry=registry,
+        )
+
+    def count(self, service: str, method: str, code: grpc.StatusCode, seconds: float) -> None:
+        """Count a call that has ended, and the seconds that it took."""
+        key = (service, method, code)
+        children = self._children.get(key)
+        if children is None:
+            children = self._children[key] = (
+                self.handled.labels(service, method, code.name),
+                self.handling.labels(service, method),
+            )
+        children[0].inc()
+        children[1].observe(seconds)
+
+
+#: Returns who makes a call of "/package.Service/Method"; raises an error if this identity may not
+#: make it.
+Identify = Callable[[str, ServerCall], Awaitable[Caller]]
+#: Takes a method, its request or an iterator of its requests, the call and its handler. Returns
+#: the request, and what serves it.
+Route = Callable[[str, Any, ServerCall, Any], Awaitable[tuple[Any, Any]]]
+
+
+class CallGuard:
+    """Checks each caller, limits calls, turns errors into gRPC statuses, and counts calls.
+
+    Every call of every service passes through here. The guard wraps handlers; it is not a gRPC
+    interceptor, because an interceptor costs an extra coroutine and handler lookup per call.
+
+    Args:
+        metrics: Counts the calls.
+        limiter: Limits the calls in progress.
+        identify: Checks who makes each call; None: all callers are equal.
+        audit: Records the calls; None: they are not recorded.
+        route: Finds calls that others serve; None: there are none.
+    """
+
+    def __init__(
+        self,
+        metrics: CallMetrics,
+        limiter: CallLimiter,
+        identify: Identify | None = None,
+        audit: AuditLog | None = None,
+        route: Route | None = None,
+    ) -> None:
+        self._route = route
+        self._metrics = metrics
+        self._limiter = limiter
+        self._identify = identify
+        self._audit = audit
+
+    def wrap(
+        self, handlers: grpc.GenericRpcHandler, callers: tuple[PeerRole, ...]
+    ) -> grpc.GenericRpcHandler:
+        """Return the handlers of a service, wrapped in this guard.
+
+        Args:
+            handlers: The handlers of one service.
+            callers: Roles that may call the service; empty allows every caller.
+        """
+        return _GuardedHandlers(handlers, partial(self._wrap, callers))
+
+    def _wrap(self, callers: tuple[PeerRole, ...], handler: Any, path: str) -> Any:
+        kind = (handler.request_streaming, handler.response_streaming)
+        behaviour = {
+            (False, False): handler.unary_unary,
+            (True, False): handler.stream_unary,
+            (False, True): handler.unary_stream,
+            (True, True): handler.stream_stream,
+        }[kind]
+        wrap, make = (
+            (self._wrap_stream, grpc.stream_stream_rpc_method_handler)
+            if handler.response_streaming
+            else (self._wrap_unary, grpc.stream_unary_rpc_method_handler)
+        )
+        # Also a single request is read here, because the caller must be checked before.
+        return make(
+            wrap(behaviour, path, callers, has_one_request=not handler.request_streaming),
+            request_deserializer=handler.request_deserializer,
+            response_serializer=_serializer_of(handler),
+        )
+
+    async def _check_caller(
+        self,
+        path: str,
+        context: ServerCall,
+        callers: tuple[PeerRole, ...],
+        record: AuditRecord | None,
+        *,
+        has_one_request: bool,
+    ) -> Caller:
+        """Return who makes a call, if this identity may make it.
+
+        Nothing that the client has sent is decompressed or parsed before, except the headers.
+        """
+        try:
+            if callers:
+                caller.require_role(context, callers)
+            if self._identify is not None:
+                caller.identity.set(await self._identify(path, context))
+        except PermissionDeniedError:
+            if record is not None and has_one_request and caller.identity.get().name:
+                # The audit log says what this identity wanted to do.
+                record.watch(await context.read_request(_bytes_max(path)))
+            raise
+        me = caller.identity.get()
+        if me is not caller.STRANGER:
+            context.admit_client()
+        if record is not None:
+            record.caller = me
+        return me
+
+    def _wrap_unary(
+        self,
+        behaviour: Callable[..., Awaitable[Any]],
+        path: str,
+        callers: tuple[PeerRole, ...],
+        *,
+        has_one_request: bool,
+    ) -> Callable[..., Awaitable[Any]]:
+        service, _, method = path.lstrip("/").partition("/")
+        audit = self._audit
+        name, may_begin = _trace_name(path), not path.startswith(_INTERNAL)
+
+        async def call(request: Any, context: ServerCall) -> Any:
+            started = time.perf_counter()
+            span = tracing.begin_call(name, caller.parent_span(), may_begin=may_begin)
+            code = grpc.StatusCode.OK
+            client = _client_of(context)
+            record = audit.begin(path, context) if audit is not None else None
+            try:
+                me = await self._check_caller(
+                    path, context, callers, record, has_one_request=has_one_request
+                )
+                if has_one_request:
+                    request = await context.read_request(_bytes_max(path))
+                if record is not None:
+                    request = record.watch(request)
+                # The size of a request stream is not known; gRPC limits each of its messages.
+                size = request.ByteSize() if isinstance(request, Message) else 0
+                self._limiter.acquire(client, size, _payer(me))
+                try:
+                    serve = behaviour
+                    if self._route is not None:
+                        request, serve = await self._route(path, request, context, serve)
+                    response = await serve(request, context)
+                finally:
+                    self._limiter.release(client, size, _payer(me))
+                if record is not None:
+                    record.add_response(response)
+                return response
+            except BaseException as error:
+                code = _code_of_failure(error, context)
+                if record is not None:
+                    record.add_error(_as_prism_error(error))
+                await _abort(error, context, f"{service}/{method}")
+                raise
+            finally:
+                if span is not None:
+                    span.end(code.name)
+                self._count(service, method, code, started)
+                if record is not None and not record.end(code):
+                    self._metrics.audit_lost.inc()
+
+        return call
+
+    def _wrap_stream(
+        self,
+        behaviour: Callable[..., AsyncIterator[Any]],
+        path: str,
+        callers: tuple[PeerRole, ...],
+        *,
+        has_one_request: bool,
+    ) -> Callable[..., AsyncIterator[Any]]:
+        service, _, method = path.lstrip("/").partition("/")
+        audit = self._audit
+        name, may_begin = _trace_name(path), not path.startswith(_INTERNAL)
+
+        async def call(request: Any, context: ServerCall) -> AsyncIterator[Any]:
+            started = time.perf_counter()
+            span = tracing.begin_call(name, caller.parent_span(), may_begin=may_begin)
+            code = grpc.StatusCode.OK
+            client = _client_of(context)
+            record = audit.begin(path, context) if audit is not None else None
+            try:
+                me = await self._check_caller(
+                    path, context, callers, record, has_one_request=has_one_request
+                )
+                if has_one_request:
+                    request = await context.read_request(_bytes_max(path))
+                if record is not None:
+                    request = record.watch(request)
+                with self._limiter.admit(client, 0, _payer(me)):
+                    serve = behaviour
+                    if self._route is not None:
+                        request, serve = await self._route(path, request, context, serve)
+                    result = serve(request, context)
+                    if inspect.isawaitable(result):
+                        # The handler writes the responses itself, as the health service's Watch.
+                        await result
+                    else:
+                        # Close the generator with the call, not when it is garbage collected.
+                        async with contextlib.aclosing(cast("Any", result)) as responses:
+                            async for response in responses:
+                                if record is not None:
+                                    record.add_response(response, is_stream=True)
+                                yield response
+            except BaseException as error:
+                code = _code_of_failure(error, context)
+                if record is not None:
+                    record.add_error(_as_prism_error(error))
+                await _abort(error, context, f"{service}/{method}")
+                raise
+            finally:
+                if span is not None:
+                    span.end(code.name)
+                self._count(service, method, code, started)
+                if record is not None and not record.end(code):
+                    self._metrics.audit_lost.inc()
+
+        return call
+
+    def _count(self, service: str, method: str, code: grpc.StatusCode, started: float) -> None:
+        self._metrics.count(service, method, code, time.perf_counter() - started)
+
+
+def _payer(me: Caller) -> str:
+    """Return whose limit a call uses. Strangers must not use up that of the default project."""
+    return me.name if me is caller.STRANGER else me.project
+
+
+def _bytes_max(path: str) -> int:
+    """Return the largest size of a single request."""
+    is_large = path in limits.LARGE_REQUESTS
+    return limits.MESSAGE_BYTES_MAX if is_large else limits.REQUEST_BYTES_MAX
+
+
+def _trace_name(path: str) -> str:
+    """Return the name of a call in traces: Service/Method."""
+    return path.rpartition(".")[2]
+
+
+class _GuardedHandlers(grpc.GenericRpcHandler):
+    """The handlers of one service. Each is wrapped at its first call."""
+
+    def __init__(self, handlers: grpc.GenericRpcHandler, wrap: Callable[[Any, str], Any]) -> None:
+        self._handlers = handlers
+        self._wrap = wrap
+        #: Wrapped handlers by method. Unknown methods are not stored, so the dictionary is bounded.
+        self._wrapped: dict[str, Any] = {}
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        """Return the handler of a call, or None if the method is unknown.
+
+        gRPC runs the handler in the current context, so context variables set here apply to it.
+        """
+        method = handler_call_details.method
+        wrapped = self._wrapped.get(method)
+        if wrapped is None:
+            handler = self._handlers.service(handler_call_details)
+            if handler is None:
+                return None
+            wrapped = self._wrapped[method] = self._wrap(handler, method)
+        # Empty if the call was not forwarded; the handler then uses its connection as the client.
+        metadata = handler_call_details.invocation_metadata or ()
+        caller.metadata.set(metadata)
+        caller.client.set(caller.forwarded_client(metadata))
+        sent_id = caller.metadata_text(metadata, caller.REQUEST_ID)
+        caller.request_id.set(caller.accept_request_id(sent_id))
+        project = caller.metadata_text(metadata, caller.PROJECT)
+        caller.identity.set(Caller(project=project) if project else _ANYBODY)
+        return wrapped
+
+
+def _serializer_of(handler: Any) -> Callable[[Any], bytes] | None:
+    """Return a serializer that leaves responses unchanged that the handler returned as bytes."""
+    serialize = handler.response_serializer
+    if serialize is None:
+        return None
+
+    def serialize_message(response: Any) -> bytes:
+        return response if type(response) is bytes else cast("bytes", serialize(response))
+
+    return serialize_message
+
+
+def _client_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
+    """Return the client of a call, and store it in `caller.client` for the code that serves it.
+
+    With TLS, only control nodes can forward calls. Others would invent clients, for more turns in
+    queues and for other addresses in the audit log.
+    """
+    client = caller.client.get()
+    if not client or (tls.is_enabled() and not caller.proves_role(context, *_FORWARDERS)):
+        client = str(context.peer())
+    caller.client.set(client)
+    return client
+
+
+def _as_prism_error(error: BaseException) -> PrismError | None:
+    if isinstance(error, PrismError):
+        return error
+    if isinstance(error, BaseExceptionGroup):
+        # A TaskGroup wraps the errors of its tasks; report the first expected one.
+        for inner in error.exceptions:
+            found = _as_prism_error(inner)
+            if found is not None:
+                return found
+    if isinstance(error, TimeoutError):
+        return DeadlineError(
+            "the call did not finish before its deadline: retry with a longer timeout"
+        )
+    if isinstance(error, DecodeError):
+        return InvalidArgumentError("a message of the client is damaged, or of another type")
+    if isinstance(error, NotImplementedError):  # from the generated code
+        return NotServedError("this call")
+    return None
+
+
+def _code_of_failure(
+    error: BaseException, context: grpc.aio.ServicerContext[Any, Any]
+) -> grpc.StatusCode:
+    expected = _as_prism_error(error)
+    if expected is not None:
+        return code_from_number(to_status(expected).code)
+    if is_end_of_call(error):
+        return grpc.StatusCode.CANCELLED
+    if isinstance(error, grpc.aio.AbortError):
+        # The type stubs promise a StatusCode, but grpc.aio returns its number.
+        code: Any = context.code()
+        return code if isinstance(code, grpc.StatusCode) else code_from_number(int(code or 2))
+    return grpc.StatusCode.INTERNAL
+
+
+async def _abort(
+    error: BaseException, context: grpc.aio.ServicerContext[Any, Any], method: str
+) -> None:
+    if is_end_of_call(error) or isinstance(error, grpc.aio.AbortError):
+        return
+    expected = _as_prism_error(error)
+    if expected is None:
+        logger.error("internal error in %s", method, exc_info=error)
+        expected = PrismError(
+            f"internal error in {method} ({type(error).__name__}): give an operator the request id "
+            f"{caller.request_id.get()}, which is in the server's log"
+        )
+    status = to_status(expected)
+    await context.abort(
+        code_from_number(status.code),
+        status.message,
+        ((DETAILS_KEY, status.SerializeToString()),),
+    )
+
+
+def end_call(call: ServerCall, error: PrismError) -> None:
+    """End a call from outside its handler, with an error and its details."""
+    status = to_status(error)
+    call.set_trailing_metadata(((DETAILS_KEY, status.SerializeToString()),))
+    call.fail(code_from_number(status.code), status.message)

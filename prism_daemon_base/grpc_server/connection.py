@@ -1,0 +1,431 @@
+"""The connections of a server's clients: they pass data between HTTP/2 and the calls."""
+
+import asyncio
+import logging
+import random
+import socket
+import ssl
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import grpc
+
+from prism_contract import limits
+from prism_contract.rpc import tls
+from prism_contract.rpc.trust import AUTHORITY_REQUEST
+from prism_daemon_base.grpc_server import headers
+from prism_daemon_base.grpc_server.call import ServerCall
+from prism_daemon_base.grpc_server.cautious_protocol import CautiousProtocol
+from prism_daemon_base.grpc_server.deadlines import Deadlines
+from prism_daemon_base.grpc_server.http2.connection import (
+    STORED_BYTES_MAX,
+    EventType,
+    Http2Connection,
+    ProtocolError,
+    StoredBytes,
+)
+from prism_daemon_base.grpc_server.large_messages import LargeMessages
+from prism_daemon_base.notifier import wake
+
+logger = logging.getLogger(__name__)
+
+#: Calls that a client may have in progress, as HTTP/2 limits them. A client that reaches this limit
+#: waits, but one that reaches the lower limit of `CallLimiter` gets an error that says so.
+_CALLS_MAX: Final = 2 * limits.CALLS_PER_CLIENT_MAX
+#: Calls of all clients, also of those that may not make them. The fewer are left, the fewer one
+#: connection may have. Clients with permission reach the limits of `CallLimiter` first.
+_ALL_CALLS_MAX: Final = limits.CALLS_MAX + limits.CALLS_PER_CLIENT_MAX
+#: Clients that have not proved yet who they are, also those in their TLS handshake. A new one
+#: replaces the oldest one. With TLS, each needs 60 KiB of memory.
+STRANGERS_MAX: Final = 2048
+#: When such a client has so many calls in progress, the server reads no others.
+_STRANGER_CALLS_MAX: Final = 100
+#: What all these clients may store.
+_STRANGERS_BYTES_MAX: Final = 64 * limits.MIB
+#: When they store more than this, some are ended until they store the second number. So there is
+#: always room for the next one, also if others want to keep it out.
+_STRANGERS_BYTES_FULL, _STRANGERS_BYTES_KEPT = 48 * limits.MIB, 32 * limits.MIB
+_TOO_MANY_CALLS: Final = headers.status(
+    grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls are in progress: retry later"
+)
+#: What clients read that do not speak gRPC, such as browsers and curl.
+_NO_GRPC: Final = b"This port serves gRPC. For the REST API, use the address of prism-gateway.\n"
+#: The HTTP status that gRPC's protocol asks for. With 200, such a client would see a success.
+_UNSUPPORTED_MEDIA_TYPE: Final = b":status\x00415\0content-type\0text/plain\0"
+#: The answer to HTTP/1.
+_UNSUPPORTED_VERSION: Final = (
+    b"HTTP/1.1 505 HTTP Version Not Supported\r\nContent-Type: text/plain\r\n"
+    b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
+) % (len(_NO_GRPC), _NO_GRPC)
+#: The answer to `AUTHORITY_REQUEST`.
+_AUTHORITY: Final = (
+    b"HTTP/1.1 200 OK\r\nContent-Type: application/x-pem-file\r\n"
+    b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
+)
+#: After this time, clients are asked to make their next calls over a new connection. So they use
+#: control nodes that joined later, also behind a load balancer. Calls in progress go on.
+_AGE_MAX_S: Final = 3600.0
+#: Time that clients get to learn that the server stops, before it accepts no more calls.
+_NOTICE_S: Final = 0.5
+#: Time that clients get to read the last answers when the server stops.
+_CLOSE_S: Final = 1.0
+#: Headers that were parsed before. Most calls of a client have the same ones.
+_KNOWN_HEADERS_MAX: Final = 4096
+_KNOWN_HEADER_BYTES_MAX: Final = 1024
+_KNOWN_HEADERS_PER_CALL_MAX: Final = 32
+
+
+class Clients:
+    """The connections of a server, and what they share.
+
+    Args:
+        handlers: Serve the calls.
+        message_bytes_max: Size of a message, in both directions.
+    """
+
+    def __init__(self, handlers: Sequence[grpc.GenericRpcHandler], message_bytes_max: int) -> None:
+        self.handlers = handlers
+        self.message_bytes_max = message_bytes_max
+        #: The oldest first.
+        self.connections: dict[ClientConnection, None] = {}
+        #: Calls of all connections that are not over, also those that wait for their request, or
+        #: whose client has not read the answer.
+        self.calls = 0
+        #: Clients that have not proved yet who they are, the oldest first. Some have no connection
+        #: yet, because their TLS handshake has not ended.
+        self.strangers: dict[ClientConnection, None] = {}
+        #: What the strangers store, and what all others do.
+        self.strangers_bytes = StoredBytes()
+        self.stored_bytes = StoredBytes()
+        self.large_messages = LargeMessages()
+        self.is_stopping = False
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.deadlines = Deadlines()
+        self._known: dict[bytes, headers.Request] = {}
+
+    def parse(self, data: bytes, *, is_stranger: bool) -> headers.Request:
+        """Return the request with these headers. Those of strangers are not remembered."""
+        request = self._known.get(data)
+        if request is None:
+            request = headers.parse(data)
+            if (
+                not is_stranger
+                and len(data) <= _KNOWN_HEADER_BYTES_MAX
+                and data.count(0) <= 2 * _KNOWN_HEADERS_PER_CALL_MAX
+            ):
+                if len(self._known) >= _KNOWN_HEADERS_MAX:
+                    self._known.clear()
+                self._known[data] = request
+        return request
+
+    def end_idle(self) -> bool:
+        """End the oldest connection without calls. Returns whether there was one."""
+        idle = next((each for each in self.connections if each.is_idle), None)
+        if idle is None:
+            return False
+        del self.connections[idle]
+        idle.stop()
+        asyncio.get_running_loop().call_later(_CLOSE_S, idle.abort)
+        return True
+
+    def end_stranger(self) -> bool:
+        """End the oldest connection on which nobody has proved who he is, if there is one."""
+        oldest = next(iter(self.strangers), None)
+        if oldest is None:
+            return False
+        del self.strangers[oldest]
+        oldest.abort()
+        return True
+
+    def make_room(self) -> None:
+        """If the strangers store too much, end those that have stored most for longest.
+
+        A client with permission is a stranger for a few milliseconds, and has only one call.
+        """
+        if self.strangers_bytes.value <= _STRANGERS_BYTES_FULL:
+            return
+        now_s = asyncio.get_running_loop().time()
+        for each in sorted(self.strangers, key=lambda one: one.weigh(now_s), reverse=True):
+            each.abort()
+            each.connection_lost(None)  # frees the memory now
+            if self.strangers_bytes.value <= _STRANGERS_BYTES_KEPT:
+                return
+
+    async def stop(self, grace_s: float) -> None:
+        """Accept no more calls, cancel those that still run after `grace_s`, and disconnect."""
+        self.is_stopping = True
+        connections = tuple(self.connections)
+        for each in connections:
+            each.announce_stop()
+        if connections:
+            await asyncio.wait([each.stopped for each in connections], timeout=_NOTICE_S)
+        for each in connections:
+            each.stop()
+        if self.tasks:
+            await asyncio.wait(self.tasks, timeout=grace_s)
+        for task in self.tasks:
+            task.cancel()
+        while self.tasks:
+            await asyncio.wait(self.tasks)
+        # Each connection ends when its client has got all answers.
+        await self._wait_until_lost()
+        for each in tuple(self.connections):
+            each.abort()
+        await self._wait_until_lost()
+        self.deadlines.close()
+
+    async def _wait_until_lost(self) -> None:
+        if self.connections:
+            await asyncio.wait([each.lost for each in self.connections], timeout=_CLOSE_S)
+
+
+class ClientConnection(CautiousProtocol):
+    """A connection that the server has accepted.
+
+    Args:
+        server: Serves the calls.
+        peer: The client's address, from `peer_of`.
+    """
+
+    def __init__(self, server: Clients, peer: str) -> None:
+        super().__init__(peer)
+        #: The issuer of the client's certificate, and its names; None without TLS.
+        self._certificate: tuple[str, Sequence[bytes]] | None = None
+        #: Done when the connection is lost.
+        self.lost: asyncio.Future[None] = self._loop.create_future()
+        #: Done when no more calls are accepted.
+        self.stopped: asyncio.Future[None] = self._loop.create_future()
+        self.large_messages = server.large_messages
+        self._server = server
+        #: Accepts the connection, and makes the TLS handshake.
+        self.opening: asyncio.Task[None] | None = None
+        self._calls: dict[int, ServerCall] = {}
+        self._accepted_s = self._loop.time()
+        #: The client was asked to make its next calls elsewhere.
+        self._is_leaving = False
+        self._aging: asyncio.TimerHandle | None = None
+        server.strangers[self] = None
+
+    # ── The socket ──
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Begin to serve the client."""
+        server = self._server
+        http2 = Http2Connection(
+            _CALLS_MAX,
+            server.message_bytes_max,
+            _STRANGERS_BYTES_MAX,
+            server.strangers_bytes,
+            is_stranger=True,
+        )
+        self._open(transport, http2)
+        encryption = transport.get_extra_info("ssl_object")
+        if encryption is not None:
+            self._certificate = _read_certificate(encryption)
+        self._server.connections[self] = None
+        # Not all at the same time, if the server was restarted.
+        age_s = random.uniform(0.9, 1.1) * _AGE_MAX_S  # noqa: S311
+        self._aging = self._loop.call_later(age_s, self.announce_stop)
+        if self._server.is_stopping:
+            self.stop()
+        # Otherwise the client begins. One that speaks HTTP/1 could not read the server's settings.
+
+    def _refuse(self, data: bytes, error: ProtocolError) -> None:
+        if self._has_received or b" HTTP/1." not in data or self._transport is None:
+            super()._refuse(data, error)
+            return
+        own = tls.current_certificate()
+        if own is not None and data.startswith(AUTHORITY_REQUEST):
+            self._transport.write(_AUTHORITY % (len(own.authority), own.authority))
+        else:
+            self._transport.write(_UNSUPPORTED_VERSION)
+        self._close_transport()
+
+    @property
+    def auth_context(self) -> Mapping[str, Sequence[bytes]]:
+        """What the client's certificate proves now, with gRPC's names; empty without TLS."""
+        own = tls.current_certificate()
+        if own is None or self._certificate is None:
+            return {}
+        return {"x509_subject_alternative_name": own.accepted_names(*self._certificate)}
+
+    def connection_lost(self, _: Exception | None) -> None:
+        """Cancel the calls of the client. Nothing happens if there is no connection any more."""
+        self._server.strangers.pop(self, None)
+        if self._transport is None:
+            return
+        self._transport = None
+        if self._aging is not None:
+            self._aging.cancel()
+        self._server.connections.pop(self, None)
+        self._server.calls -= len(self._calls)
+        for call in list(self._calls.values()):
+            self._server.deadlines.remove(call.deadline)
+            call.close()
+        self._calls.clear()
+        self._http2.close()
+        self.lost.set_result(None)
+        wake(self.stopped)
+
+    def abort(self) -> None:
+        """End the connection at once, also if it is being opened."""
+        if self._transport is None and self.opening is not None:
+            self.opening.cancel()
+        super().abort()
+
+    def admit(self) -> None:
+        """Give the client the limits of those that have proved who they are."""
+        self._server.strangers.pop(self, None)
+        if self._transport is not None:
+            self._http2.admit(STORED_BYTES_MAX, self._server.stored_bytes)
+            self._end_caution()
+            self._schedule_flush()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no call is in progress."""
+        return not self._calls
+
+    @property
+    def _may_read(self) -> bool:
+        return len(self._calls) < _STRANGER_CALLS_MAX
+
+    def _make_room(self) -> None:
+        self._server.make_room()
+
+    def weigh(self, now_s: float) -> float:
+        """Return how much the connection stores, multiplied by its age."""
+        stored_bytes = 0 if self._transport is None else self._http2.stored_bytes
+        return stored_bytes * (now_s - self._accepted_s)
+
+    def announce_stop(self) -> None:
+        """Ask the client to make its next calls elsewhere. When it knows, `stop` follows.
+
+        So calls that are on their way are served. Many proxies could not repeat them.
+        """
+        if self._transport is None:
+            return
+        if not self._has_received:
+            self.stop()
+            return
+        self._is_leaving = True
+        self._http2.announce_stop()
+        self._flush()
+
+    def stop(self) -> None:
+        """Accept no more calls of this client. It can safely make them again elsewhere.
+
+        The connection ends after the last answer.
+        """
+        if not self.stopped.done():
+            self.stopped.set_result(None)
+            self._http2.stop()
+            # At once: the client is told which call was the last that the server has accepted.
+            self._flush()
+
+    # ── Calls ──
+
+    def _handle_events(self) -> None:
+        calls = self._calls
+        is_told = False
+        for kind, number, value, data in self._http2.events():
+            if kind == EventType.HEADERS:
+                self._begin(number, value, data)
+                continue
+            if kind == EventType.TOLD:
+                is_told = self._is_leaving
+                continue
+            call = calls.get(number)
+            if call is None:
+                continue
+            if kind == EventType.MESSAGE:
+                call.add_message(data, bool(value))
+            elif kind == EventType.END:
+                call.add_message(None)
+            elif kind == EventType.SENT:
+                call.set_sent()
+            elif kind == EventType.CLOSED:
+                del calls[number]
+                self._server.calls -= 1
+                self._server.deadlines.remove(call.deadline)
+                call.close()
+            elif kind == EventType.TOO_LONG:
+                call.fail_too_long()
+        if self._early:
+            self._read_more()
+        if is_told:
+            self.stop()  # not earlier: HTTP/2 has accepted the calls that arrived at the same time
+
+    def _begin(self, number: int, timeout_us: int, data: bytes) -> None:
+        deadline_s = None if timeout_us < 0 else self._loop.time() + timeout_us / 1e6
+        server = self._server
+        if self.stopped.done():
+            return  # The client learns that the server has not accepted the call.
+        if len(self._calls) + server.calls >= _ALL_CALLS_MAX:
+            self._http2.finish(number, _TOO_MANY_CALLS)
+            return
+        request = server.parse(data, is_stranger=self.is_stranger)
+        server.calls += 1
+        call = ServerCall(self, number, request, deadline_s, server.message_bytes_max)
+        self._calls[number] = call
+        if not request.is_grpc:
+            # It counts as a call until the client has sent all of it.
+            text = b"" if request.is_head else _NO_GRPC
+            self._http2.refuse(number, _UNSUPPORTED_MEDIA_TYPE, text)
+            return
+        # The task begins after all events were handled, so the request is normally there.
+        call.task = task = self._loop.create_task(call.serve(server.handlers), name="gRPC call")
+        server.tasks.add(task)
+        task.add_done_callback(server.tasks.discard)
+        if deadline_s is not None:
+            call.deadline = server.deadlines.add(deadline_s, call.fail_late)
+
+    # ── What calls send ──
+
+    def start(self, number: int, data: bytes) -> None:
+        """Send the headers of an answer."""
+        if self._transport is not None:
+            self._http2.start(number, data)
+            self._schedule_flush()
+
+    def write(self, number: int, message: bytes, *, reports: bool) -> None:
+        """Send a message."""
+        if self._transport is not None:
+            self._http2.write(number, message, reports=reports)
+            self._schedule_flush()
+
+    def finish(self, number: int, trailers: bytes) -> None:
+        """End a call."""
+        if self._transport is not None:
+            self._http2.finish(number, trailers)
+            if len(self._calls) == 1:
+                # No other answer can join this one, so it does not wait for the other tasks.
+                self._write_output()
+            self._schedule_flush()
+
+    def count(self, change: int) -> bool:
+        """Count bytes that handlers have not read. Returns whether the client stores too much."""
+        return self._transport is not None and self._http2.count(change)
+
+    def hold(self, number: int, is_held: bool) -> None:
+        """Let the client send no more of a call, or let it go on."""
+        if self._transport is not None:
+            self._http2.hold(number, is_held)
+            self._schedule_flush()
+
+
+def peer_of(family: int, address: Any) -> str:
+    """Return the address of an accepted socket as gRPC writes it.
+
+    Clients of Unix sockets are trusted (`tls.is_local_socket`), so only the family decides.
+    """
+    if family == socket.AF_UNIX:
+        return "unix:"
+    host, port = address[:2]
+    return f"ipv6:[{host}]:{port}" if ":" in host else f"ipv4:{host}:{port}"
+
+
+def _read_certificate(encryption: ssl.SSLObject) -> tuple[str, Sequence[bytes]]:
+    """Return the issuer of the client's certificate, and its names. Without one, there are none."""
+    certificate: Any = encryption.getpeercert() or {}
+    return tls.issuer_of(certificate), sorted(name.encode() for name in tls.names_in(certificate))

@@ -1,0 +1,161 @@
+"""Passes data between a socket and HTTP/2."""
+
+import asyncio
+import logging
+from abc import abstractmethod
+from typing import Final, cast
+
+from prism_contract import limits
+from prism_daemon_base.grpc_server.http2.connection import Http2Connection, ProtocolError
+
+logger = logging.getLogger(__name__)
+
+#: Checks without a sign of life before a ping.
+_SILENT_CHECKS_MAX: Final = 2
+#: Data that waits in the socket's buffer. When there is more, calls have to wait.
+BUFFER_BYTES_MAX: Final = 1 * limits.MIB
+#: Time that the other side has to close a connection itself after the last answer.
+_LAST_ANSWER_S: Final = 0.2
+#: Data that is taken from HTTP/2 at once.
+OUTPUT_BYTES: Final = 256 * limits.KIB
+
+
+class Http2Protocol(asyncio.Protocol):
+    """A connection of a server or of a client.
+
+    Subclasses call `_open` in `connection_made`. In `connection_lost`, they set `_transport` to
+    None and close `_http2`.
+
+    Args:
+        peer: Address of the other side.
+    """
+
+    def __init__(self, peer: str) -> None:
+        self.peer = peer
+        self._loop = asyncio.get_running_loop()
+        #: Exists while there is a transport. After a failed TLS handshake nobody would free it.
+        self._http2: Http2Connection
+        self._transport: asyncio.Transport | None = None
+        #: Checks since something has arrived, or since the other side has read if it has to.
+        self._silent_checks = 0
+        #: Data in the socket's buffer at the last check.
+        self._unsent_bytes = 0
+        self._is_paused = False
+        self._is_flushing = False
+        self._output_bytes = OUTPUT_BYTES
+        #: Whether the other side has sent something that is valid.
+        self._has_received = False
+        #: Whether nothing more may be sent.
+        self._is_ending = False
+
+    def _open(self, transport: asyncio.BaseTransport, http2: Http2Connection) -> None:
+        self._http2 = http2
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(BUFFER_BYTES_MAX)
+
+    @abstractmethod
+    def _handle_events(self) -> None:
+        """Handle the events of `_http2`."""
+
+    def data_received(self, data: bytes) -> None:
+        """Process data of the other side."""
+        if self._transport is None or self._is_ending:
+            return
+        if not self._is_paused:
+            self._silent_checks = 0
+        try:
+            self._http2.receive(data)
+        except ProtocolError as error:
+            self._refuse(data, error)
+            return
+        self._has_received = True
+        self._handle_events()
+        self._schedule_flush()
+
+    def _refuse(self, data: bytes, error: ProtocolError) -> None:
+        """End the connection, because of this data."""
+        logger.info("%s: %s", self.peer, error.message)
+        self._handle_events()
+        self.abort()
+
+    def pause_writing(self) -> None:
+        """Send nothing more for now: the other side does not read."""
+        self._is_paused = True
+
+    def resume_writing(self) -> None:
+        """Go on: the other side has read."""
+        self._is_paused = False
+        self._flush()
+
+    def check_alive(self) -> None:
+        """Ask a silent peer for a sign of life, and end the connection if none has come."""
+        if self._transport is None:
+            return
+        unsent = self._transport.get_write_buffer_size()
+        if (self._is_paused or self._is_ending) and unsent < self._unsent_bytes:
+            self._silent_checks = 0
+        self._unsent_bytes = unsent
+        self._silent_checks += 1
+        if self._silent_checks == _SILENT_CHECKS_MAX:
+            self._http2.ping()
+            self._schedule_flush()
+        elif self._silent_checks > _SILENT_CHECKS_MAX:
+            self.abort()
+
+    def abort(self) -> None:
+        """End the connection at once."""
+        if self._transport is not None:
+            self._transport.abort()
+
+    def _close_transport(self) -> None:
+        """Send nothing more, and wait until the other side has closed the connection.
+
+        If the connection was closed here while data arrives, the system would reset it, and the
+        other side would lose what it has not read.
+        """
+        # Python 3.11 cannot abort an encrypted connection that was closed twice.
+        if self._transport is None or self._is_ending:
+            return
+        self._is_ending = True
+        if not self._transport.can_write_eof():
+            self._transport.close()  # TLS has messages for this, and waits
+            return
+        # nginx takes an answer for incomplete if the end of the connection arrives with it.
+        self._loop.call_later(_LAST_ANSWER_S, self._send_end)
+
+    def _send_end(self) -> None:
+        """Say that nothing follows."""
+        if self._transport is None or self._transport.is_closing():
+            return
+        try:
+            self._transport.write_eof()
+        except OSError:  # the other side has closed the connection already
+            self.abort()
+
+    def _schedule_flush(self) -> None:
+        """Send what is waiting, after the handlers that are ready now have added their messages."""
+        if not self._is_flushing:
+            self._is_flushing = True
+            self._loop.call_soon(self._flush)
+
+    def _flush(self) -> None:
+        self._is_flushing = False
+        if not self._write_output():
+            return
+        self._handle_events()
+        if self._http2.is_over and not self._is_paused:
+            self._close_transport()
+
+    def _write_output(self) -> bool:
+        """Pass what is waiting to the socket. Returns whether the connection can go on."""
+        transport = self._transport
+        if transport is None or self._is_ending:
+            return False
+        try:
+            while not self._is_paused and (data := self._http2.output(self._output_bytes)):
+                transport.write(data)
+        except ProtocolError as error:
+            logger.error("%s: %s", self.peer, error.message)
+            self.abort()
+            return False
+        return True

@@ -1,0 +1,135 @@
+"""Accepts the connections of clients."""
+
+import asyncio
+import logging
+import resource
+import socket
+import ssl
+from typing import Final
+
+from prism_daemon_base.grpc_server.connection import (
+    STRANGERS_MAX,
+    ClientConnection,
+    Clients,
+    peer_of,
+)
+
+logger = logging.getLogger(__name__)
+
+#: Time that a client has for the TLS handshake.
+_HANDSHAKE_S: Final = 10.0
+#: Connections that wait to be accepted. A burst of clients must not be refused.
+_BACKLOG: Final = 4096
+#: Connections that are accepted before the event loop does something else.
+_ACCEPTED_AT_ONCE_MAX: Final = 64
+#: Pause after the system had no file or memory for a connection.
+_RETRY_S: Final = 1.0
+#: Pause between two warnings that there are too many connections.
+_WARNING_INTERVAL_S: Final = 60.0
+
+
+class Listener:
+    """Accepts connections at one socket.
+
+    Clients get at most half of the files that this process may open. When there are more, new ones
+    replace those that have made no call for longest, or have not finished their TLS handshake.
+
+    The servers of event loops have no such limit, and asyncio's logs thousands of errors at once
+    when it cannot open more files.
+
+    Args:
+        bound: The socket. The listener closes it.
+        clients: Serve the connections.
+        encryption: Settings of TLS; None: the connections are not encrypted.
+    """
+
+    def __init__(
+        self, bound: socket.socket, clients: Clients, encryption: ssl.SSLContext | None
+    ) -> None:
+        self._socket = bound
+        self._clients = clients
+        self._encryption = encryption
+        self._loop = asyncio.get_running_loop()
+        #: Connections that are being opened, the oldest first.
+        self._opening: dict[asyncio.Task[None], None] = {}
+        self._retry: asyncio.TimerHandle | None = None
+        self._next_warning_s = 0.0
+
+    def start(self) -> None:
+        """Begin to accept connections."""
+        self._socket.setblocking(False)
+        self._socket.listen(_BACKLOG)
+        self._loop.add_reader(self._socket, self._accept)
+
+    def stop(self) -> None:
+        """Accept no more connections."""
+        if self._retry is not None:
+            self._retry.cancel()
+        self._loop.remove_reader(self._socket)
+        self._socket.close()
+        for task in self._opening:
+            task.cancel()
+
+    def _accept(self) -> None:
+        for _ in range(_ACCEPTED_AT_ONCE_MAX):
+            try:
+                client, address = self._socket.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                logger.warning("cannot accept connections: %s", error.strerror)
+                self._loop.remove_reader(self._socket)
+                self._retry = self._loop.call_later(
+                    _RETRY_S, self._loop.add_reader, self._socket, self._accept
+                )
+                return
+            client.setblocking(False)
+            if not self._has_room():
+                client.close()
+                continue
+            # The address must come from here: a client that has disconnected has none any more.
+            connection = ClientConnection(self._clients, peer_of(client.family, address))
+            opening = self._open(client, connection)
+            task = self._loop.create_task(opening, name="accept a connection")
+            connection.opening = task
+            self._opening[task] = None
+            task.add_done_callback(self._opening.pop)
+
+    def _has_room(self) -> bool:
+        """Return whether there may be one more connection. If necessary, end another one."""
+        if len(self._clients.strangers) >= STRANGERS_MAX:
+            return self._clients.end_stranger()
+        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        if len(self._opening) + len(self._clients.connections) < files_max // 2:
+            return True
+        if self._loop.time() >= self._next_warning_s:
+            self._next_warning_s = self._loop.time() + _WARNING_INTERVAL_S
+            logger.warning(
+                "clients have %d connections, half of the files that this process may open: new "
+                "connections replace idle ones",
+                files_max // 2,
+            )
+        return self._clients.end_idle() or self._clients.end_stranger()
+
+    async def _open(self, client: socket.socket, connection: ClientConnection) -> None:
+        encryption, peer = self._encryption, connection.peer
+        try:
+            await self._loop.connect_accepted_socket(
+                lambda: connection,
+                client,
+                ssl=encryption,
+                ssl_handshake_timeout=_HANDSHAKE_S if encryption else None,
+            )
+        except ssl.SSLError as error:
+            reason = error.reason or ""
+            if reason in ("HTTP_REQUEST", "WRONG_VERSION_NUMBER"):
+                reason = "the client does not use TLS"
+            logger.info("%s: TLS handshake failed: %s", peer, reason)
+            connection.connection_lost(error)
+        except OSError as error:
+            logger.debug("%s has disconnected: %s", peer, error)
+            connection.connection_lost(error)
+        except asyncio.CancelledError:
+            # uvloop closes the socket, but does not tell the connection, which may have begun.
+            connection.connection_lost(None)
+            raise

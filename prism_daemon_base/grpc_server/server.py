@@ -1,0 +1,220 @@
+"""A gRPC server with call guards, health checks and reflection."""
+
+import asyncio
+import contextlib
+import os
+import socket
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+from typing import Any, Final, cast
+
+import grpc
+from google.protobuf import descriptor_pool
+from google.protobuf.descriptor import FileDescriptor
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_health.v1._async import HealthServicer
+from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+from grpc_reflection.v1alpha._async import ReflectionServicer
+
+from prism_contract import limits
+from prism_contract.addresses import Address
+from prism_contract.errors import StartupError
+from prism_contract.rpc import tls
+from prism_contract.rpc.tls import PeerRole
+from prism_daemon_base.audit import AuditLog
+from prism_daemon_base.grpc_server.call_guard import CallGuard, CallMetrics, Identify, Route
+from prism_daemon_base.grpc_server.call_limiter import CallLimiter
+from prism_daemon_base.grpc_server.connection import Clients
+from prism_daemon_base.grpc_server.http2.connection import load_library
+from prism_daemon_base.grpc_server.listener import Listener
+from prism_daemon_base.listening import listen, server_context
+
+#: How often connections are checked. One that was silent for `KEEPALIVE_S` gets a ping, and is
+#: closed if it does not answer until the next check.
+_CHECK_INTERVAL_S: Final = limits.KEEPALIVE_S / 2
+
+
+class RpcServer:
+    """One gRPC port with its services, the health service and reflection.
+
+    Call `add` for each service, then `bind`, then `start`.
+
+    Args:
+        address: Address to listen on; with port 0 the system chooses the port.
+        flag: Command-line flag that gave the address, for error messages.
+        metrics: Counts the calls.
+        message_bytes_max: Maximum size of one message, in both directions.
+        limiter: Limits the calls in progress; by default a new `CallLimiter`.
+        identify: Checks who makes each call; None: all callers are equal.
+        audit: Records the calls; None: they are not recorded.
+        route: Finds calls that others serve; None: there are none.
+
+    Raises:
+        StartupError: The HTTP/2 library is missing.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        flag: str,
+        metrics: CallMetrics,
+        message_bytes_max: int = limits.MESSAGE_BYTES_MAX,
+        limiter: CallLimiter | None = None,
+        identify: Identify | None = None,
+        audit: AuditLog | None = None,
+        route: Route | None = None,
+    ) -> None:
+        self._route = route
+        self.address = address
+        self._flag = flag
+        self._metrics = metrics
+        self._limiter = limiter or CallLimiter()
+        self._identify = identify
+        self._audit = audit
+        #: Guard and allowed callers of the service that `add` is registering.
+        self._guard = CallGuard(metrics, self._limiter, identify, audit, route)
+        self._callers: tuple[PeerRole, ...] = ()
+        self._handlers: list[grpc.GenericRpcHandler] = []
+        load_library()  # an error must end the start, not a connection
+        self._clients = Clients(self._handlers, message_bytes_max)
+        self._sockets: list[socket.socket] = []
+        self._listeners: list[Listener] = []
+        self._keepalive: asyncio.TimerHandle | None = None
+        self._health = HealthServicer()
+        #: Full names of the services.
+        self._names: list[str] = []
+
+    def add(
+        self,
+        register: Callable[[Any, Any], None],
+        servicer: object,
+        *callers: PeerRole,
+        limiter: CallLimiter | None = None,
+    ) -> None:
+        """Add a service to the server.
+
+        Args:
+            register: The generated function add_…Servicer_to_server.
+            servicer: Implements the service.
+            callers: Roles that may call the service if TLS is enabled; none allows every
+                caller, also without a certificate.
+            limiter: A limiter of its own, for a service that must answer even if clients have
+                reached the server's limits. None uses the server's limiter.
+        """
+        self._callers = callers
+        self._guard = CallGuard(
+            self._metrics, limiter or self._limiter, self._identify, self._audit, self._route
+        )
+        register(servicer, self)
+
+    def add_generic_rpc_handlers(self, handlers: Sequence[grpc.GenericRpcHandler]) -> None:
+        """Wrap and register the handlers of a service. The generated code calls this method."""
+        callers = self._callers if tls.is_enabled() else ()
+        self._handlers += [self._guard.wrap(each, callers) for each in handlers]
+
+    def add_registered_method_handlers(self, service: str, handlers: dict[str, Any]) -> None:
+        """Remember the full name of a service. The generated code calls this method."""
+        self._names.append(service)
+
+    def bind(self) -> Address:
+        """Bind the port and return the address with the actual port number.
+
+        Raises:
+            StartupError: The address cannot be bound. The message names the flag.
+        """
+        self._sockets += listen(self.address, self._flag)
+        self.address = Address(self.address.host, self._sockets[0].getsockname()[1])
+        return self.address
+
+    def bind_socket(self, path: Path) -> None:
+        """Also listen on a Unix socket that only root and this process's user can open.
+
+        Raises:
+            StartupError: The socket cannot be created.
+        """
+        with contextlib.suppress(FileNotFoundError):
+            path.unlink()
+        # The path of a socket is limited to 107 bytes. This one is short, wherever the data is.
+        directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+        before = os.umask(0o177)
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        try:
+            listener.bind(f"/proc/self/fd/{directory}/{path.name}")
+        except OSError as error:
+            listener.close()
+            raise StartupError(f"--data-dir: cannot listen on {path}: {error.strerror}") from None
+        finally:
+            os.umask(before)
+            os.close(directory)
+        self._sockets.append(listener)
+
+    async def start(self) -> None:
+        """Start to serve calls on the bound port, also of the health service and reflection."""
+        self.add(health_pb2_grpc.add_HealthServicer_to_server, self._health, limiter=CallLimiter())
+        self.add(
+            reflection_pb2_grpc.add_ServerReflectionServicer_to_server,
+            create_reflection(self._names),
+        )
+        encryption = server_context()
+        for each in self._sockets:
+            is_local = each.family == socket.AF_UNIX
+            listener = Listener(each, self._clients, None if is_local else encryption)
+            listener.start()
+            self._listeners.append(listener)
+        self._check_connections()
+
+    def _check_connections(self) -> None:
+        """End connections whose client has gone without a word."""
+        for each in tuple(self._clients.connections):
+            each.check_alive()
+        self._keepalive = asyncio.get_running_loop().call_later(
+            _CHECK_INTERVAL_S, self._check_connections
+        )
+
+    async def set_serving(self, serving: bool) -> None:
+        """Set the health status of the whole port (service name "") and of each service."""
+        status = (
+            health_pb2.HealthCheckResponse.SERVING
+            if serving
+            else health_pb2.HealthCheckResponse.NOT_SERVING
+        )
+        for name in ("", *self._names):
+            await self._health.set(name, cast("Any", status))
+
+    async def stop(self, grace_s: float) -> None:
+        """Refuse new calls, and cancel calls that are still in progress after `grace_s`."""
+        await self._health.enter_graceful_shutdown()
+        if self._keepalive is not None:
+            self._keepalive.cancel()
+        while self._listeners:
+            self._listeners.pop().stop()
+        for bound in self._sockets:
+            bound.close()
+        await self._clients.stop(grace_s)
+
+
+def create_reflection(names: Iterable[str]) -> ReflectionServicer:
+    """Return the reflection service for the services with these full names."""
+    pool = cast("descriptor_pool.DescriptorPool", _Symbols())
+    return ReflectionServicer(service_names=[*names, reflection.SERVICE_NAME], pool=pool)
+
+
+class _Symbols:
+    """All protobuf descriptors of this process. Also finds the files of methods."""
+
+    def __init__(self) -> None:
+        self._pool = descriptor_pool.Default()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pool, name)
+
+    def FindFileContainingSymbol(self, symbol: str) -> FileDescriptor:  # noqa: N802  # protobuf's
+        """Return the file that defines a symbol.
+
+        Raises:
+            KeyError: There is none.
+        """
+        with contextlib.suppress(KeyError):
+            return self._pool.FindFileContainingSymbol(symbol)
+        # protobuf finds messages, fields and services in this way, but not the methods of services.
+        return self._pool.FindMethodByName(symbol).containing_service.file

@@ -1,0 +1,94 @@
+"""The parts in which an archive is sent."""
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from prism_contract.errors import PrismError
+from prism_contract.limits import CHUNK_BYTES_MAX
+from prism_formats.archive.problems import Problem, reason
+
+#: A part is sent after this time, even if it is small: the receiver sees that the sender works.
+_PART_S: Final = 0.5
+
+
+@dataclass(slots=True)
+class Part:
+    """The next part of an archive.
+
+    Attributes:
+        data: Up to 1 MiB.
+        problems: What was left out since the last part.
+        is_damaged: The rest of the current file cannot be read, and zeros follow instead. The
+            receiver must discard the file.
+    """
+
+    data: bytes = b""
+    problems: list[Problem] = field(default_factory=list)
+    is_damaged: bool = False
+
+
+class PartBuilder:
+    """Collects headers, data and problems into parts. Base class of all packers."""
+
+    def __init__(self) -> None:
+        self.data_bytes = 0
+        self._pieces: list[bytes] = []
+        self._size = 0
+        self._problems: list[Problem] = []
+        self._sent_s = time.monotonic()
+
+    def _add(self, data: bytes) -> None:
+        self._pieces.append(data)
+        self._size += len(data)
+
+    def _is_due(self) -> bool:
+        return self._size >= CHUNK_BYTES_MAX or time.monotonic() - self._sent_s > _PART_S
+
+    def _flush(self, *, is_damaged: bool = False) -> Iterator[Part]:
+        """Yield everything that was added."""
+        data = b"".join(self._pieces)
+        problems, self._problems = self._problems, []
+        self._pieces, self._size = [], 0
+        while len(data) > CHUNK_BYTES_MAX:
+            yield Part(data[:CHUNK_BYTES_MAX])
+            data = data[CHUNK_BYTES_MAX:]
+        yield Part(data, problems)
+        if is_damaged:
+            yield Part(is_damaged=True)
+        self._sent_s = time.monotonic()
+
+    def _pack_areas(
+        self, path: bytes, areas: Sequence[int], read: Callable[[int, int], bytes]
+    ) -> Iterator[Part]:
+        """Add the data of a file. `read` gets a size and an offset; `areas` as in `Entry`."""
+        is_damaged = False
+        for index in range(0, len(areas), 2):
+            at, end = areas[index], areas[index] + areas[index + 1]
+            while at < end:
+                size = min(end - at, CHUNK_BYTES_MAX)
+                data, message = b"", "it became shorter during the copy"
+                if not is_damaged:
+                    try:
+                        data = read(size, at)
+                    except OSError as error:
+                        message = reason(error)
+                    if not data:
+                        is_damaged = True
+                        self._add_problem(Problem(path, message))
+                        yield from self._flush(is_damaged=True)
+                data = data or bytes(size)
+                at += len(data)
+                self.data_bytes += len(data)
+                self._add(data)
+                if self._is_due():
+                    yield from self._flush()
+
+    def _fail(self, path: bytes, error: OSError | PrismError) -> None:
+        message = error.message if isinstance(error, PrismError) else reason(error)
+        self._add_problem(Problem(path, message, isinstance(error, PrismError)))
+
+    def _add_problem(self, problem: Problem) -> None:
+        self._problems.append(problem)
+        self._size += len(problem.path) + len(problem.message)

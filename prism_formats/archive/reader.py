@@ -1,0 +1,372 @@
+"""Splits a tar archive, which arrives in pieces from an untrusted sender, into its entries.
+
+Reads the pax and GNU formats, with the sparse files of both.
+"""
+
+import re
+import zlib
+from array import array
+from collections.abc import Generator, Iterator
+from typing import Final, Protocol, TypeAlias
+
+from prism_contract.errors import InvalidArgumentError
+from prism_contract.limits import KIB, MIB
+from prism_formats.archive.attributes import is_copied
+from prism_formats.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind
+
+#: Size of all additional headers of an entry, which hold its names. They are kept in memory.
+HEADER_BYTES_MAX: Final = 1 * MIB
+#: Length of a path. Each directory on the way to a file takes memory.
+PATH_BYTES_MAX: Final = 256 * KIB
+#: Areas with data in a file with holes. They are kept in memory, in 16 bytes each.
+AREAS_MAX: Final = 65_536
+#: The largest file size in the kernel.
+_FILE_SIZE_MAX: Final = 2**63 - 1
+_TIME_MAX_NS: Final = 2**63 - 1
+
+_MAGIC: Final = b"ustar\0"
+_ZEROS: Final = bytes(BLOCK)
+_KINDS: Final = {
+    b"0": Kind.FILE,
+    b"\0": Kind.FILE,
+    b"7": Kind.FILE,  # contiguous file
+    b"S": Kind.FILE,  # GNU: file with holes
+    b"1": Kind.HARD_LINK,
+    b"2": Kind.SYMLINK,
+    b"5": Kind.DIRECTORY,
+}
+#: The records of pax headers that are used, besides extended attributes and those of sparse files.
+_RECORDS: Final = frozenset({b"path", b"linkpath", b"size", b"uid", b"gid", b"mtime"})
+_SPARSE: Final = b"GNU.sparse."
+_TIME: Final = re.compile(rb"(-?)([0-9]{1,18})(?:\.([0-9]*))?")
+_NUMBER: Final = re.compile(rb"[0-9]{1,19}")
+
+_Steps: TypeAlias = Generator[None, None, None]
+
+
+class ArchiveError(InvalidArgumentError):
+    """The data is not a valid tar archive."""
+
+    reason = "INVALID_ARCHIVE"
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message, field="data")
+
+
+class EntryHandler(Protocol):
+    """Receives what an archive contains."""
+
+    def begin(self, entry: Entry) -> None:
+        """Start an entry. For a file, `write` follows, and then `end`."""
+
+    def write(self, data: memoryview) -> None:
+        """Receive the next bytes of the file's areas with data."""
+
+    def end(self) -> None:
+        """End the file."""
+
+
+class ArchiveReader:
+    """Parses an archive and calls a handler for each entry.
+
+    Args:
+        handler: Is called by `feed`, in the order of the archive.
+
+    Attributes:
+        is_complete: Whether the end of the archive was read.
+    """
+
+    def __init__(self, handler: EntryHandler) -> None:
+        self.is_complete = False
+        self._handler = handler
+        self._data = memoryview(b"")
+        self._fed_bytes = 0
+        #: What the additional headers of the next entry may still have.
+        self._header_bytes = HEADER_BYTES_MAX
+        self._steps = self._read_archive()
+        next(self._steps)
+
+    @property
+    def position(self) -> int:
+        """Bytes that were parsed. In `EntryHandler.begin`, the data of a file begins there."""
+        return self._fed_bytes - len(self._data)
+
+    def feed(self, data: bytes) -> None:
+        """Parse the next piece of the archive. Data after its end is ignored.
+
+        Raises:
+            ArchiveError: The archive is invalid.
+            Exception: What the handler raised. No more data may follow then.
+        """
+        if self.is_complete or not data:
+            return
+        self._fed_bytes += len(data)
+        self._data = memoryview(bytes(self._data) + data if self._data else data)
+        next(self._steps, None)
+
+    def close(self) -> None:
+        """Free all data. Otherwise it stays until Python looks for reference cycles."""
+        self._steps.close()
+        self._data = memoryview(b"")
+
+    # Each method below is a generator that yields whenever it needs more data.
+
+    def _take(self, size: int) -> Generator[None, None, bytes]:
+        while len(self._data) < size:
+            yield
+        taken, self._data = bytes(self._data[:size]), self._data[size:]
+        return taken
+
+    def _take_header(self, size: int) -> Generator[None, None, bytes]:
+        """Return the content of an additional header."""
+        self._header_bytes -= size
+        if self._header_bytes < 0:
+            raise ArchiveError(f"an entry has more than {HEADER_BYTES_MAX} bytes of headers")
+        return (yield from self._take(size + -size % BLOCK))[:size]
+
+    def _skip(self, size: int) -> _Steps:
+        while size:
+            while not self._data:
+                yield
+            step = min(size, len(self._data))
+            self._data = self._data[step:]
+            size -= step
+
+    def _read_archive(self) -> _Steps:
+        defaults: dict[bytes, bytes] = {}
+        records: dict[bytes, bytes] = {}
+        while True:
+            block = yield from self._take(BLOCK)
+            if block == _ZEROS:
+                self.is_complete = True
+                return
+            header = _Header(block)
+            if header.kind == b"x":
+                records |= _parse_records((yield from self._take_header(header.size)))
+            elif header.kind == b"g":
+                defaults |= _parse_records((yield from self._take_header(header.size)))
+                if sum(map(len, defaults.values())) > HEADER_BYTES_MAX:
+                    raise ArchiveError("its global headers are too large")
+            elif header.kind in (b"L", b"K"):  # GNU: long name, long link name
+                text = (yield from self._take_header(header.size)).partition(b"\0")[0]
+                records[b"path" if header.kind == b"L" else b"linkpath"] = text
+            else:
+                yield from self._read_entry(header, defaults | records)
+                records = {}
+                self._header_bytes = HEADER_BYTES_MAX
+
+    def _read_entry(self, header: "_Header", records: dict[bytes, bytes]) -> _Steps:
+        entry = header.entry(records)
+        stored = _number(records, b"size", header.size)
+        padding = -stored % BLOCK
+        if entry.kind is Kind.FILE:
+            if header.kind == b"S":
+                yield from self._read_gnu_areas(header, entry)
+            elif b"GNU.sparse.major" in records:
+                stored -= yield from self._read_areas(records, entry)
+            elif records and any(key.startswith(_SPARSE) for key in records):
+                raise ArchiveError("it has sparse files in an old format; use tar --format=gnu")
+            else:
+                entry.size = stored
+            if entry.data_bytes != stored:
+                raise ArchiveError("the size of a sparse file is wrong")
+        self._handler.begin(entry)
+        if entry.kind is not Kind.FILE:
+            yield from self._skip(stored + padding)
+            return
+        while stored:
+            while not self._data:
+                yield
+            piece = self._data[:stored]
+            self._data = self._data[len(piece) :]
+            stored -= len(piece)
+            self._handler.write(piece)
+        self._handler.end()
+        yield from self._skip(padding)
+
+    def _read_gnu_areas(self, header: "_Header", entry: Entry) -> _Steps:
+        """Read the areas of a sparse file in the GNU format: in the header and further blocks."""
+        entry.size = _parse_number(header.block[483:495])
+        numbers = list(_gnu_numbers(header.block[386:482]))
+        has_more = header.block[482] != 0
+        while has_more:
+            block = yield from self._take(BLOCK)
+            numbers += _gnu_numbers(block[:504])
+            has_more = block[504] != 0
+            if len(numbers) > 2 * AREAS_MAX:
+                raise ArchiveError(f"a sparse file has more than {AREAS_MAX} areas")
+        entry.areas = _check_areas(numbers, entry.size)
+
+    def _read_areas(self, records: dict[bytes, bytes], entry: Entry) -> Generator[None, None, int]:
+        """Read the areas of a sparse file in the pax format. Return the size of their list."""
+        if (records[b"GNU.sparse.major"], records.get(b"GNU.sparse.minor")) != (b"1", b"0"):
+            raise ArchiveError("it has sparse files in an unknown format")
+        entry.size = _number(records, b"GNU.sparse.realsize", 0)
+        blocks = 1
+        *lines, rest = (yield from self._take(BLOCK)).split(b"\n")
+        count = _to_number(lines[0] if lines else b"")
+        if count > AREAS_MAX:
+            raise ArchiveError(f"a sparse file has more than {AREAS_MAX} areas")
+        while len(lines) <= 2 * count:
+            block = yield from self._take(BLOCK)
+            *more, rest = (rest + block).split(b"\n")
+            if not more:
+                raise ArchiveError("the list of areas of a sparse file is damaged")
+            lines += more
+            blocks += 1
+        entry.areas = _check_areas(
+            [_to_number(each) for each in lines[1 : 2 * count + 1]], entry.size
+        )
+        return blocks * BLOCK
+
+
+class _Header:
+    """A header block."""
+
+    def __init__(self, block: bytes) -> None:
+        self.block = block
+        fields = HEADER.unpack(block)
+        (self._path, self._mode, self._uid, self._gid, size, self._time, stored) = fields[:7]
+        self.kind: bytes = fields[7]
+        self._target: bytes = fields[8]
+        self._magic: bytes = fields[9]
+        self._prefix: bytes = fields[13]
+        # The field itself counts as eight spaces.
+        if _octal(stored) != _sum(block[:256]) + _sum(block[256:]) - sum(stored) + 8 * ord(" "):
+            raise ArchiveError(
+                "this is not a tar archive, or it is damaged; a compressed archive must be "
+                "unpacked first, for example with zcat"
+            )
+        self.size = _parse_number(size)
+
+    def entry(self, records: dict[bytes, bytes]) -> Entry:
+        """Return the entry, with the records of its additional headers. A file has no size yet."""
+        path = self._path.rstrip(b"\0")
+        if self._magic.startswith(_MAGIC) and (prefix := self._prefix.rstrip(b"\0")):
+            path = prefix + b"/" + path
+        path = records.get(b"GNU.sparse.name", records.get(b"path", path))
+        kind = _KINDS.get(self.kind, Kind.OTHER)
+        if kind is Kind.FILE and path.endswith(b"/") and b"GNU.sparse.major" not in records:
+            kind = Kind.DIRECTORY  # as in archives from before 1988
+        target = records.get(b"linkpath", self._target.rstrip(b"\0"))
+        if b"\0" in path or b"\0" in target:
+            raise ArchiveError("a name has a NUL character")
+        if max(len(path), len(target)) > PATH_BYTES_MAX:
+            raise ArchiveError(f"a path has more than {PATH_BYTES_MAX} bytes")
+        entry = Entry(
+            path=path,
+            kind=kind,
+            mode=_parse_number(self._mode) & 0o7777,
+            uid=_number(records, b"uid", _parse_number(self._uid)),
+            gid=_number(records, b"gid", _parse_number(self._gid)),
+            modified_ns=_time_ns(records, _parse_number(self._time, can_be_negative=True)),
+            target=target,
+            attributes=dict(_attributes(records)) if records else {},
+        )
+        if kind is Kind.OTHER:
+            entry.type_flag = self.kind
+            entry.device = (_parse_number(self.block[329:337]), _parse_number(self.block[337:345]))
+        return entry
+
+
+def _sum(data: bytes) -> int:
+    """Return the sum of up to 256 bytes, ten times as fast as `sum` (RFC 1950, section 8.2)."""
+    return zlib.adler32(data, 0) & 0xFFFF
+
+
+def _attributes(records: dict[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield name and value of each extended attribute that is copied."""
+    for key, value in records.items():
+        if key.startswith(ATTRIBUTE):
+            name = key.removeprefix(ATTRIBUTE).replace(b"%3D", b"=").replace(b"%25", b"%")
+            if is_copied(name):
+                yield name, value
+
+
+def _parse_number(text: bytes, *, can_be_negative: bool = False) -> int:
+    """Return a number of a header: octal digits, or binary if the first bit is set."""
+    if text[:-1].isdigit() and text[-1] == 0:  # as nearly all programs write it
+        try:
+            return int(text[:-1], 8)
+        except ValueError:
+            raise ArchiveError("a header has an invalid number") from None
+    if text and text[0] & 0x80:
+        value = int.from_bytes(text, "big", signed=True)
+        if text[0] == 0x80:
+            value += 1 << (8 * len(text) - 1)
+        if not (-_FILE_SIZE_MAX if can_be_negative else 0) <= value <= _FILE_SIZE_MAX:
+            raise ArchiveError("a number is out of range")
+        return value
+    number = _octal(text)
+    if number is None:
+        raise ArchiveError("a header has an invalid number")
+    return number
+
+
+def _octal(text: bytes) -> int | None:
+    """Return an octal number; None if it is invalid. An empty field is 0."""
+    digits = text.partition(b"\0")[0]
+    try:
+        return int(digits, 8)
+    except ValueError:
+        return None if digits.strip() else 0
+
+
+def _to_number(text: bytes) -> int:
+    if not _NUMBER.fullmatch(text) or int(text) > _FILE_SIZE_MAX:
+        raise ArchiveError("a header has an invalid number")
+    return int(text)
+
+
+def _number(records: dict[bytes, bytes], key: bytes, default: int) -> int:
+    return _to_number(records[key]) if key in records else default
+
+
+def _time_ns(records: dict[bytes, bytes], default_s: int) -> int:
+    """Return the modification time; the nearest possible one if it is out of range."""
+    text = records.get(b"mtime")
+    if text is None:
+        return max(min(default_s * 10**9, _TIME_MAX_NS), -_TIME_MAX_NS)
+    match = _TIME.fullmatch(text)
+    if match is None:
+        raise ArchiveError("a header has an invalid time")
+    sign, seconds, fraction = match.groups()
+    time_ns = int(seconds) * 10**9 + int((fraction or b"")[:9].ljust(9, b"0"))
+    return min(time_ns, _TIME_MAX_NS) * (-1 if sign else 1)
+
+
+def _parse_records(data: bytes) -> dict[bytes, bytes]:
+    """Return the records of a pax header that are used: lines with `LENGTH KEY=VALUE`."""
+    records: dict[bytes, bytes] = {}
+    at = 0
+    while at < len(data):
+        space = data.find(b" ", at, at + 10)
+        length = _to_number(data[at:space]) if space > 0 else 0
+        key, equals, value = data[space + 1 : at + length - 1].partition(b"=")
+        end = at + length
+        if not length or not equals or end > len(data) or data[end - 1] != ord("\n"):
+            raise ArchiveError("a pax header is invalid")
+        if key in _RECORDS or key.startswith((ATTRIBUTE, _SPARSE)):
+            records[key] = value
+        at = end
+    return records
+
+
+def _gnu_numbers(data: bytes) -> Iterator[int]:
+    """Yield the numbers in a list of areas, which ends with an empty field."""
+    for at in range(0, len(data), 12):
+        if not data[at]:
+            return
+        yield _parse_number(data[at : at + 12])
+
+
+def _check_areas(numbers: list[int], size: int) -> "array[int]":
+    """Return areas, which must be in order and inside of the file."""
+    end = 0
+    if len(numbers) % 2:
+        raise ArchiveError("the list of areas of a sparse file is damaged")
+    for at in range(0, len(numbers), 2):
+        if numbers[at] < end or numbers[at] + numbers[at + 1] > size:
+            raise ArchiveError("the areas of a sparse file overlap or are outside of the file")
+        end = numbers[at] + numbers[at + 1]
+    return array("q", numbers)

@@ -1,0 +1,229 @@
+"""What the unpackers of all platforms have in common."""
+
+import contextlib
+import errno
+import stat
+from abc import ABC, abstractmethod
+from array import array
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from prism_contract.errors import PrismError
+from prism_contract.limits import MIB
+from prism_formats.archive.entry import Entry, Kind
+from prism_formats.archive.problems import FailedError, MovedError, Problem, reason
+from prism_formats.archive.reader import ArchiveReader
+from prism_formats.archive.system import system
+
+#: These errors concern all further files too.
+_FATAL: Final = frozenset(
+    {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
+)
+#: Problems that are kept, and the size of their texts, which must fit in one message of gRPC. The
+#: number of all is in `failures`.
+_PROBLEMS_MAX, _PROBLEM_BYTES_MAX = 1000, 2 * MIB
+#: Size of a problem in such a message, without its texts.
+_PROBLEM_BYTES: Final = 32
+
+
+class NewFile(ABC):
+    """A file that is being written under a temporary name."""
+
+    def __init__(self, entry: Entry) -> None:
+        #: The areas with data, the current one, and how much of it is written.
+        self._areas: Sequence[int] | array[int] = (
+            (0, entry.size) if entry.areas is None else entry.areas
+        )
+        self._area = 0
+        self._done = 0
+
+    def write(self, data: memoryview) -> None:
+        """Write the next data."""
+        while data:
+            start, size = self._areas[self._area], self._areas[self._area + 1]
+            if self._done == size:
+                self._area, self._done = self._area + 2, 0
+                continue
+            written = self._write_at(data[: size - self._done], start + self._done)
+            self._done += written
+            data = data[written:]
+
+    @abstractmethod
+    def _write_at(self, data: memoryview, offset: int) -> int:
+        """Write data, and return how much was written."""
+
+    @abstractmethod
+    def finish(self) -> None:
+        """Set the attributes, and give the file its name. It replaces a file or a link."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Remove the file, which is incomplete."""
+
+
+class ArchiveWriter(ABC):
+    """Writes an archive below a directory.
+
+    Args:
+        name: The archive must have one top-level entry, which gets this name. Empty: all entries
+            keep their names.
+        on_first: Is called with the first entry, before anything is written.
+
+    Attributes:
+        files: Files and links that were written.
+        data_bytes: Bytes of files that were written.
+        problems: What was not written: the first 1,000 problems.
+        failures: The number of all problems, without warnings.
+        marks_links: Set it if the archive is from a sandbox, and this is the user's machine.
+    """
+
+    def __init__(self, name: bytes, on_first: Callable[[Entry], None]) -> None:
+        self.files = 0
+        self.data_bytes = 0
+        self.problems: list[Problem] = []
+        self._problem_bytes = 0
+        self.failures = 0
+        self.marks_links = False
+        self._name = name
+        #: First part of all paths in the archive, which `name` replaces; empty: there is none, as
+        #: in an archive of the contents of a directory.
+        self._top: bytes | None = None
+        self._on_first: Callable[[Entry], None] | None = on_first
+        #: A directory that could not be made. What is in it is left out.
+        self._unusable: list[bytes] | None = None
+        #: The names that lead to the current entry.
+        self._names: list[bytes] = []
+        self._file: NewFile | None = None
+        self._reader = ArchiveReader(self)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the end of the archive was read."""
+        return self._reader.is_complete
+
+    def feed(self, data: bytes) -> None:
+        """Write the next piece of the archive.
+
+        Raises:
+            ArchiveError: The archive is invalid.
+            OSError: The disk is full or broken.
+        """
+        self._reader.feed(data)
+
+    def discard_file(self) -> None:
+        """Do not keep the file whose data arrives at the moment."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    def close(self) -> None:
+        """Remove an incomplete file."""
+        self.discard_file()
+        self._reader.close()
+
+    # ── The handler of the reader ──
+
+    def begin(self, entry: Entry) -> None:
+        """Create what an entry describes."""
+        if self._on_first is not None:
+            self._on_first(entry)
+            self._on_first = None
+        names: list[bytes] = []
+        try:
+            names = self._place(entry.path)
+            if self._unusable is not None and names[: len(self._unusable)] == self._unusable:
+                return
+            self._unusable = None
+            self._names = names
+            if not names and entry.kind is not Kind.DIRECTORY:
+                raise FailedError("skipped: it has no name")
+            if entry.kind is Kind.OTHER:
+                self._warn(names, "skipped: it is a pipe or a device")
+            else:
+                self._create(entry, names)
+        except MovedError:
+            raise
+        except (OSError, PrismError, FailedError) as error:
+            self._fail(self._unusable or names or [entry.path], error)
+
+    def write(self, data: memoryview) -> None:
+        """Write the next data of the file."""
+        self.data_bytes += len(data)
+        if self._file is not None:
+            try:
+                self._file.write(data)
+            except OSError as error:
+                self._fail_file(error)
+
+    def end(self) -> None:
+        """Give the file its name."""
+        if self._file is None:
+            return
+        try:
+            self._file.finish()
+        except (OSError, PrismError, FailedError) as error:
+            self._fail_file(error)
+            return
+        self._file = None
+        self.files += 1
+
+    def _fail_file(self, error: Exception) -> None:
+        self.discard_file()
+        self._fail(self._names, error)
+
+    def _fail(self, names: list[bytes], error: Exception) -> None:
+        if isinstance(error, OSError):
+            if error.errno in _FATAL:
+                raise error
+            message = reason(error)
+        else:
+            message = error.message if isinstance(error, PrismError) else str(error)
+        self._add_problem(Problem(b"/".join(names), message))
+
+    def _warn(self, names: list[bytes], message: str) -> None:
+        """Record something that was left out, although the copy is as complete as it can be."""
+        self._add_problem(Problem(b"/".join(names), message, is_warning=True))
+
+    def _add_problem(self, problem: Problem) -> None:
+        self.failures += not problem.is_warning
+        self._problem_bytes += len(problem.path) + len(problem.message) + _PROBLEM_BYTES
+        if len(self.problems) < _PROBLEMS_MAX and self._problem_bytes <= _PROBLEM_BYTES_MAX:
+            self.problems.append(problem)
+
+    @abstractmethod
+    def _create(self, entry: Entry, names: list[bytes]) -> None:
+        """Create a file, a directory or a link. For a file, set `_file`; count a link in `files`.
+
+        Args:
+            entry: The entry.
+            names: The names that lead to it from the directory.
+        """
+
+    def _place(self, path: bytes) -> list[bytes]:
+        """Return the names that lead from the directory to the place of an entry.
+
+        Args:
+            path: A path in the archive. An absolute path counts as relative, as in tar.
+        """
+        names = [name for name in path.split(b"/") if name not in (b"", b".")]
+        if b".." in names:
+            raise FailedError("skipped: its path in the archive has ..")
+        if not self._name:
+            return names
+        if self._top is None:
+            self._top = names[0] if names else b""
+        if not self._top:
+            return [self._name, *names]
+        if names[:1] != [self._top]:
+            raise FailedError("skipped: the archive must have only one file or directory")
+        return [self._name, *names[1:]]
+
+
+def check_replaceable(name: bytes | str, directory: int | None = None) -> None:
+    """Refuse to replace a directory, a device or a pipe."""
+    with contextlib.suppress(FileNotFoundError):
+        mode = system.stat(name, dir_fd=directory, follow_symlinks=False).st_mode
+        if stat.S_ISDIR(mode):
+            raise FailedError("a directory has this name already")
+        if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
+            raise FailedError("a pipe, a socket or a device has this name already")

@@ -1,0 +1,177 @@
+"""The bridge of a virtual machine, with the test as its agent and as a hostile guest."""
+
+import asyncio
+import contextlib
+import os
+import random
+import socket
+import struct
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from prism_agent.guest.supervisor import protocol, wire
+from prism_agent.guest.supervisor.client import SupervisorClient
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import Event, Message, Request, State
+from prism_agent.runtime.namespaces.sandbox_directory import listen
+from prism_agent.runtime.vm.guest import STREAMS_SOCKET, open_stream
+from tests.integration.agent.steps import wait_until
+from tests.unit.agent.guest.supervisor.supervised import ISOLATED, RING_BYTES, output_of
+
+#: `struct frame` and `enum frame_kind` in src/vm/channel.h.
+FRAME = struct.Struct("=IIQ")
+MESSAGE, END, DATA, TAKEN, CLOSE, OPEN, _, _, EXEC, _, _, STDOUT, _, HEADER = range(1, 15)
+
+
+class Bridge:
+    def __init__(self, program: Path, directory: Path) -> None:
+        self.directory = directory
+        self.channel, other = socket.socketpair()
+        console, self.console = os.pipe()
+        passed = [
+            listen(directory / "control"),
+            listen(directory / STREAMS_SOCKET, socket.SOCK_STREAM),
+            other.detach(),
+            os.open(directory / "status", os.O_WRONLY | os.O_CREAT),
+            listen(directory / "saving"),
+            console,
+        ]
+        command = [str(program), "supervise", "bridge", ",".join(map(str, passed)), "-", "tag"]
+        with (directory / "log").open("wb") as log:
+            self.process = subprocess.Popen(
+                [*ISOLATED, *command],
+                pass_fds=passed,
+                stderr=log,
+                env={**os.environ, "ASAN_OPTIONS": "detect_leaks=0"},
+            )
+        for each in passed:
+            os.close(each)
+        self.events: list[Message] = []
+        self.client = SupervisorClient(self.events.append, lambda: None)
+        self.ring = Ring.create(directory / "1.ring", RING_BYTES)
+
+    async def connect(self) -> None:
+        """Answer the greeting, and let the agent request exec 1."""
+        self.reader, self.writer = await asyncio.open_connection(sock=self.channel)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.client.connect(self.directory / "control"))
+            await self.receive(MESSAGE)
+            await self.send(MESSAGE, 0, Message(Event.HELLO).encode())
+        spec = os.memfd_create("spec")
+        os.write(spec, protocol.encode_spec("/", ["true"], {}))
+        self.client.send(Message(Request.EXEC, 1), [spec, self.ring.fileno()])
+        os.close(spec)
+        await self.receive(EXEC)
+
+    async def send(self, kind: int, number: int, data: bytes = b"") -> None:
+        self.writer.write(FRAME.pack(kind, len(data), number) + data)
+        await self.writer.drain()
+
+    async def receive(self, wanted: int) -> tuple[int, bytes]:
+        while True:
+            kind, size, number = FRAME.unpack(await self.reader.readexactly(FRAME.size))
+            data = await self.reader.readexactly(size)
+            if kind == wanted:
+                return number, data
+
+    async def send_header(self, **fields: int) -> None:
+        header = dict.fromkeys(wire.RingHeaderFields._fields, 0) | fields
+        await self.send(HEADER, 1, wire.RING_HEADER.pack(*header.values()))
+
+    async def end(self, **fields: int) -> None:
+        """Say that exec 1 has ended, and wait until its ring does."""
+        await self.send_header(**fields, state=State.DRAINED)
+        await wait_until(lambda: self.ring.header().state is State.DRAINED)
+
+    async def wait(self) -> int:
+        await wait_until(lambda: self.process.poll() is not None)
+        return self.process.returncode
+
+
+@pytest.fixture
+async def bridge(program: Path, tmp_path: Path) -> AsyncIterator[Bridge]:
+    made = Bridge(program, tmp_path)
+    try:
+        await made.connect()
+        yield made
+        made.writer.transport.abort()
+    finally:
+        made.client.close()
+        made.ring.close()
+        os.close(made.console)
+        made.process.kill()
+        made.process.wait()
+    assert b"Sanitizer" not in (tmp_path / "log").read_bytes()
+
+
+async def test_a_guest_cannot_forge_a_ring_or_fill_the_disk(bridge: Bridge) -> None:
+    for _ in range(40):
+        await bridge.send(STDOUT, 1, bytes(65_536))
+        await asyncio.to_thread(os.write, bridge.console, bytes(65_536))
+    await bridge.send(STDOUT, 1, b"last")
+    await bridge.end(capacity=2**40, head=2**63, tail=2**62, exit_ns=2**64 - 1, exit_code=3)
+    header = bridge.ring.header()
+    assert (header.capacity, header.exit_code) == (RING_BYTES, 3)
+    assert header.sequence == 40 * 65_536 + 4
+    assert output_of(bridge.ring).endswith(b"\0last")
+    assert os.fstat(bridge.ring.fileno()).st_size == wire.RING_HEADER_BYTES + RING_BYTES
+    assert (bridge.directory / "log").stat().st_size < 300_000
+
+
+async def test_a_guest_cannot_change_the_result_of_an_exec_or_say_that_it_never_ran(
+    bridge: Bridge,
+) -> None:
+    await bridge.send_header(state=State.EXITED, exit_code=3)
+    await bridge.send(MESSAGE, 0, Message(Event.ERROR, 1, 1, Request.EXEC).encode())
+    await bridge.end(exit_code=0)
+    assert bridge.ring.header().exit_code == 3
+
+
+async def test_the_agent_gets_no_answer_to_what_it_has_not_asked(bridge: Bridge) -> None:
+    """A flood of them would break its connection."""
+    await bridge.send(MESSAGE, 0, Message(Event.ERROR, 2, 1, Request.EXEC).encode())
+    await bridge.send(MESSAGE, 0, Message(Event.PORTS, 80).encode())
+    await bridge.send(MESSAGE, 0, Message(Event.UPDATE, 1).encode())
+    await wait_until(lambda: bool(bridge.events))
+    assert [each.kind for each in bridge.events] == [Event.UPDATE]
+    assert await bridge.client.find_ports() == []
+
+
+async def test_the_lease_ends_a_machine_whose_guest_ignores_it(bridge: Bridge) -> None:
+    bridge.client.send(Message(Request.LEASE, 0, 1_000_000))
+    assert await bridge.wait() == 0
+
+
+async def test_a_stream_that_is_not_read_holds_up_nothing_else(bridge: Bridge) -> None:
+    with open_stream(bridge.directory) as stream:
+        stream.send(bytes(4))
+        number, _ = await bridge.receive(OPEN)
+        for _ in range(100):  # without a wait for TAKEN, and nobody reads them
+            await bridge.send(DATA, number, bytes(65_536))
+        assert await bridge.receive(CLOSE) == (number, b"")
+        await bridge.end()
+
+
+async def test_random_frames_do_no_harm_and_one_that_is_too_large_ends_the_machine(
+    bridge: Bridge,
+) -> None:
+    chance = random.Random(1)
+    sizes = (0, 4, 24, wire.MESSAGE.size, wire.RING_HEADER.size, 65_536)
+    with open_stream(bridge.directory) as stream:
+        stream.send(bytes(4))
+        for _ in range(1000):
+            kind = chance.choice([each for each in range(17) if each != END])
+            number = chance.choice((0, 1, 1023, 1024, 2**32, 2**64 - 1))
+            data = chance.randbytes(chance.choice(sizes))
+            if kind == MESSAGE:
+                fields = (chance.randrange(7), number, chance.randrange(-1, 300), -1)
+                data = wire.MESSAGE.pack(wire.MAGIC, *fields)
+            await bridge.send(kind, number, data)
+    assert bridge.process.poll() is None
+    assert bridge.ring.header().capacity == RING_BYTES
+    with contextlib.suppress(ConnectionError):
+        await bridge.send(STDOUT, 1, bytes(65_537))
+    assert await bridge.wait() == 0

@@ -1,0 +1,58 @@
+"""Killing the programs of a sandbox from outside."""
+
+import asyncio
+import signal
+import subprocess
+from pathlib import Path
+
+import psutil
+import pytest
+
+from prism_agent.guest.supervisor import processes
+from prism_agent.guest.supervisor.processes import kill_programs
+from prism_agent.guest.supervisor.protocol import State
+from prism_agent.linux.process import Process
+from prism_agent.paths import SUPERVISOR
+from tests.integration.agent.steps import wait_until
+from tests.unit.agent.guest.supervisor.supervised import ISOLATED, Supervised
+
+
+async def test_programs_are_killed_although_the_supervisor_does_nothing(tmp_path: Path) -> None:
+    supervised = Supervised(tmp_path)
+    await supervised.client.connect(supervised.socket_path)
+    supervised.start(1, ["sh", "-c", "setsid sleep 1000 & setsid setsid sleep 1000 & sleep 1000"])
+    supervisor = psutil.Process(supervised.pid())
+    await wait_until(lambda: len(supervisor.children(recursive=True)) >= 4)
+    supervisor.suspend()
+    process = Process(supervisor.pid)
+    await asyncio.to_thread(kill_programs, process)
+    process.close()
+    await wait_until(lambda: all(each.status() == "zombie" for each in supervisor.children()))
+    supervisor.resume()
+    assert (await supervised.wait(1, State.DRAINED)).signal == signal.SIGKILL
+    supervised.end()
+
+
+def test_programs_of_the_own_pid_namespace_are_not_killed() -> None:
+    """In the agent's, these would be all processes of the machine. So the test uses another one."""
+    script = 'sleep 1000 & "$0" kill 3 3< /proc/self/ns/pid; kill $!'
+    done = subprocess.run(
+        [*ISOLATED, "sh", "-c", script, str(SUPERVISOR)], capture_output=True, check=False
+    )
+    assert (done.returncode, done.stderr) == (
+        0,
+        b"prism-launch: kill the programs: Invalid argument\n",
+    )
+
+
+def test_process_that_got_the_pid_of_an_ended_supervisor_is_not_killed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with subprocess.Popen(["sleep", "1000"]) as other:
+        found = [[], [(other.pid, "node/sb-1")]]
+        monkeypatch.setattr(processes, "find_supervisors", lambda _: found.pop())
+        monkeypatch.setattr(processes, "_KILL_TIMEOUT_S", 0.05)
+        with pytest.raises(OSError, match="do not end"):
+            processes.kill_supervisor("node/sb-1")
+        assert other.poll() is None
+        other.kill()

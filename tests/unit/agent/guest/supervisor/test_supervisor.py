@@ -1,0 +1,155 @@
+"""The supervisor's protocol. The supervisor is PID 1 of a namespace, and the test is its agent."""
+
+import asyncio
+import errno
+import os
+import resource
+import signal
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import Message, Request, State
+from tests.integration.agent.steps import wait_until
+from tests.unit.agent.guest.supervisor.supervised import RING_BYTES, Supervised, output_of
+
+
+@pytest.fixture
+async def supervised(tmp_path: Path, program: Path) -> AsyncIterator[Supervised]:
+    running = Supervised(tmp_path, program)
+    await running.client.connect(running.socket_path)
+    yield running
+    assert running.end() == ""
+
+
+async def test_invalid_requests_are_refused(tmp_path: Path, supervised: Supervised) -> None:
+    await supervised.run(1, ["true"])
+    # In this ring, a record of 64 KiB would overwrite its own beginning.
+    small = supervised.rings[2] = Ring.create(tmp_path / "small.ring", 64 * 1024)
+    spec = os.memfd_create("spec")
+    os.write(spec, protocol.encode_spec("/", ["true"], {}))
+    for message, descriptors, error in (
+        (Message(Request.EXEC, 1), [spec, supervised.rings[1].fileno()], errno.EEXIST),
+        (Message(Request.EXEC, 2), [spec, small.fileno()], errno.EBADMSG),
+        (Message(Request.LIMITS, 0, 0, -1), [], errno.EINVAL),
+        (Message(Request.LEASE, 0, -1), [], errno.EINVAL),
+    ):
+        supervised.client.send(message, descriptors)
+        assert (await supervised.error()).a == error
+    os.close(spec)
+
+
+async def test_supervisor_finds_the_lowest_ports_on_which_programs_listen(
+    supervised: Supervised,
+) -> None:
+    listen = """
+import os, socket, time
+servers = [socket.create_server(("127.0.0.1", 9000 - each)) for each in range(14)]
+servers.append(socket.create_server(("::1", 80), family=socket.AF_INET6))
+servers.append(socket.create_server(("::1", 9000), family=socket.AF_INET6))
+connected = socket.create_connection(("127.0.0.1", 9000))
+if not os.fork():
+    time.sleep(60)
+"""
+    assert await supervised.client.find_ports() == []
+    supervised.start(1, ["python3", "-c", listen])
+    await supervised.wait(1, State.EXITED)
+    assert await supervised.client.find_ports() == [80, *range(8987, 8998)]
+
+
+async def test_orphans_of_double_forks_are_reaped(supervised: Supervised) -> None:
+    script = "for i in $(seq 200); do (sh -c 'exit 3' &) ; done; sleep 0.3"
+    await supervised.run(1, ["sh", "-c", script])
+    counting = "cat /proc/[0-9]*/stat | awk '$3 == \"Z\"' | wc -l"
+    await supervised.run(2, ["sh", "-c", f"until [ $({counting}) = 0 ]; do :; done"])
+
+
+async def test_overwriting_keeps_the_newest_complete_records(supervised: Supervised) -> None:
+    ring = supervised.start(1, ["seq", "1", "200000"], flags=protocol.EXEC_OVERWRITE)
+    header = await supervised.wait(1, State.DRAINED)
+    assert header.tail > 0
+    assert header.head - header.tail <= RING_BYTES
+    everything = b"".join(b"%d\n" % i for i in range(1, 200_001))
+    assert header.sequence == len(everything)
+    kept = output_of(ring)
+    assert len(kept) > RING_BYTES // 2
+    assert everything.endswith(kept)
+
+
+async def test_interactive_shells_end_after_the_programs_in_them(supervised: Supervised) -> None:
+    """These shells ignore SIGTERM, and pass SIGHUP on to their jobs."""
+    job = "trap 'sleep 0.3; echo saved; exit' TERM; echo up; while :; do sleep 0.02; done"
+    shell = ["bash", "--norc", "-ic", 'sh -c "$0"; bash --norc', job]
+    ring = supervised.start(1, shell, protocol.exec_terminal(24, 80))
+    await supervised.wait_for_output(1, b"up")
+    supervised.client.send(Message(Request.TERMINATE))
+    assert await asyncio.to_thread(supervised.process.wait, 20) == 0
+    assert ring.header().signal == signal.SIGHUP
+    assert b"saved" in output_of(ring)
+
+
+async def test_sandbox_ends_when_its_machine_shuts_down(supervised: Supervised) -> None:
+    """Otherwise systemd waits 90 s for each supervisor, which as PID 1 ignores most signals."""
+    ring = supervised.start(1, ["sleep", "60"])
+    await supervised.wait(1, State.RUNNING)
+    os.kill(supervised.pid(), signal.SIGTERM)
+    assert await asyncio.to_thread(supervised.process.wait, 20) == 0
+    assert ring.header().signal == signal.SIGTERM
+
+
+async def test_exit_status_that_could_not_be_written_is_written_later(
+    supervised: Supervised,
+) -> None:
+    if os.geteuid() != 0:
+        pytest.skip("needs root: to have writes of another process fail")
+    ring = supervised.start(1, ["sleep", "60"])
+    await supervised.wait(1, State.RUNNING)
+    pid = supervised.pid()
+    unlimited = resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+    supervised.client.send(Message(Request.SIGNAL, 1, 9))
+    await wait_until(lambda: any(each.b & 0xFF == State.DRAINED for each in supervised.events))
+    assert ring.header().state is State.RUNNING
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, unlimited)
+    header = await supervised.wait(1, State.DRAINED)
+    assert (header.signal, header.killed) == (9, True)
+
+
+async def test_exec_does_not_run_if_its_ring_cannot_be_written(supervised: Supervised) -> None:
+    if os.geteuid() != 0:
+        pytest.skip("needs root: to have writes of another process fail")
+    pid = supervised.pid()
+    unlimited = resource.prlimit(pid, resource.RLIMIT_FSIZE, (0, resource.RLIM_INFINITY))
+    supervised.start(1, ["mkdir", str(supervised.directory / "ran")])
+    assert (await supervised.error()).a == errno.ENOSPC
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, unlimited)
+    header, _ = await supervised.run(2, ["true"])
+    assert header.exit_code == 0
+    assert not (supervised.directory / "ran").exists()
+
+
+async def test_signal_right_after_the_start_is_not_lost(supervised: Supervised) -> None:
+    numbers = range(1, 41)
+    for number in numbers:
+        supervised.start(number, ["sleep", "60"])
+        supervised.client.send(Message(Request.SIGNAL, number, 9))
+    for number in numbers:
+        assert (await supervised.wait(number, State.DRAINED)).signal == 9
+
+
+async def test_output_held_back_by_the_rate_is_written_before_the_supervisor_exits(
+    supervised: Supervised,
+) -> None:
+    supervised.client.send(Message(Request.LIMITS, 0, 0, 1024))
+    script = "head -c 100000 /dev/zero; echo >&2; exec sleep 1000"
+    ring = supervised.start(1, ["sh", "-c", script])
+    await wait_until(lambda: ring.header().sequence >= 64 * 1024)
+    # Wait with another exec until the script executes sleep. Then it has written all its output.
+    script = "until grep -qs '^sleep$' /proc/[0-9]*/comm; do :; done"
+    supervised.start(2, ["sh", "-c", script])
+    await supervised.wait(2, State.EXITED)
+    supervised.client.send(Message(Request.TERMINATE))
+    await asyncio.to_thread(supervised.process.wait, 20)
+    assert ring.header().sequence == 100_001

@@ -1,0 +1,46 @@
+"""One HTTP connection of the proxy for secrets, and how it hides them in answers."""
+
+import asyncio
+import itertools
+from unittest.mock import Mock
+
+import h11
+
+from prism_agent.network.proxy.exchange import HttpStream, Redaction
+
+CHUNKS = 1000
+SECRET = b"sk-sk-1234"
+
+
+async def test_tiny_chunks_do_not_hold_up_other_connections() -> None:
+    reader = asyncio.StreamReader()
+    reader.feed_data(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
+    reader.feed_data(b"1\r\na\r\n" * CHUNKS)
+    stream = HttpStream(h11.SERVER, reader, Mock())
+    turns = 0
+
+    async def other_connection() -> None:
+        nonlocal turns
+        while True:
+            turns += 1
+            await asyncio.sleep(0)
+
+    async with asyncio.TaskGroup() as tasks:
+        other = tasks.create_task(other_connection())
+        for _ in range(CHUNKS):
+            await stream.receive()
+        other.cancel()
+    assert turns >= CHUNKS / 2
+
+
+def test_secrets_are_hidden_however_the_stream_is_divided() -> None:
+    data = b"sk-" + SECRET + SECRET + b"s token\n" + SECRET[3:] + SECRET[:-1]
+    expected = data.replace(SECRET, b"*" * len(SECRET)).replace(b"token", b"*****")
+    for first, second in itertools.combinations_with_replacement(range(len(data)), 2):
+        redaction, other = Redaction([SECRET, b"token"]), Redaction([b"?" * len(SECRET)])
+        parts = (data[:first], data[first:second], data[second:])
+        passed = [redaction.feed(part) for part in parts]
+        assert b"".join(passed) + redaction.end() == expected
+        # If the sizes depended on the secret, a program could let a host return its guesses.
+        assert [len(each) for each in passed] == [len(other.feed(part)) for part in parts]
+    assert Redaction([b"abc", b"abcdef"]).hide(b"abcdef") == b"***def"

@@ -1,0 +1,80 @@
+"""Execs that are killed when they have had no client for some time."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from signal import SIGKILL
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent import limits
+from prism_agent.guest.supervisor import protocol
+from prism_agent.guest.supervisor.protocol import Event, Message, State
+from prism_agent.sandboxes.execs.manager import ExecManager
+from tests.unit.agent.fakes import Supervisor, make_execs
+
+GRACE_S = 0.05
+KILL = sandbox_pb2.ExecStart(argv=["sleep"], on_disconnect=sandbox_pb2.ON_DISCONNECT_KILL)
+KEEP = sandbox_pb2.ExecStart(argv=["sleep"], on_disconnect=sandbox_pb2.ON_DISCONNECT_KEEP)
+
+
+@pytest.fixture
+async def execs(tmp_path: Path, supervisor: Supervisor, slack: int) -> AsyncIterator[ExecManager]:
+    some = make_execs(tmp_path, disconnect_grace_s=GRACE_S * slack**2)
+    await some.connect(supervisor.running, None)
+    yield some
+    some.detach()
+
+
+async def test_only_an_exec_without_a_client_is_killed(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "ATTACH_GRACE_S", GRACE_S)
+    kept = await execs.start(KEEP)
+    attached_again = await execs.start(KILL)
+    execs.set_reader_offset(attached_again, "first", 0)
+    execs.remove_reader(attached_again, "first")
+    execs.set_reader_offset(attached_again, "second", 0)
+    left = await execs.start(KILL)
+    execs.set_reader_offset(left, "client", 0)
+    execs.remove_reader(left, "client")
+    never_followed = await execs.start(KILL)
+
+    await supervisor.until(lambda: len(supervisor.signals) >= 2)
+    assert supervisor.signals == [(each.record.number, SIGKILL) for each in (left, never_followed)]
+    await supervisor.until(lambda: supervisor.windows.get(kept.record.number) == protocol.OVERWRITE)
+
+
+@pytest.mark.parametrize("agent_restarts", [False, True])
+async def test_exec_is_killed_after_a_reconnect_if_its_time_ended_without_a_connection(
+    supervisor: Supervisor, execs: ExecManager, tmp_path: Path, slack: int, agent_restarts: bool
+) -> None:
+    number = (await execs.start(KILL)).record.number
+    supervisor.drop()
+    await execs.link.disconnected.wait()
+    await asyncio.sleep(GRACE_S * slack**2)  # the length of the fault
+    if agent_restarts:
+        execs.detach()
+        execs = make_execs(tmp_path, disconnect_grace_s=GRACE_S)
+
+    supervisor.unreported = 1
+    async with asyncio.TaskGroup() as group:
+        group.create_task(execs.connect(supervisor.running, None))
+        await supervisor.until_accepted(2)
+        supervisor.send(Message(Event.UPDATE, number, 0, State.RUNNING))
+    await supervisor.until(lambda: supervisor.signals == [(number, SIGKILL)])
+    execs.detach()
+
+
+async def test_client_that_stops_reading_does_not_hold_up_the_exec_if_it_wants_that(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "UNREAD_GRACE_S", GRACE_S)
+    exec_ = await execs.start(KEEP)
+    number = exec_.record.number
+    execs.set_reader_offset(exec_, "client", 0)
+    with execs.sending(exec_, "client", lambda: True):
+        await supervisor.until(lambda: supervisor.windows.get(number) == protocol.OVERWRITE)
+    execs.set_reader_offset(exec_, "client", 7)  # it reads again
+    await supervisor.until(lambda: supervisor.windows.get(number) == 7 + exec_.ring_bytes)

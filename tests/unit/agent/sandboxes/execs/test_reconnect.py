@@ -1,0 +1,131 @@
+"""Reconnecting to a supervisor while clients start execs."""
+
+import asyncio
+import errno
+import os
+import subprocess
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent import limits
+from prism_agent.guest.supervisor.protocol import Event, Message, State
+from prism_agent.sandboxes.execs.manager import ExecManager
+from prism_contract.errors import SandboxGoneError
+from tests.unit.agent.fakes import Supervisor
+from tests.unit.agent.sandboxes.node import SANDBOX, Node, ProcessRuntime
+
+#: Number of an exec that an earlier agent started.
+OLD = 99
+
+
+async def test_exec_requested_during_a_reconnect_runs_once(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    start = sandbox_pb2.ExecStart(request_id="rq-1", argv=["pay"], detach=True)
+    supervisor.unreported = 1
+    async with asyncio.TaskGroup() as group:
+        group.create_task(execs.connect(supervisor.running, 0.0))
+        await supervisor.until_accepted(1)
+        first = group.create_task(execs.start(start))
+        for _ in range(10):  # it would be sent now, if it did not wait for the report
+            await asyncio.sleep(0)
+        supervisor.send(Message(Event.UPDATE, OLD, 0, State.RUNNING))
+    assert await execs.start(start) is first.result()
+    assert supervisor.started == [first.result().record.number]
+
+
+async def test_connect_fails_at_once_if_the_supervisor_disconnects_before_reporting_its_execs(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    supervisor.unreported, supervisor.closes_after_hello = 2, True
+    with pytest.raises(SandboxGoneError):
+        async with asyncio.timeout(30):
+            await execs.connect(supervisor.running, None)
+    assert execs.link.disconnected.is_set()
+
+
+async def test_agent_retries_until_the_supervisor_answers(
+    tmp_path: Path, child: subprocess.Popen[bytes], supervisor: Supervisor
+) -> None:
+    node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
+    async with node.running():
+        supervisor.refusals = 2
+        supervisor.drop()
+        await supervisor.until_accepted(4)
+        execs = node.sandboxes.execs(SANDBOX)
+        await execs.connect(supervisor.running, None)
+        start = sandbox_pb2.ExecStart(argv=["true"], detach=True)
+        assert (await execs.start(start)).running
+    assert supervisor.accepted == 4
+
+
+async def test_exec_request_that_was_not_received_is_sent_again(
+    supervisor: Supervisor, execs: ExecManager
+) -> None:
+    await execs.connect(supervisor.running, None)
+    supervisor.ignores_execs = True
+    start = sandbox_pb2.ExecStart(request_id="rq-1", argv=["true"], detach=True)
+    starting = asyncio.get_running_loop().create_task(execs.start(start))
+    await asyncio.sleep(0)
+    assert supervisor.started == []
+    supervisor.drop()
+    await execs.link.disconnected.wait()
+    supervisor.ignores_execs = False
+    await execs.connect(supervisor.running, None)
+    assert (await starting).running
+    assert len(supervisor.started) == 1
+
+
+async def test_exec_is_not_sent_if_a_descriptor_cannot_be_created(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise it would run twice if the request is repeated."""
+    await execs.connect(supervisor.running, None)
+    start = sandbox_pb2.ExecStart(request_id="rq-1", argv=["cat"], stdin=True)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "dup", Mock(side_effect=OSError(errno.EMFILE, "Too many open files")))
+        with pytest.raises(OSError, match="Too many open files"):
+            await execs.start(start)
+    assert [(await execs.start(start)).record.number] == supervisor.started
+
+
+async def test_a_silent_supervisor_does_not_hold_up_the_start_of_the_agent(
+    tmp_path: Path,
+    child: subprocess.Popen[bytes],
+    supervisor: Supervisor,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(limits, "ADOPT_WAIT_S", 0.01)
+    supervisor.is_silent = True
+    async with Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child).running() as node:
+        supervisor.is_silent = False
+        supervisor.drop()
+        start = sandbox_pb2.ExecStart(argv=["true"], detach=True)
+        assert (await node.sandboxes.execs(SANDBOX).start(start)).running
+
+
+async def test_a_silent_supervisor_gets_its_lease(tmp_path: Path, supervisor: Supervisor) -> None:
+    """The bridge of a machine keeps the lease, but only its guest can answer."""
+    supervisor.is_silent = True
+    execs = ExecManager(tmp_path, sandbox_pb2.SandboxSpec(), lambda: 7.0, Mock())
+    async with asyncio.TaskGroup() as group:
+        connecting = group.create_task(execs.connect(supervisor.running, 0.0))
+        await supervisor.until(lambda: supervisor.leases == [7 * 10**9])
+        connecting.cancel()
+
+
+async def test_a_supervisor_that_breaks_its_connection_does_not_escape_the_rate_limit(
+    supervisor: Supervisor, execs: ExecManager, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "SUPERVISOR_MESSAGES_PER_S", 0)
+    monkeypatch.setattr(limits, "SUPERVISOR_MESSAGES_BURST", 600)
+    for _ in range(3):
+        await execs.connect(supervisor.running, None)
+        supervisor.drop()
+        await execs.link.disconnected.wait()
+    monkeypatch.setattr(limits, "START_TIMEOUT_S", 0.1)
+    with pytest.raises(SandboxGoneError, match="does not answer"):
+        await execs.connect(supervisor.running, None)

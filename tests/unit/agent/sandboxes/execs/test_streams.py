@@ -1,0 +1,62 @@
+"""Following an exec: its responses, the end of its sandbox, and false data of a hostile kernel."""
+
+import asyncio
+import os
+
+import pytest
+from prism.sandbox.v1 import sandbox_pb2
+
+from prism_agent.guest.supervisor.output_ring import Ring
+from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, Output
+from prism_agent.sandboxes.execs.manager import ExecManager
+from prism_agent.sandboxes.execs.streams import encode_output, encode_outputs, follow
+from tests.unit.agent.fakes import RECORD, make_exec, ring_header
+
+
+async def test_endless_empty_records_do_not_block_the_event_loop(execs: ExecManager) -> None:
+    execs.directory.mkdir()
+    each = make_exec(execs.directory)
+    capacity = 1000 * RECORD.size
+    ring = Ring.create(each.ring_path, capacity)
+    os.pwrite(ring.fileno(), ring_header(capacity=capacity, head=1 << 62), 0)
+    os.pwrite(ring.fileno(), RECORD.pack(0, 1, 0, 0) * 1000, RING_HEADER_BYTES)
+    ring.close()
+
+    async def read_all() -> list[sandbox_pb2.ExecResponse | bytes]:
+        return [response async for response in follow(execs, each, 0, lambda: None)]
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(read_all(), 0.2)
+
+
+OUT, ERR = sandbox_pb2.OUTPUT_STREAM_STDOUT, sandbox_pb2.OUTPUT_STREAM_STDERR
+
+
+@pytest.mark.parametrize("size", [1, 100, 127, 128, 16_384, 300_000])
+@pytest.mark.parametrize("sequence", [1, 127, 128, 2**40, 2**63 - 1])
+def test_encoding_equals_the_protobuf_serialization(size: int, sequence: int) -> None:
+    data = bytes(index % 251 for index in range(size))
+    output = sandbox_pb2.ExecOutput(sequence=sequence, stream=ERR, data=data)
+    message = sandbox_pb2.ExecResponse(output=output)
+    assert encode_output(sequence, ERR, [data[:7], data[7:]]) == message.SerializeToString()
+
+
+def decoded(outputs: list[Output], after: int) -> list[tuple[int, int, bytes]]:
+    responses = map(sandbox_pb2.ExecResponse.FromString, encode_outputs(outputs, after))
+    return [(each.output.sequence, each.output.stream, each.output.data) for each in responses]
+
+
+def test_consecutive_records_share_a_response_and_known_output_is_skipped() -> None:
+    outputs = [
+        Output(OUT, 3, 1.0, memoryview(b"abc"), 30),
+        Output(OUT, 5, 2.0, memoryview(b"de"), 60),
+        Output(ERR, 6, 3.0, memoryview(b"!"), 90),
+        Output(OUT, 8, 4.0, memoryview(b"fg"), 120),
+    ]
+    assert decoded(outputs, 0) == [(5, OUT, b"abcde"), (6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 2) == [(5, OUT, b"cde"), (6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 3) == [(5, OUT, b"de"), (6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 5) == [(6, ERR, b"!"), (8, OUT, b"fg")]
+    assert decoded(outputs, 7) == [(8, OUT, b"g")]
+    assert decoded(outputs, 8) == []
+    assert decoded([], 0) == []

@@ -1,0 +1,203 @@
+"""The audit log: which calls it records, and that it holds no secrets."""
+
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import grpc.aio
+import pytest
+from google.protobuf import empty_pb2
+from prism.sandbox.v1 import sandbox_pb2 as pb
+from prism.sandbox.v1 import sandbox_pb2_grpc
+
+from prism_contract.errors import NotFoundError, PermissionDeniedError
+from prism_contract.rpc import channels
+from prism_daemon_base import audit, caller
+from prism_daemon_base.audit import AuditLog
+from prism_daemon_base.caller import Caller, Role
+from tests.integration.agent.steps import wait_until
+from tests.unit.daemon_base.grpc_server.servers import failure, serving
+
+Context = grpc.aio.ServicerContext[Any, Any]
+SECRET = "do-not-write-this"
+Line = dict[str, Any]
+
+
+class Servicer(sandbox_pb2_grpc.SandboxServiceServicer):
+    async def CreateSandbox(  # type: ignore[override]  # returns encoded bytes
+        self, request: pb.CreateSandboxRequest, context: Context
+    ) -> bytes:
+        return pb.Sandbox(id="sb-1", name=request.name, spec=request.spec).SerializeToString()
+
+    async def BatchDeleteSandboxes(
+        self, request: pb.BatchDeleteSandboxesRequest, context: Context
+    ) -> pb.BatchDeleteSandboxesResponse:
+        results = [pb.ItemResult(sandbox=pb.Sandbox(id="sb-1")), pb.ItemResult(code=5)]
+        return pb.BatchDeleteSandboxesResponse(results=results)
+
+    async def GetSandbox(self, request: pb.GetSandboxRequest, context: Context) -> pb.Sandbox:
+        return pb.Sandbox(id="sb-1")
+
+    async def RemoveFile(self, request: pb.RemoveFileRequest, context: Context) -> empty_pb2.Empty:
+        raise NotFoundError(f"no file with {SECRET}")
+
+    async def Exec(
+        self, request_iterator: AsyncIterator[pb.ExecRequest], context: Context
+    ) -> AsyncIterator[pb.ExecResponse]:
+        async for _ in request_iterator:
+            yield pb.ExecResponse(started=pb.ExecStarted(exec_id="ex-1"))
+
+
+async def identify(method: str, context: Context) -> Caller:
+    """Refuse callers with the project `locked`."""
+    me = Caller("ci", Role.USER, caller.metadata_text(caller.metadata.get(), caller.PROJECT))
+    if me.project == "locked":
+        caller.identity.set(me)
+        raise PermissionDeniedError("no")
+    return me
+
+
+class Server(NamedTuple):
+    """A client of a server, and the audit log of the server."""
+
+    stub: Any
+    path: Path
+
+    async def lines(self, count: int) -> list[Line]:
+        """Return the lines when there are enough: a line follows the answer to its call."""
+        await wait_until(lambda: self.path.read_text().count("\n") >= count)
+        return [json.loads(text) for text in self.path.read_text().splitlines()]
+
+
+@asynccontextmanager
+async def audited(path: Path, *, with_reads: bool = False) -> AsyncIterator[Server]:
+    add = sandbox_pb2_grpc.add_SandboxServiceServicer_to_server
+    log = AuditLog(str(path), with_reads=with_reads)
+    async with (
+        serving(add, Servicer(), identify=identify, audit=log) as server,
+        channels.open_channel(str(server.address)) as channel,
+    ):
+        yield Server(sandbox_pb2_grpc.SandboxServiceStub(channel), path)
+
+
+@pytest.fixture
+async def server(tmp_path: Path) -> AsyncIterator[Server]:
+    async with audited(tmp_path / "audit.log") as made:
+        yield made
+
+
+async def test_create_is_recorded_with_its_caller_and_without_contents(server: Server) -> None:
+    request = pb.CreateSandboxRequest(name="web")
+    request.spec.image = "python:3.12"
+    request.spec.env["KEY"] = SECRET
+    metadata = (
+        (caller.PROJECT, "evals"),
+        (caller.ORIGIN, "ipv4:10.0.0.1:5"),
+        (caller.REQUEST_ID, "req-1"),
+        (caller.FORWARDED_FOR, "192.0.2.7"),
+    )
+    await server.stub.CreateSandbox(request, timeout=30, metadata=metadata)
+    (line,) = await server.lines(1)
+    assert line.pop("time")
+    assert line.pop("duration_s") >= 0
+    assert line.pop("via").startswith("127.0.0.1:")
+    assert line == {
+        "method": "prism.sandbox.v1.SandboxService/CreateSandbox",
+        "result": "OK",
+        "caller": "ci",
+        "project": "evals",
+        "target": {"id": "sb-1", "name": "web", "image": "python:3.12"},
+        "address": "10.0.0.1:5",
+        "http_client": "192.0.2.7",
+        "request_id": "req-1",
+    }
+
+
+async def test_changes_are_recorded_with_their_targets_and_reasons_only(server: Server) -> None:
+    await server.stub.BatchDeleteSandboxes(pb.BatchDeleteSandboxesRequest(), timeout=30)
+    await failure(server.stub.RemoveFile(pb.RemoveFileRequest(sandbox="web", path="/a")))
+    batch, failed = await server.lines(2)
+    assert batch["target"] == {"sandboxes": ["sb-1"], "failed": 1}
+    assert (failed["reason"], failed["target"]) == ("NOT_FOUND", {"sandbox": "web", "path": "/a"})
+    assert SECRET not in server.path.read_text()
+
+
+async def test_added_network_rules_are_recorded(server: Server) -> None:
+    request = pb.UpdateSandboxRequest(sandbox="web")
+    request.add_allow.add(cidr="10.0.0.0/8", protocol=pb.TRANSPORT_PROTOCOL_UDP)
+    request.add_allow_dns.add(name="a.org", ports=[{"first": 443}])
+    await failure(server.stub.UpdateSandbox(request))
+    (line,) = await server.lines(1)
+    rules = {"add_allow": ["10.0.0.0/8/udp"], "add_allow_dns": ["a.org:443"]}
+    assert line["target"] == {"sandbox": "web", **rules}
+
+
+async def test_exec_is_recorded_when_it_starts_and_when_it_ends(server: Server) -> None:
+    call = server.stub.Exec(timeout=30)
+    start = pb.ExecStart(sandbox="web", argv=[SECRET], env={"A": SECRET}, stdin=True)
+    await call.write(pb.ExecRequest(start=start))
+    await call.read()
+    (line,) = await server.lines(1)
+    target = {"sandbox": "web", "exec_id": "ex-1"}
+    assert (line["result"], line["target"]) == ("STARTED", target)
+    await call.write(pb.ExecRequest(stdin=SECRET.encode()))
+    await call.done_writing()
+    while await call.read() is not grpc.aio.EOF:
+        pass
+    assert await call.code() is grpc.StatusCode.OK
+    _, line = await server.lines(2)
+    assert (line["result"], line["target"], line["caller"]) == ("OK", target, "ci")
+    assert SECRET not in server.path.read_text()
+
+
+async def test_reads_are_recorded_only_on_request_or_if_refused(
+    server: Server, tmp_path: Path
+) -> None:
+    request = pb.GetSandboxRequest(sandbox="web")
+    await server.stub.GetSandbox(request, timeout=30)
+    with pytest.raises(grpc.aio.AioRpcError):
+        await server.stub.GetSandbox(request, timeout=30, metadata=((caller.PROJECT, "locked"),))
+    (line,) = await server.lines(1)
+    assert (line["result"], line["caller"]) == ("PERMISSION_DENIED", "ci")
+    assert line["target"] == {"sandbox": "web"}
+    async with audited(tmp_path / "reads", with_reads=True) as other:
+        await other.stub.GetSandbox(pb.GetSandboxRequest(sandbox="prism_abc"), timeout=30)
+        (line,) = await other.lines(1)
+    assert line["method"].endswith("/GetSandbox")
+    assert line["target"]["sandbox"] == "(a token)"  # somebody has put it in place of a name
+
+
+def test_flood_of_refusals_is_counted_but_not_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "log"
+    log = AuditLog(str(path))
+    now_s = 1.0
+    monkeypatch.setattr("prism_daemon_base.audit.time.monotonic", lambda: now_s)
+    for _ in range(1000):
+        log.write_refusal({})
+    now_s = 2.0
+    log.write_refusal({})
+    lines = path.read_text().splitlines()
+    assert len(lines) == 101
+    assert json.loads(lines[-1]) == {"skipped_refusals": 900}
+
+
+def test_renamed_file_is_replaced_after_reopen(tmp_path: Path) -> None:
+    path = tmp_path / "log"
+    log = AuditLog(str(path))
+    log.write({"a": 1})
+    path.rename(tmp_path / "old")
+    log.write({"a": 2})
+    log.reopen()
+    log.write({"a": 3})
+    assert (tmp_path / "old").read_text() == '{"a":1}\n{"a":2}\n'
+    assert path.read_text() == '{"a":3}\n'
+    assert path.stat().st_mode & 0o777 == 0o600
+
+
+@pytest.mark.parametrize("name", ["Exec", "Backup", "ExportImage", "CreateToken", "ForwardPort"])
+def test_calls_that_give_power_are_not_reads(name: str) -> None:
+    assert not audit.is_read(f"/prism.x.v1.X/{name}")

@@ -1,0 +1,37 @@
+"""One timer for the deadlines of many calls."""
+
+import asyncio
+
+import pytest
+import uvloop
+
+from prism_daemon_base.grpc_server.deadlines import Deadlines
+
+
+def test_uvloop_ends_several_calls_that_are_late_from_the_beginning() -> None:
+    async def end_all() -> list[str]:
+        deadlines, ended, done = Deadlines(), list[str](), asyncio.Event()
+        now_s = asyncio.get_running_loop().time()
+        deadlines.add(now_s, lambda: ended.append("first"))
+        deadlines.add(now_s - 1, lambda: ended.append("second"))
+        deadlines.add(now_s + 600, lambda: ended.append("much later"))
+        deadlines.remove(deadlines.add(now_s, lambda: ended.append("removed")))
+        deadlines.add(now_s + 0.03, done.set)
+        async with asyncio.timeout(20):
+            await done.wait()
+        deadlines.close()
+        return ended
+
+    assert uvloop.run(end_all()) == ["first", "second"]
+
+
+async def test_work_is_late_at_its_deadline_but_not_if_others_cancel_it() -> None:
+    deadlines, now_s = Deadlines(), asyncio.get_running_loop().time()
+    with pytest.raises(TimeoutError):
+        await deadlines.run(now_s + 0.01, asyncio.Event().wait())
+    async with asyncio.TaskGroup() as tasks:
+        task = tasks.create_task(deadlines.run(now_s + 600, asyncio.Event().wait()))
+        await asyncio.sleep(0)
+        task.cancel()
+    assert task.cancelled()
+    deadlines.close()

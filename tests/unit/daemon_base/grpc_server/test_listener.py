@@ -1,0 +1,56 @@
+"""Listener: connections that are being opened."""
+
+import asyncio
+import contextlib
+import logging
+import resource
+import socket
+import ssl
+
+import pytest
+import uvloop
+
+from prism_daemon_base.grpc_server.connection import Clients
+from prism_daemon_base.grpc_server.listener import Listener
+from tests.integration.agent.steps import wait_until
+
+
+def test_clients_that_begin_no_tls_handshake_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("prism_daemon_base.grpc_server.listener._HANDSHAKE_S", 1000.0)
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (200, 200))
+
+    async def connect_many() -> None:
+        clients = Clients([], 1024)
+        bound = socket.create_server(("127.0.0.1", 0), backlog=400)
+        listener = Listener(bound, clients, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        with contextlib.ExitStack() as stack:
+            silent = [
+                stack.enter_context(socket.create_connection(bound.getsockname()))
+                for _ in range(300)
+            ]
+            listener.start()
+            # The last one that makes room for the newest 100.
+            silent[199].setblocking(False)
+            async with asyncio.timeout(20):
+                assert await asyncio.get_running_loop().sock_recv(silent[199], 1) == b""
+            listener.stop()
+            await clients.stop(0)
+
+    uvloop.run(connect_many())
+
+
+def test_a_failed_tls_handshake_leaves_no_connection(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+
+    async def connect() -> None:
+        clients, bound = Clients([], 1024), socket.create_server(("127.0.0.1", 0))
+        listener = Listener(bound, clients, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+        listener.start()
+        with socket.create_connection(bound.getsockname()) as plain:
+            plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
+            await wait_until(lambda: "the client does not use TLS" in caplog.text)
+        left = {**clients.strangers, **clients.connections}
+        listener.stop()
+        assert not left
+
+    uvloop.run(connect())

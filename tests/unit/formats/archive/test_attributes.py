@@ -1,0 +1,102 @@
+"""Extended attributes, ACLs and file capabilities in archives."""
+
+import os
+import struct
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from prism_formats.archive.entry import END, Entry, Kind, encode
+from prism_formats.archive.unpack import Owners, Unpacker
+from tests.unit.formats.archive.trees import copy, pack, unpack
+
+ACCESS, DEFAULT = "system.posix_acl_access", "system.posix_acl_default"
+CAPABILITY = "security.capability"
+#: CAP_NET_BIND_SERVICE, permitted and effective.
+CAPABILITIES = struct.pack("<5I", 0x0200_0001, 1 << 10, 0, 0, 0)
+
+
+def acl(user: int) -> bytes:
+    """Return an ACL that lets one more user read and write."""
+    none = 0xFFFF_FFFF
+    entries = ((1, 6, none), (2, 6, user), (4, 4, none), (16, 6, none), (32, 0, none))
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+
+
+def attributes_of(path: Path) -> dict[str, bytes]:
+    return {name: os.getxattr(path, name) for name in os.listxattr(path)}
+
+
+@pytest.fixture
+def tree(tmp_path: Path) -> Path:
+    """A directory with a file. Both have attributes, and the file is executable."""
+    tree = tmp_path / "tree"
+    tree.mkdir()
+    (tree / "file").write_bytes(b"x")
+    try:
+        os.setxattr(tree, "user.directory", b"1")
+        os.setxattr(tree / "file", "user.odd=%é\n", b"\0\xff=\n")
+        os.setxattr(tree, DEFAULT, acl(1000))
+        os.setxattr(tree / "file", ACCESS, acl(1000))
+    except OSError as error:
+        pytest.skip(f"this file system has no extended attributes: {error}")
+    return tree
+
+
+def test_a_copy_has_the_attributes_of_users_but_no_further_rights(
+    tree: Path, tmp_path: Path
+) -> None:
+    assert copy(tree, tmp_path).problems == []
+    assert attributes_of(tmp_path / "copy") == {"user.directory": b"1"}
+    assert attributes_of(tmp_path / "copy" / "file") == {"user.odd=%é\n": b"\0\xff=\n"}
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can set capabilities")
+def test_rights_in_a_sandbox_are_not_valid_outside_of_it(tree: Path, tmp_path: Path) -> None:
+    os.setxattr(tree / "file", CAPABILITY, CAPABILITIES)
+    owners = Owners(are_kept=True, id_of=lambda number: 70_000 + number)
+    data = [part.data for part in pack(tree)]
+    assert unpack(tmp_path, data, b"copy", owners).problems == []
+    copied = attributes_of(tmp_path / "copy" / "file")
+    assert copied[ACCESS] == acl(71_000)
+    version, *masks, root = struct.unpack("<6I", copied[CAPABILITY])
+    assert (version, masks, root) == (0x0300_0001, [1 << 10, 0, 0, 0], 70_000)
+
+
+def write(directory: Path, attributes: dict[bytes, bytes]) -> Unpacker:
+    entry = Entry(b"file", Kind.FILE, 0o644, attributes=attributes)
+    return unpack(directory, [encode(entry), END], owners=Owners(are_kept=True))
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        (CAPABILITY, CAPABILITIES[:-1]),
+        (CAPABILITY, struct.pack("<6I", 0x0300_0001, 1, 0, 0, 0, 5)),
+        (ACCESS, acl(1000)[:-1]),
+    ],
+)
+def test_invalid_rights_in_an_archive_are_left_out(tmp_path: Path, name: str, value: bytes) -> None:
+    (problem,) = write(tmp_path, {name.encode(): value}).problems
+    assert (problem.path, problem.is_warning) == (b"file", True)
+    assert attributes_of(tmp_path / "file") == {}
+
+
+def test_attributes_of_the_system_are_ignored(tmp_path: Path) -> None:
+    names = (b"trusted.overlay.opaque", b"user.overlay.opaque", b"security.selinux", b"system.x")
+    assert write(tmp_path, dict.fromkeys(names, b"y")).problems == []
+    assert attributes_of(tmp_path / "file") == {}
+
+
+def test_gnu_tar_understands_the_attributes(tree: Path, tmp_path: Path) -> None:
+    archive = tmp_path / "archive"
+    archive.write_bytes(b"".join(part.data for part in pack(tree)))
+    (tmp_path / "out").mkdir()
+    options = ["--xattrs", "--xattrs-include=user.*"]
+    subprocess.run(["tar", "-C", tmp_path / "out", *options, "-xf", archive], check=True)
+    copied = attributes_of(tmp_path / "out" / "tree" / "file")
+    assert copied == {"user.odd=%é\n": b"\0\xff=\n"}
+    subprocess.run(["tar", "-C", tmp_path, *options, "-cf", archive, "tree"], check=True)
+    unpack(tmp_path, [archive.read_bytes()], b"back")
+    assert attributes_of(tmp_path / "back" / "file") == copied
