@@ -39,13 +39,14 @@ echo 'export PATH="$HOME/.local/bin:$PATH"' >"$HOME/.local/bin/env"
 """
 
 
-def fill(site: Path, needs: Needs, *, has_small_index: bool) -> None:
+def fill(site: Path, needs: Needs, *, has_small_index: bool, recommends: bool = True) -> None:
     """Create the directory that the mirror serves.
 
     Args:
         site: The new directory.
         needs: What the tasks install.
         has_small_index: Whether apt's index lists only the downloaded packages, or all of Debian.
+        recommends: Whether to download the packages that the needed ones recommend.
     """
     store = cached("mirror-packages-1", _read_index)
     site.mkdir()
@@ -54,8 +55,12 @@ def fill(site: Path, needs: Needs, *, has_small_index: bool) -> None:
     with (store / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         status = f"-oDir::State::status={stand_in('plain')}/status"
+        _unpack_index(store)
+        install = (*_apt(store), status, "install", "--download-only", "--yes")
         for names in sorted(needs.debian):
-            _download(store, (*_apt(store), status, "install", "--download-only", "--yes"), names)
+            _download(
+                store, install if recommends else (*install, "--no-install-recommends"), names
+            )
         for requirements in sorted(needs.python):
             _download(store, _pip(store / "wheels"), requirements)
         for host, version in sorted(needs.uv):
@@ -95,6 +100,14 @@ def _read_index(store: Path) -> None:
     source = f"deb [signed-by={KEYRING}] {debian_mirror()} {RELEASE} main\n"
     (store / "sources.list").write_text(source)
     subprocess.run((*_apt(store), "update", "--error-on=any"), check=True)
+
+
+def _unpack_index(store: Path) -> None:
+    """Without a plain index, apt unpacks the index again for each package, which takes minutes."""
+    [packed] = store.glob("lists/*_Packages.xz")
+    if not (plain := packed.with_suffix("")).exists():
+        (store / "index.new").write_bytes(lzma.decompress(packed.read_bytes()))
+        (store / "index.new").rename(plain)
 
 
 def _download(store: Path, command: Sequence[str], names: Sequence[str]) -> None:
