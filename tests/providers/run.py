@@ -3,7 +3,8 @@
 Each folder here with a requirements.txt is a provider; its extra of the Python SDK, if any, has the
 same name. Its tests run in a virtual environment of their own, in build/providers/NAME, into which
 the SDK's wheel is installed with that extra, as users do it. They use a cluster on this machine,
-which is stopped afterwards. With PRISM_API set, they use that cluster.
+which is stopped afterwards. With PRISM_API set, they use that cluster. A provider that needs
+another kind of cluster has the program own_cluster.py, which starts one and runs the tests in it.
 """
 
 import argparse
@@ -120,6 +121,11 @@ def cluster() -> Iterator[str]:
             subprocess.run((*command, "down"), env=environment, check=True)
 
 
+def has_own_cluster(provider: str) -> bool:
+    """Return whether the tests of a provider do not use the common cluster."""
+    return (HERE / provider / "own_cluster.py").exists()
+
+
 def run_tests(provider: str, python: Path, api: str, arguments: list[str]) -> bool:
     """Run the tests of a provider, and return whether they passed."""
     print(f"\n── {provider} ──", flush=True)
@@ -127,7 +133,10 @@ def run_tests(provider: str, python: Path, api: str, arguments: list[str]) -> bo
         "PATH": f"{python.parent}:{os.environ.get('PATH', os.defpath)}:{PROGRAMS}",
         "PRISM_API": api,
     }
-    command = (python, "-m", "pytest", HERE / provider, *arguments)
+    command = [str(python), "-m", "pytest", str(HERE / provider), *arguments]
+    if has_own_cluster(provider):
+        command[:0] = (sys.executable, "-m", f"tests.providers.{provider}.own_cluster")
+        environment["PYTHONPATH"] = f"{ROOT}{os.pathsep}{ROOT / 'proto'}"
     return subprocess.run(command, cwd=HERE, env=environment, check=False).returncode == 0
 
 
@@ -153,7 +162,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="prism-wheel-") as folder:
         wheel = build_wheel(Path(folder))
         pythons = {provider: install(provider, wheel, base) for provider, base in bases.items()}
-    with cluster() as api:
+    with contextlib.nullcontext("") if all(map(has_own_cluster, pythons)) else cluster() as api:
         failed = [
             provider
             for provider, python in pythons.items()

@@ -69,7 +69,7 @@ def test_links_and_file_names_on_a_page_exist(page: Path) -> None:
 
 @pytest.mark.parametrize("page", sorted(ROOT.glob("docs/guides/*.md")), ids=lambda page: page.name)
 def test_the_programs_of_a_guide_are_examples_that_tests_run(page: Path) -> None:
-    files = [*ROOT.glob("docs/examples/*.py"), *ROOT.glob("docs/examples/typescript/*.ts")]
+    files = [*ROOT.glob("docs/examples/**/*.py"), *ROOT.glob("docs/examples/typescript/*.ts")]
     examples = [file.read_text(encoding="utf-8") for file in files]
     text = page.read_text("utf-8")
     for program in re.findall(r"^```(?:python|typescript)\n(.*?)^```$", text, re.M | re.S):
