@@ -18,3 +18,7 @@ RUN echo 'CHROMIUM_FLAGS="$CHROMIUM_FLAGS --no-sandbox --test-type"' >/etc/chrom
 RUN echo WebBrowser=chromium >/etc/xdg/xfce4/helpers.rc \
  && { echo '[Default Applications]'; printf '%s=chromium.desktop\n' text/html x-scheme-handler/http x-scheme-handler/https; } \
       >/etc/xdg/mimeapps.list
+
+# desktop.open gives xdg-open 60 seconds. It must return at once, or the browser would be killed with it.
+RUN printf '#!/bin/sh\nexec setsid --fork /usr/bin/xdg-open "$@" </dev/null >/dev/null 2>&1\n' >/usr/local/bin/xdg-open \
+ && chmod +x /usr/local/bin/xdg-open

@@ -93,6 +93,8 @@ def test_a_desktop_with_the_internet_opens_a_url() -> None:
     with run_gateway("--e2b-internet"), e2b_desktop.Sandbox.create() as desktop:
         desktop.open("http://example.org/index.html")
         desktop.commands.run(WAIT_FOR_WINDOW.format("Example Domain"), timeout=180)
+        running = [" ".join(each.args) for each in desktop.commands.list()]
+        assert not any("xdg-open" in each for each in running), "its timeout would end the browser"
         assert desktop.get_screen_size() == (1024, 768)
         desktop.pause()
         e2b_desktop.Sandbox.connect(desktop.sandbox_id)
