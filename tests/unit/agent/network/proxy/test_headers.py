@@ -10,9 +10,9 @@ from prism_agent.network.proxy.headers import (
     RefusedError,
     answer_headers,
     check_request,
-    placeholder,
     request_headers,
 )
+from prism_agent.secret_store import placeholder
 
 HOST = (b"Host", b"api.example.org")
 KEY = HeaderSecret(placeholder("evals/KEY"), "sk-12345678")
