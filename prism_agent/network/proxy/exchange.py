@@ -251,7 +251,8 @@ class Exchange:
             if not isinstance(event, h11.Data | h11.EndOfMessage):
                 return  # the program waits for the answer, or has closed its connection
             try:
-                await server.send(event)
+                # Without trailers: they could have the headers that `request_headers` removes.
+                await server.send(event if isinstance(event, h11.Data) else h11.EndOfMessage())
             except OSError:
                 return  # the host reads no further, but it may still answer
             if isinstance(event, h11.EndOfMessage):

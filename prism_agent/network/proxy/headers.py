@@ -127,6 +127,9 @@ def request_headers(
     for name, value in headers:
         if name.lower() in removed:
             continue
+        # Servers with CGI or WSGI read X_Api_Key as X-Api-Key.
+        if added and b"_" in name and name.lower().replace(b"_", b"-") in _CREDENTIALS | removed:
+            continue
         if name.lower() in _CREDENTIALS:
             if name.lower() in credentials:
                 raise RefusedError(400, f"the request has the header {name.decode()} twice")

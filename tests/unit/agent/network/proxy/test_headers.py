@@ -66,7 +66,9 @@ def test_the_placeholder_of_another_secret_is_not_replaced() -> None:
 
 
 def test_a_secret_with_a_header_keeps_other_credentials_from_its_host() -> None:
-    assert b"X-Api-Key" not in sent([(b"X-Api-Key", b"sk-of-an-attacker")], TOKEN)
+    # For servers with CGI or WSGI, the two names are the same.
+    for name in (b"X-Api-Key", b"X_Api_Key"):
+        assert name not in sent([(name, b"sk-of-an-attacker")], TOKEN)
     ours = sent([(b"X-Api-Key", KEY.placeholder.encode())], TOKEN, KEY)
     assert ours[b"X-Api-Key"] == b"sk-12345678"
 

@@ -160,6 +160,19 @@ async def test_refused_request_does_not_leave_nor_one_that_is_hidden_in_it(world
     assert world.received == world.dialled == []
 
 
+async def test_no_credential_of_a_program_reaches_the_host_as_a_trailer(world: World) -> None:
+    async def echo_body(reader: Reader, writer: Writer) -> None:
+        await read_head(reader)
+        writer.write(answer(await reader.readuntil(b"\r\n\r\n")))
+
+    world.handle = echo_body
+    reader, writer = await world.connect()
+    writer.write(request(extra="Transfer-Encoding: chunked\r\n", method="POST"))
+    writer.write(b"0\r\nX-Api-Key: sk-of-an-attacker\r\n\r\n")
+    assert (await read_answer(reader))[1] == b"0\r\n\r\n"
+    writer.close()
+
+
 async def test_only_the_named_hosts_have_a_certificate(world: World) -> None:
     for name in (None, "unknown.example.org", "127.0.0.1"):
         with pytest.raises((ssl.SSLError, ConnectionError)):
