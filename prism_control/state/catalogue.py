@@ -122,8 +122,10 @@ class Catalogue:
 
     def is_withdrawn(self, owner: str, digest: str) -> bool:
         """Return whether an owner could know a digest only as a shared image that was removed."""
-        having = [it for key in (owner, SHARED) for it in self.of_owner(key) if it.id == digest]
-        return bool(having) and not any(row.is_named or row.owner == owner for row in having)
+        shared = [it for it in self.of_owner(SHARED) if it.id == digest]
+        if not shared or any(row.is_named for row in shared):
+            return False
+        return not any(row.id == digest for row in self.of_owner(owner))
 
     def _is_mounted_by(self, owner: str, row: SavedRow) -> bool:
         return any(row.reference in each.mounted for each in self.of_owner(owner))

@@ -86,6 +86,8 @@ async def check_files(cluster: Cluster, image: str) -> AsyncSandbox:
 
 async def check_directories_above(prism: AsyncPrism) -> None:
     """They keep their names, and are otherwise like all directories."""
+    with pytest.raises(PrismError, match="at most 32 names"):
+        await prism.create(BASE, mounts=[f"{DATA}:{'/a' * 33}"])
     mounts = [f"{DATA}:/a/b/c:subpath=set", f"{DATA}:/x/file:subpath=set/a"]
     async with prism.create(BASE, mounts=mounts) as sandbox:
         # Hard links work only inside one mount, like rename(2).
@@ -252,6 +254,20 @@ async def test_no_digest_finds_a_shared_image_that_was_removed(tmp_path: Path) -
         cluster.run(f"image rm {DATA} --shared")
         with pytest.raises(PrismError, match="sha256:"):
             await cluster.prism.create(mounts=by_digest)
+
+
+async def test_no_digest_starts_a_shared_image_that_was_removed(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        name = "127.0.0.1:9/shared:1"
+        import_layout(cluster, busybox_image(tmp_path / "shared"), f"{name} --shared")
+        (image,) = await cluster.prism.images.list()
+        await (await cluster.prism.create(image.digest)).delete()
+        sandbox = await cluster.prism.create(name)  # so its node keeps it
+        cluster.run(f"image rm {name} --shared")
+        with pytest.raises(PrismError, match="sha256:"):
+            await cluster.prism.create(image.digest)
+        (fork,) = await sandbox.fork(1)
+        assert await output(fork, "echo runs") == "runs"
 
 
 async def test_a_drain_moves_a_stopped_sandbox_which_then_fetches_its_mounts(

@@ -38,6 +38,8 @@ _DEVICE_KINDS_MAX: Final = 16
 
 #: Longer than any path in practice. The paths are a part of the replicated state.
 _PATH_LENGTH_MAX: Final = 1024
+#: Each directory above a mounted image is a mount, and the kernel needs quadratic time for them.
+_MOUNT_DEPTH_MAX: Final = 32
 #: Directories whose file systems belong to the kernel.
 _KERNEL_DIRECTORIES: Final = ("/dev", "/proc", "/sys")
 
@@ -268,6 +270,8 @@ def _parse_image_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> tuple[Ima
             len(it) > _PATH_LENGTH_MAX or not it.isprintable() for it in (each.subpath, each.digest)
         ):
             problem = f"use at most {_PATH_LENGTH_MAX} printable characters for subpath and digest"
+        elif path.count("/") > _MOUNT_DEPTH_MAX:
+            problem = f"use a path of at most {_MOUNT_DEPTH_MAX} names"
         elif len(found) == limits.IMAGE_MOUNTS_MAX:
             problem = f"mount at most {limits.IMAGE_MOUNTS_MAX} images and snapshots"
         if problem:
