@@ -72,6 +72,8 @@ class _ActiveNetwork:
     port_reserve: int = 0
     #: Whether `policy` is certainly the one in force. An earlier agent may have failed to apply it.
     is_applied: bool = False
+    #: Counts how often its rules were replaced. Lookups under earlier rules open no addresses.
+    generation: int = 0
     #: Name of the sandbox's cgroup; empty: the sandbox has not started yet, or has none.
     cgroup: str = ""
     #: Held while the relay is started or ended.
@@ -279,13 +281,15 @@ class NetworkManager:
 
     async def _start_dns(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         """Start the DNS server inside a sandbox's network namespace. It also logs refused names."""
-        wanted = network.policy or Policy()
+        wanted, generation = network.policy or Policy(), network.generation
 
         async def open_firewall(groups: list[int], addresses: list[Address]) -> None:
             text = policy.open_rules(groups, addresses)
             # The kernel applies one change at a time anyway. The lock limits the DNS servers of all
             # sandboxes to one thread.
             async with self._firewall_lock:
+                if network.generation != generation:
+                    raise OSError(0, "the rules have changed")
                 await self._run_inside(sandbox_id, partial(tools.nft, text))
 
         descriptor = self._open_namespace(sandbox_id)
@@ -374,6 +378,8 @@ class NetworkManager:
         """Replace the rules, the relay and the DNS server of a sandbox. Its lock must be held."""
         # The relay lets connections go on that the old rules have allowed.
         await asyncio.to_thread(relay_process.end, self._journal.directory(sandbox_id))
+        async with self._firewall_lock:  # a lookup may be opening an address
+            network.generation += 1
         await self._connect(sandbox_id, network)
         # The new rules do not contain the addresses that were open for names.
         self.dns_servers.remove(sandbox_id)

@@ -120,6 +120,9 @@ def address_option(address: Address, ports: Ports = (), transport: str = "") -> 
     """Return the option that allows exactly one address; empty if none can."""
     if any(address in each for each in (UNREACHABLE if address.version == 4 else UNREACHABLE6)):
         return ""
+    # These are the metadata services of clouds. Their credentials must not be one click away.
+    if ip_network(address) in (*RESERVED, *RESERVED6):
+        return ""
     return _option(str(address), False, ports, transport)
 
 
@@ -160,7 +163,9 @@ class Reasons:
         if verdict is Verdict.OWN_ADDRESS:
             name, connection.detail = "", "this is an address of the node"
         elif any(rule.is_proxied for rule in for_name):
-            name, connection.detail = "", "only the node's proxy may connect to this name"
+            # No option: with a rule for the address, code could send its own key to the host.
+            connection.detail = "only the node's proxy may connect to this name"
+            return
         elif allowing:
             name, connection.detail = "", "the program must look up the name again"
         if connection.port == 0 and connection.protocol in _TRANSPORTS:

@@ -1,6 +1,7 @@
 """`sandbox allow` in a real cluster: a first network, and more rules while connections are open."""
 
 import asyncio
+import os
 import shlex
 
 import pytest
@@ -10,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2_grpc
 from prism_client import AsyncSandbox
 from prism_contract.errors import WrongStateError
 from prism_contract.rpc.channels import open_channel
-from tests.integration.agent.conftest import why_no_gvisor
+from tests.integration.agent.conftest import usable, why_no_gvisor
 from tests.integration.downloads.conftest import HOST, OTHER, World, run
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -120,3 +121,15 @@ async def test_gvisor_needs_a_stop_or_a_private_network_for_the_first_rule(world
     await member.allow(HOST)
     assert (await reaches(member, HOST), await reaches(member, OTHER)) == (True, False)
     await member.delete()
+
+
+@pytest.mark.skipif(not os.environ.get("PRISM_TEST_VM"), reason="run `make vm`")
+async def test_a_running_virtual_machine_gets_more_rules(world: World) -> None:
+    usable("vm")
+    await world.add_node("vm", "vm")
+    sandbox = await world.create("direct", "vm", allow_dns=[f"{HOST}:80"])
+    await sandbox.exec(["python3", "-c", HOLDER], check=True)
+    assert not await reaches(sandbox, OTHER)
+    await sandbox.allow(OTHER)
+    assert (await reaches(sandbox, OTHER), await held(sandbox)) == (True, "open")
+    await sandbox.delete()

@@ -258,6 +258,34 @@ async def test_added_rules_keep_flows_and_resolved_addresses_also_after_a_restar
     assert internet.relays() == relays
 
 
+#: Holds a change of rules after the firewall has the new ones, while a FIFO is open.
+HOLD_CHANGE = """
+import os
+from prism_agent.network import relay_process
+def start_and_wait(*arguments, start=relay_process.start):
+    start(*arguments)
+    if os.path.exists({0!r}):
+        open({0!r}).read()
+relay_process.start = start_and_wait
+"""
+
+
+async def test_a_lookup_of_a_removed_name_opens_nothing_in_the_new_rules(
+    control_plane: FakeControlPlane, internet_agent: InternetAgent, tmp_path: Path
+) -> None:
+    agent, fifo = internet_agent, tmp_path / "fifo"
+    agent.program = HOLD_CHANGE.format(str(fifo)) + agent.program
+    await agent.kill()
+    await agent.start()
+    await control_plane.create("sb-1", spec=egress(names=GOOD))
+    os.mkfifo(fifo)
+    control_plane.assign("sb-1", spec=egress(names=[pb.EgressName(name="other.example.net")]))
+    with await asyncio.to_thread(fifo.open, "w"):
+        await net.probe(agent, "sb-1", "tcp/good.example.org/80")
+    await expect_soon(agent, "sb-1", {"tcp/other.example.net/80": HOST})
+    await expect(agent, "sb-1", {f"tcp/{PUBLIC}/80": "refused"})
+
+
 def _cgroup(pid: int) -> str:
     return Path(f"/proc/{pid}/cgroup").read_text()
 
