@@ -12,7 +12,7 @@ import grpc.aio
 from google.protobuf import empty_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.api.ports import Beside, PortService
+from prism_agent.api.ports import BackgroundTask, PortService
 from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.sandboxes.execs import streams
@@ -154,7 +154,7 @@ class AgentService(PortService):
         if (history := self._sandboxes.histories.find(start.sandbox)) is not None:
             if not start.helper:
                 known = start.known_recoveries if start.HasField("known_recoveries") else None
-                history.tell_recovery(start.request_id, known)
+                history.raise_if_recovered(start.request_id, known)
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
         exec_ = await execs.start(start)
@@ -178,7 +178,7 @@ class AgentService(PortService):
             )
         execs = self._sandboxes.execs(start.sandbox, running=False)
         if start.is_repeated and (history := self._sandboxes.histories.find(start.sandbox)):
-            history.tell_recovery()
+            history.raise_if_recovered()
         exec_ = execs.get(start.exec_id)
         yield _started(exec_)
         if start.input_only:
@@ -322,7 +322,7 @@ async def _stream(
         if failure is not None:
             raise failure
 
-    async with Beside(handle_requests()):
+    async with BackgroundTask(handle_requests()):
         reads = (lambda: is_reading) if start.skip_unread_output else None
         async for response in streams.follow(execs, exec_, after_sequence, check, is_reading=reads):
             yield response

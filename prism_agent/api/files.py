@@ -13,7 +13,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.guest.files.base import Files, NewFile
 from prism_agent.guest.files.checks import check_attributes, split_path
-from prism_agent.guest.ports.node_share import DirectoryCounts
+from prism_agent.guest.ports.open_limits import DirectoryCounts
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError

@@ -42,7 +42,7 @@ _CHECK_BYTES: Final = 64 * MIB
 _CHANGES_MAX, _COMMIT_BYTES_MAX = 1000, 512 * KIB
 
 
-class Objects(Protocol):
+class ObjectFetcher(Protocol):
     """Gets images and snapshots from other nodes."""
 
     async def pull(self, reference: str, on_progress: OnProgress) -> Image:
@@ -67,7 +67,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         store: ImageStore,
         node: tuple[str, str],
         committer: Committer,
-        objects: Objects | None = None,
+        objects: ObjectFetcher | None = None,
     ) -> None:
         self._store = store
         self._node_id, self._node_name = node

@@ -20,7 +20,7 @@ _ASK_S: Final = 2.0
 _PEERS_MAX: Final = 10_000
 
 #: Returns whether the cluster admits a certificate; None: the leader does not answer.
-Ask: TypeAlias = Callable[[agent_pb2.CheckPeerRequest], Awaitable[bool | None]]
+AskLeader: TypeAlias = Callable[[agent_pb2.CheckPeerRequest], Awaitable[bool | None]]
 
 
 @dataclass(slots=True)
@@ -41,7 +41,7 @@ class PeerCheck:
         clock: Returns the monotonic time in seconds.
     """
 
-    def __init__(self, ask: Ask, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, ask: AskLeader, clock: Callable[[], float] = time.monotonic) -> None:
         self._ask = ask
         self._clock = clock
         #: The most recently used last.
@@ -72,7 +72,7 @@ class PeerCheck:
 
 
 async def ask_leader(leader: Callable[[], str], request: agent_pb2.CheckPeerRequest) -> bool | None:
-    """Do what `Ask` describes. `leader` returns an address; empty: there is no session."""
+    """Do what `AskLeader` describes. `leader` returns an address; empty: there is no session."""
     if not (address := leader()):
         return None
     try:

@@ -63,7 +63,7 @@ class PortService(ArchiveService):
             response = sandbox_pb2.ForwardPortResponse()
             response.connected.SetInParent()
             yield response
-            async with Beside(_send(forward, request_iterator)):
+            async with BackgroundTask(_send(forward, request_iterator)):
                 async for data in forward.receive():
                     yield sandbox_pb2.ForwardPortResponse(data=data)
                 response = sandbox_pb2.ForwardPortResponse()
@@ -72,7 +72,7 @@ class PortService(ArchiveService):
                 await forward.wait_sent()
 
 
-class Beside:
+class BackgroundTask:
     """Runs a coroutine in a task of its own, and cancels it at the end of the block."""
 
     def __init__(self, work: Coroutine[None, None, None]) -> None:

@@ -14,7 +14,7 @@ from prism.snapshot.v1 import files_pb2 as pb
 from prism.snapshot.v1 import files_pb2_grpc
 
 from prism_agent import limits
-from prism_agent.api.views import Reading, State, Views
+from prism_agent.api.views import FileState, ViewReader, Views
 from prism_agent.data.snapshots.snapshot import SnapshotDiskFullError
 from prism_agent.data.views.archives import write_archive
 from prism_agent.data.views.diff import Comparison, Difference, walk
@@ -107,7 +107,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
                 old = since or await reading.start_of(new, record)
             else:
                 new = await reading.snapshot(request.snapshot)
-                old = since or State(new.image, (), new.spec)
+                old = since or FileState(new.image, (), new.spec)
             await reading.send(compare(), context.write)
 
     async def ReadSnapshotFile(  # type: ignore[override]  # uses context.write and yields nothing
@@ -178,7 +178,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
     @contextlib.asynccontextmanager
     async def _opened(
         self, reference: str, path: bytes
-    ) -> AsyncIterator[tuple[Reading, View, bytes]]:
+    ) -> AsyncIterator[tuple[ViewReader, View, bytes]]:
         """Return the files of a snapshot, and the absolute form of a path."""
         async with self._reading("", reference, _checked(path)) as reading:
             state = await reading.snapshot(reference)
@@ -187,7 +187,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
     @contextlib.asynccontextmanager
     async def _reading(
         self, sandbox_id: str, reference: str, path: bytes
-    ) -> AsyncIterator[Reading]:
+    ) -> AsyncIterator[ViewReader]:
         """Do what `Views.reading` does, with errors for the client who has asked for a path."""
         try:
             async with self._views.reading(sandbox_id, reference) as reading:
@@ -211,7 +211,7 @@ def _checked(path: bytes) -> bytes:
     return path
 
 
-def _absolute(state: State, path: bytes) -> bytes:
+def _absolute(state: FileState, path: bytes) -> bytes:
     whole = os.path.join(b"/", os.fsencode(state.image.config.working_directory), path)
     return b"/" + b"/".join(name for name in whole.split(b"/") if name not in (b"", b"."))
 

@@ -59,7 +59,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         """Store the heads of some histories as objects."""
         histories, response = self._histories, steps_pb2.SaveHistoriesResponse()
         recorders = [*filter(None, map(histories.find, request.names))]
-        histories.set_rooms(
+        histories.set_quota_left(
             {it.handle.record.wanted.project for it in recorders}, request.room_bytes
         )
         versions, failures = list[Snapshot](), dict[str, str]()
@@ -141,7 +141,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 f"sandbox {request.sandbox_id} is not on this node", field="sandbox"
             )
         if request.tells_recovery:
-            recorder.tell_recovery()
+            recorder.raise_if_recovered()
         recorder.handle.execs.listed(with_helpers=False)  # see `Recorder.adopt`
         await self._histories.flush(recorder)
         return steps_pb2.FlushHistoryResponse(problem=recorder.problem, gap=recorder.gap)

@@ -56,7 +56,7 @@ _Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
-class State:
+class FileState:
     """The files of a sandbox at one moment. Its image and its layers are held.
 
     Attributes:
@@ -96,16 +96,16 @@ class Views:
         self._calls = SharedSlots(_CALLS_MAX)
 
     @contextlib.asynccontextmanager
-    async def reading(self, sandbox_id: str, reference: str) -> AsyncIterator["Reading"]:
+    async def reading(self, sandbox_id: str, reference: str) -> AsyncIterator["ViewReader"]:
         """Wait for the turn of a call about a sandbox, or else about a snapshot."""
         owner = split_owner(reference)[0].partition(".")[0]  # the name of its project
         if (sandbox := self.sandboxes.reconciler.sandboxes.get(sandbox_id)) is not None:
             owner = sandbox.wanted.project
         async with self._calls.turn(owner), contextlib.AsyncExitStack() as held:
-            yield Reading(self, owner, held)
+            yield ViewReader(self, owner, held)
 
 
-class Reading:
+class ViewReader:
     """What one call has open. Its coroutines raise a PrismError or an OSError."""
 
     def __init__(self, views: Views, owner: str, held: contextlib.AsyncExitStack) -> None:
@@ -115,7 +115,7 @@ class Reading:
         self._files, self._stop = ImageFiles(), threading.Event()
         held.push_async_callback(asyncio.to_thread, self._files.close)
 
-    async def snapshot(self, reference: str) -> State:
+    async def snapshot(self, reference: str) -> FileState:
         """Return the files of a snapshot. Get them if they are on another node."""
         reference, _, step = reference.partition(STEP_SEPARATOR)
         views, name = self._views, key_of(reference)
@@ -134,11 +134,11 @@ class Reading:
         state = self._keep(image, snapshot.blobs, snapshot.spec)
         if step:
             files = await views.snapshots.files_of_step(snapshot, int(step), self._hold)
-            return State(image, files.blobs, state.spec)
+            return FileState(image, files.blobs, state.spec)
         await views.snapshots.load_rest(snapshot)
         return state
 
-    async def sandbox(self, sandbox_id: str) -> tuple[State, Record]:
+    async def sandbox(self, sandbox_id: str) -> tuple[FileState, Record]:
         """Return the files that a sandbox has now, and its record at that moment."""
         views = self._views
         async with hold_files(views.sandboxes, views.snapshots, sandbox_id) as (record, disk):
@@ -151,10 +151,10 @@ class Reading:
             blobs = [blob_id for blob_id, _ in saved.layers]
             return self._keep(image, blobs, record.wanted.spec), copy.copy(record)
 
-    async def start_of(self, state: State, record: Record) -> State:
+    async def start_of(self, state: FileState, record: Record) -> FileState:
         """Return the files with which a sandbox has begun. The arguments are from `sandbox`."""
         if not record.began_with_disk:
-            return State(state.image, record.layers, state.spec)
+            return FileState(state.image, record.layers, state.spec)
         reference = record.wanted.pin or state.spec.image
         snapshot = self._views.snapshots.find(key_of(reference))
         if snapshot is None or snapshot.has_disk:
@@ -166,12 +166,12 @@ class Reading:
             )
         return await self.snapshot(reference)
 
-    def _keep(self, image: Image, blobs: Sequence[str], spec: bytes) -> State:
+    def _keep(self, image: Image, blobs: Sequence[str], spec: bytes) -> FileState:
         for blob_id in blobs:
             self._hold(blob_id)
         if image.digest:
             self._held.enter_context(self._views.store.keep(image))
-        return State(image, blobs, parse_spec(spec))
+        return FileState(image, blobs, parse_spec(spec))
 
     async def run(self, work: Callable[[], _Result]) -> _Result:
         """Run a function that uses views. If this is cancelled, the function ends first."""
@@ -192,14 +192,14 @@ class Reading:
 
     # ── in `run` or `send` ──
 
-    def view(self, state: State) -> View:
+    def view(self, state: FileState) -> View:
         """Return all files of a state."""
         own = [each for each in state.spec.mounts if not (each.file or each.image)]
         places = self._real_paths(state, (each.path for each in own))
         keys = [(join(MOUNTS, own_directory(each.path).encode()), each.no_copy) for each in own]
         return self._view(state, Layout(_DEFAULTS, dict(zip(places, keys, strict=True))))
 
-    def compare(self, old: State, new: State) -> Comparison:
+    def compare(self, old: FileState, new: FileState) -> Comparison:
         """Return what compares two states."""
         ignored, prepared = {*_OF_PRISM}, set[bytes]()
         for state in (old, new):
@@ -210,12 +210,12 @@ class Reading:
             prepared.update(self._real_paths(state, made))
         return Comparison(self.view(old), self.view(new), ignored, prepared)
 
-    def _real_paths(self, state: State, paths: Iterable[str]) -> list[bytes]:
+    def _real_paths(self, state: FileState, paths: Iterable[str]) -> list[bytes]:
         """Resolve paths in the image alone, whose links the sandbox cannot change."""
-        image = self._view(State(state.image, (), state.spec), Layout(_DEFAULTS))
+        image = self._view(FileState(state.image, (), state.spec), Layout(_DEFAULTS))
         return [image.real_path(os.fsencode(each)) for each in paths]
 
-    def _view(self, state: State, where: Layout) -> View:
+    def _view(self, state: FileState, where: Layout) -> View:
         tree, read = self._layers.tree(state.blobs), partial(self._layers.read, state.blobs)
         return View(self._files, state.image, tree, read, where, self._check_stop)
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from prism.agent.v1 import agent_pb2
 
-from prism_agent.storage.usage_ledger import Sums, UsageLedger
+from prism_agent.storage.usage_ledger import UsageLedger, UsageTotals
 from prism_contract import limits
 
 #: Registrations up to this size are one message. The limit of a gRPC message is 4 MiB.
@@ -117,7 +117,7 @@ class ReportedUsage:
         return agent_pb2.NodeUsage(ledger_id=self._ledger.id, totals=changed) if changed else None
 
 
-def _total(project: str, sums: Sums) -> agent_pb2.UsageTotal:
+def _total(project: str, sums: UsageTotals) -> agent_pb2.UsageTotal:
     return agent_pb2.UsageTotal(
         project=project,
         starts=sums.starts,

@@ -18,13 +18,13 @@ _RESET: Final = struct.pack("ii", 1, 0)
 _LAST_DATA_S: Final = 3600.0
 
 
-class Side(asyncio.Protocol):
+class Endpoint(asyncio.Protocol):
     """One of two connections between which data are copied. It keeps what comes before that."""
 
     def __init__(self, *, is_server: bool = False) -> None:
         self._is_server = is_server
         self.transport: asyncio.Transport = None  # type: ignore[assignment]
-        self._other: Side | None = None
+        self._other: Endpoint | None = None
         self._early = bytearray()
         self._has_ended = self._has_data = False
         #: Set when data or the end has arrived.
@@ -65,7 +65,7 @@ class Side(asyncio.Protocol):
 
         If this is cancelled, both sides see that the connection was interrupted.
         """
-        other = Side(is_server=True)
+        other = Endpoint(is_server=True)
         try:
             await asyncio.get_running_loop().create_connection(lambda: other, sock=_take(server))
             self._other, other._other = other, self

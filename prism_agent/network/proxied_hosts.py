@@ -22,9 +22,9 @@ from prism_agent.linux.network_namespace import open_socket
 from prism_agent.network.dns_server import DnsServers
 from prism_agent.network.namespace import ADDRESS, ADDRESS6, has_ipv6
 from prism_agent.network.policy import DOWNLOAD_MARK, PROXY_ADDRESS, PROXY_MARK, PROXY_PORTS, Policy
-from prism_agent.network.proxy.channel import Note
+from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
-from prism_agent.network.proxy.manager import SecretProxy, Served
+from prism_agent.network.proxy.manager import ProxiedSandbox, SecretProxy
 from prism_contract.downloads import Mode
 from prism_contract.egress import Address
 from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
@@ -159,7 +159,9 @@ class ProxiedHosts:
                 self.store.add(sandbox_id, spec)
             undo.pop_all()
         dial = partial(self._dial, sandbox_id, frozenset(hosts))
-        served = Served(project, _memory_bytes(spec), listener, certificate, hosts, dial, downloads)
+        served = ProxiedSandbox(
+            project, _memory_bytes(spec), listener, certificate, hosts, dial, downloads
+        )
         self._proxy.add(sandbox_id, served)
 
     def resize(self, sandbox_id: str, spec: sandbox_pb2.SandboxSpec) -> None:

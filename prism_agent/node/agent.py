@@ -20,7 +20,7 @@ from prism_agent.api.copies import ImageTransferService
 from prism_agent.api.downloads import DownloadService
 from prism_agent.api.execs import AgentService
 from prism_agent.api.health import Health
-from prism_agent.api.images import ImageService, Objects
+from prism_agent.api.images import ImageService, ObjectFetcher
 from prism_agent.api.moves import MoveService
 from prism_agent.api.node import NodeService, VolumeService
 from prism_agent.api.object_store import ObjectStoreService
@@ -345,7 +345,7 @@ class Agent:
         store: ImageStore,
         snapshots: SnapshotStore,
         sandboxes: SandboxManager,
-        objects: Objects,
+        objects: ObjectFetcher,
     ) -> ImageService:
         return ImageService(
             store,

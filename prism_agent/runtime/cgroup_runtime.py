@@ -34,8 +34,8 @@ from prism_agent.runtime.layout import (
     tree_settings,
 )
 from prism_agent.runtime.limits import limits_with_defaults
-from prism_agent.runtime.process_guest import Place
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.process_guest import SandboxLocation
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal
@@ -184,7 +184,7 @@ class CgroupRuntime(Runtime):
             yield f"network={descriptors.add(os.open(path, os.O_RDONLY | os.O_CLOEXEC))}"
         if self._cgroups is not None:
             yield from (
-                f"cgroup={path}" for path in self._cgroups.procs_files(Traces(record).cgroup)
+                f"cgroup={path}" for path in self._cgroups.procs_files(RuntimeState(record).cgroup)
             )
 
     def _tag(self, record: Record) -> str:
@@ -210,19 +210,28 @@ class CgroupRuntime(Runtime):
 
     def limit_cpu(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Apply the CPU limit to the sandbox's cgroup, and reserve its CPU time."""
-        if self._cgroups is not None and Traces(record).cgroup:
+        if self._cgroups is not None and RuntimeState(record).cgroup:
             self._cgroups.limit_cpu(
-                Traces(record).cgroup, limits_with_defaults(spec).cpu_millicores
+                RuntimeState(record).cgroup, limits_with_defaults(spec).cpu_millicores
             )
             if reserved := spec.limits.reserved_cpu_millicores:
                 share = reserved / (1000 * len(os.sched_getaffinity(0)))
-                self._cgroups.reserve_cpu(Traces(record).cgroup, min(share, 1.0))
+                self._cgroups.reserve_cpu(RuntimeState(record).cgroup, min(share, 1.0))
 
-    def _place(self, record: Record) -> Place:
+    def _place(self, record: Record) -> SandboxLocation:
         """Return where a running sandbox is on the node."""
-        traces, disk = Traces(record), self._journal.directory(record.sandbox_id) / DISK
-        cgroups = self._cgroups if traces.cgroup else None
-        return Place(traces.uid, disk, cgroups, traces.cgroup, partial(self.final_usage, record))
+        runtime_state, disk = (
+            RuntimeState(record),
+            self._journal.directory(record.sandbox_id) / DISK,
+        )
+        cgroups = self._cgroups if runtime_state.cgroup else None
+        return SandboxLocation(
+            runtime_state.uid,
+            disk,
+            cgroups,
+            runtime_state.cgroup,
+            partial(self.final_usage, record),
+        )
 
     async def prepare_delete(self, record: Record) -> None:
         """Keep the sandbox's disk mounted until `delete`.
@@ -254,15 +263,15 @@ class CgroupRuntime(Runtime):
 
     def _kill(self, record: Record, *, remove: bool) -> None:
         """Kill all processes of a sandbox; with `remove`, also remove its cgroup."""
-        if self._cgroups is None or not Traces(record).cgroup:
+        if self._cgroups is None or not RuntimeState(record).cgroup:
             self._kill_without_cgroup(record)
         elif remove:
-            self._cgroups.remove(Traces(record).cgroup)
+            self._cgroups.remove(RuntimeState(record).cgroup)
         else:
-            self._cgroups.kill(Traces(record).cgroup)
-        traces = Traces(record)
-        self._ids.release(traces.uid)
-        traces.uid = traces.pid = 0
+            self._cgroups.kill(RuntimeState(record).cgroup)
+        runtime_state = RuntimeState(record)
+        self._ids.release(runtime_state.uid)
+        runtime_state.uid = runtime_state.pid = 0
 
     @abstractmethod
     def _kill_without_cgroup(self, record: Record) -> None:
@@ -287,7 +296,7 @@ class CgroupRuntime(Runtime):
         # disk is shut down first, while the programs are frozen and cannot notice that.
         if self._cgroups is not None and record.sandbox_id in self._held_disks:
             with contextlib.suppress(OSError):  # then it only takes longer
-                self._cgroups.freeze(Traces(record).cgroup or record.sandbox_id)
+                self._cgroups.freeze(RuntimeState(record).cgroup or record.sandbox_id)
                 discard(self._held_disks.pop(record.sandbox_id))
         self._kill(record, remove=False)
         self._release_disk(record)
@@ -301,7 +310,7 @@ class CgroupRuntime(Runtime):
         self._kill(record, remove=True)
         self._release_disk(record)
         self._remove_files(record)
-        Traces(record).cgroup = ""
+        RuntimeState(record).cgroup = ""
 
     async def close(self) -> None:
         """Reap ended processes, and give up the user ids if no sandbox is left."""

@@ -9,14 +9,14 @@ from prism_agent.linux.process import Process
 from prism_agent.network.egress import NetworkManager
 from prism_agent.runtime.base import Runtime, SandboxDisks
 from prism_agent.runtime.guest import Guest
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.wrapper import RuntimeWrapper
 from prism_agent.storage.record import Record
 from prism_daemon_base.capabilities import Capability
 
 
 def _first_process(record: Record) -> AbstractContextManager[Process | None]:
-    process = Traces(record).find_process()
+    process = RuntimeState(record).find_process()
     return nullcontext() if process is None else closing(process)
 
 
@@ -41,7 +41,7 @@ class NetworkedRuntime(RuntimeWrapper):
         """Create the sandbox's network, then start the sandbox."""
         await self._networks.create(record, spec)
         guest = await self._inner.start(record, spec, disks, devices)
-        await self._networks.limit(record, Traces(record).cgroup)
+        await self._networks.limit(record, RuntimeState(record).cgroup)
         return guest
 
     async def adopt(self, record: Record) -> Guest | None:
@@ -50,14 +50,14 @@ class NetworkedRuntime(RuntimeWrapper):
         if guest is not None and record.device:
             spec = sandbox_pb2.SandboxSpec.FromString(record.wanted.spec)
             with _first_process(record) as process:
-                await self._networks.adopt(record, spec, Traces(record).cgroup, process)
+                await self._networks.adopt(record, spec, RuntimeState(record).cgroup, process)
         return guest
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Apply new network rules and limits. The rules come first, since a limit can fail."""
         with _first_process(record) as process:
             shared = process if Capability.LIVE_NETWORK in self.capabilities else None
-            await self._networks.update(record, spec, Traces(record).cgroup, shared)
+            await self._networks.update(record, spec, RuntimeState(record).cgroup, shared)
         await self._inner.resize(record, spec)
 
     async def kill(self, record: Record) -> None:

@@ -29,7 +29,7 @@ from prism_contract.errors import NotServedError, SandboxGoneError
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class SandboxLocation:
     """Where a sandbox is on the node.
 
     Attributes:
@@ -58,7 +58,11 @@ class ProcessGuest:
     """
 
     def __init__(
-        self, place: Place, execs: ExecChannel, process: Process, file_server: Process | None = None
+        self,
+        place: SandboxLocation,
+        execs: ExecChannel,
+        process: Process,
+        file_server: Process | None = None,
     ) -> None:
         self.execs = execs
         self._place = place

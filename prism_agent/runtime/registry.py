@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class RuntimeDependencies:
     """What runtimes are made of.
 
     Attributes:
@@ -51,23 +51,30 @@ class Parts:
     runtimes: dict[str, Runtime]
 
 
-def _namespaces(parts: Parts) -> Runtime:
+def _namespaces(dependencies: RuntimeDependencies) -> Runtime:
     kind = NamespaceRuntime if user_namespace.has_root() else RootlessRuntime
-    return NetworkedRuntime(kind(parts.data, parts.journal, parts.cgroups), parts.networks)
+    return NetworkedRuntime(
+        kind(dependencies.data, dependencies.journal, dependencies.cgroups), dependencies.networks
+    )
 
 
-def _gvisor(parts: Parts) -> Runtime:
-    return NetworkedRuntime(GvisorRuntime(parts.data, parts.journal, parts.cgroups), parts.networks)
+def _gvisor(dependencies: RuntimeDependencies) -> Runtime:
+    return NetworkedRuntime(
+        GvisorRuntime(dependencies.data, dependencies.journal, dependencies.cgroups),
+        dependencies.networks,
+    )
 
 
-def _vm(parts: Parts) -> Runtime:
-    runtime = VmRuntime(parts.data, parts.journal, parts.cgroups, parts.vm)
-    return NetworkedRuntime(runtime, parts.networks)
+def _vm(dependencies: RuntimeDependencies) -> Runtime:
+    runtime = VmRuntime(
+        dependencies.data, dependencies.journal, dependencies.cgroups, dependencies.vm
+    )
+    return NetworkedRuntime(runtime, dependencies.networks)
 
 
 #: All runtimes, best first, each with the function that makes it. The first one has nearly all
 #: features; a sandbox can still request another one. See docs/adr/0017-gvisor.md.
-RUNTIMES: Final[dict[type[Runtime], Callable[[Parts], Runtime]]] = {
+RUNTIMES: Final[dict[type[Runtime], Callable[[RuntimeDependencies], Runtime]]] = {
     NamespaceRuntime: _namespaces,
     GvisorRuntime: _gvisor,
     VmRuntime: _vm,
@@ -138,10 +145,10 @@ def known_runtimes(
     If `networks` is None, the runtimes can remove networks but not create them.
     """
     networks = networks or NetworkManager(journal, DnsServers([]))
-    parts = Parts(data, journal, cgroups, networks, vm, {})
+    dependencies = RuntimeDependencies(data, journal, cgroups, networks, vm, {})
     for kind, create in RUNTIMES.items():
-        parts.runtimes[kind.name] = create(parts)
-    return parts.runtimes
+        dependencies.runtimes[kind.name] = create(dependencies)
+    return dependencies.runtimes
 
 
 async def probe_all(runtimes: list[Runtime], image: Image) -> list[node_pb2.RuntimeStatus]:

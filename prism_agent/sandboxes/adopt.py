@@ -17,8 +17,8 @@ from prism_agent.runtime.guest import Guest
 from prism_agent.sandboxes import usage
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle, parse_spec
+from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState, log_warning
-from prism_agent.sandboxes.supplies import Supplies
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError, SandboxGoneError
@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 class AdoptHandler:
     """Adopts the sandboxes in the journal. Runs once, before any other handler."""
 
-    def __init__(self, state: AgentState, supplies: Supplies) -> None:
+    def __init__(self, state: AgentState, dependencies: StartDependencies) -> None:
         self._state = state
-        self._supplies = supplies
+        self._dependencies = dependencies
         self._wait_s = limits.ADOPT_WAIT_S
 
     async def adopt(self) -> None:
@@ -59,7 +59,7 @@ class AdoptHandler:
     def _config_of(self, handle: SandboxHandle) -> ImageConfig:
         """Return the settings of a sandbox's image; the default if the image is damaged or gone."""
         try:
-            images, digest = self._supplies.images, handle.record.image
+            images, digest = self._dependencies.images, handle.record.image
             owner = split_owner(handle.spec.image)[0]
             image = images.load(digest, owner) if digest else images.find(handle.spec.image)
         except PrismError as error:
@@ -79,7 +79,7 @@ class AdoptHandler:
         if runtime is not None and ran and not self._may_run_elsewhere(record):
             guest = await runtime.adopt(record)
             if guest is not None:
-                devices = self._supplies.devices.edits(record.devices)
+                devices = self._dependencies.devices.edits(record.devices)
                 handle.running = RunningSandbox(guest, self._config_of(handle), devices)
         # A frozen supervisor cannot answer. `PauseHandler` connects to it after the thaw.
         if handle.running is not None and not await self._stays_frozen(

@@ -22,7 +22,7 @@ from prism_agent.sandboxes.disk_pressure import (
     reserve_bytes,
 )
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.sandboxes.monitor import end_at_once
+from prism_agent.sandboxes.monitor import kill_immediately
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.limits import MIB
 
@@ -79,7 +79,7 @@ class DiskGuard:
             f"the disk of its node ran full, and it wrote {grown_mib} MiB within seconds: "
             "delete files or sandboxes that you do not need"
         )
-        await end_at_once(handle, NODE_DISK_PRESSURE, message)
+        await kill_immediately(handle, NODE_DISK_PRESSURE, message)
 
     def _measure(
         self, guests: list[tuple[SandboxHandle, Footprint]]

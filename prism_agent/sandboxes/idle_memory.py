@@ -11,7 +11,7 @@ from typing import Final
 from prism_agent.linux import zram
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.handle import SandboxHandle
-from prism_agent.sandboxes.pressure import IdleSandboxes, SharedMemory
+from prism_agent.sandboxes.memory_pressure import IdleSandboxes, SharedMemory
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_contract.limits import MIB
 

@@ -22,12 +22,12 @@ from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.guest.files.base import FileAccess, Files
 from prism_agent.guest.ports.forward import PortForward
-from prism_agent.guest.ports.node_share import (
+from prism_agent.guest.ports.open_limits import (
     CONNECTIONS,
     FILE_CALLS,
     FILE_WATCHES,
-    Share,
-    Use,
+    OpenCount,
+    OpenLimit,
     check_room,
 )
 from prism_agent.linux.devices.pool import DevicePool
@@ -64,7 +64,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.leases import Leases
 from prism_agent.sandboxes.memory_guard import MemoryGuard
-from prism_agent.sandboxes.monitor import SandboxMonitor, end_at_once
+from prism_agent.sandboxes.monitor import SandboxMonitor, kill_immediately
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.pull import PullHandler
@@ -74,10 +74,10 @@ from prism_agent.sandboxes.resize import ResizeHandler
 from prism_agent.sandboxes.restore import RestoreHandler
 from prism_agent.sandboxes.save import SaveHandler
 from prism_agent.sandboxes.start import StartHandler
+from prism_agent.sandboxes.start_dependencies import StackLayers, StartDependencies
 from prism_agent.sandboxes.state import AgentState
 from prism_agent.sandboxes.stop import StopHandler
 from prism_agent.sandboxes.stopped_files import StoppedFiles
-from prism_agent.sandboxes.supplies import StackLayers, Supplies
 from prism_agent.secret_store import SecretStore
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
@@ -151,7 +151,7 @@ class SandboxManager:
         stack: StackLayers = (lambda _: ()) if layers is None else layers.stack
         images = images or HostImage()
         self.mounted = MountedImages(images)
-        self._supplies = supplies = Supplies(
+        self._dependencies = dependencies = StartDependencies(
             working, images, self.secrets, devices or DevicePool(), self.mounted, stack
         )
         self._state = state = AgentState(journal, known, reconciler, self.perform, self._make_execs)
@@ -159,7 +159,7 @@ class SandboxManager:
         self.ledger = state.ledger
         self.expiry = state.expiry
         self.histories = Histories(
-            state, cast("SnapshotLayers", layers), supplies.images, self.secrets
+            state, cast("SnapshotLayers", layers), dependencies.images, self.secrets
         )
         if layers is not None:
             state.on_add, state.on_forget = self.histories.add, self.histories.remove
@@ -168,14 +168,14 @@ class SandboxManager:
         self.failed_reads = FailedReads(self._reporter.report)
         self._monitor = SandboxMonitor(state)
         self._start_handler = StartHandler(
-            state, self._monitor, supplies, self.failed_reads, metrics, self.histories
+            state, self._monitor, dependencies, self.failed_reads, metrics, self.histories
         )
-        self._pull_handler = PullHandler(state, supplies)
-        self._restore_handler = RestoreHandler(state, supplies.images, self.histories)
+        self._pull_handler = PullHandler(state, dependencies)
+        self._restore_handler = RestoreHandler(state, dependencies.images, self.histories)
         self._pause_handler = PauseHandler(state, self._leases)
         self._save_handler = SaveHandler(state, self._monitor)
         self._resize_handler = ResizeHandler(state)
-        self._stopped = StoppedFiles(state, supplies)
+        self._stopped = StoppedFiles(state, dependencies)
         self._stop_handler = StopHandler(state, self._pause_handler, self._reporter, self.histories)
         self._guards = (
             (MemoryGuard(state, shared_memory, metrics), DiskGuard(state, metrics))
@@ -215,7 +215,7 @@ class SandboxManager:
 
     async def adopt(self) -> None:
         """Take over the sandboxes in the journal, and remove leftovers of unknown ones."""
-        await AdoptHandler(self._state, self._supplies).adopt()
+        await AdoptHandler(self._state, self._dependencies).adopt()
 
     async def run(self) -> None:
         """Perform actions until `close` is called. The sandboxes keep running afterwards."""
@@ -357,7 +357,7 @@ class SandboxManager:
         phases = UP | {Phase.STOPPED} if accepts_stopped else UP
         handle = self._find_for_files(sandbox_id, phases)
         if (history := self.histories.find(sandbox_id)) is not None:
-            history.tell_recovery()
+            history.raise_if_recovered()
         self._check_room(
             FILE_CALLS,
             sandbox_id,
@@ -416,12 +416,12 @@ class SandboxManager:
             raise SandboxSavedError(f"sandbox {sandbox_id} was saved a moment ago")
 
     def _check_room(
-        self, share: Share, sandbox_id: str, count: Callable[[SandboxHandle], int]
+        self, share: OpenLimit, sandbox_id: str, count: Callable[[SandboxHandle], int]
     ) -> None:
         """Raise QueueFullError if a sandbox may not open another file call, watch or connection."""
         handles, sandboxes = self._state.handles, self.reconciler.sandboxes
         uses = (
-            Use(each, sandboxes[each].wanted.project, count(handles[each]))
+            OpenCount(each, sandboxes[each].wanted.project, count(handles[each]))
             for each in handles.keys() & sandboxes.keys()
         )
         check_room(share, sandbox_id, sandboxes[sandbox_id].wanted.project, uses)
@@ -465,7 +465,7 @@ class SandboxManager:
         """
         handle = self._find(sandbox_id, _WITH_DISK)
         if (history := self.histories.find(sandbox_id)) is not None:
-            history.tell_recovery()
+            history.raise_if_recovered()
         async with handle.disk:
             handle = self._find(sandbox_id, _WITH_DISK)  # it may have changed during the wait
             path = self._state.journal.directory(sandbox_id) / DISK
@@ -581,7 +581,7 @@ class SandboxManager:
                     error = ImageForgedError(
                         split_owner(handle.spec.image)[1] if is_own else digest
                     )
-                    await end_at_once(handle, error.reason, error.message)
+                    await kill_immediately(handle, error.reason, error.message)
             await asyncio.sleep(_STARTS_LOOK_S if left else 0)
 
     def image_uses(self) -> set[tuple[str, str]]:

@@ -16,8 +16,7 @@ from prism_agent.metrics import AgentMetrics
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.idle_memory import IdleMemory
-from prism_agent.sandboxes.monitor import end_at_once
-from prism_agent.sandboxes.pressure import (
+from prism_agent.sandboxes.memory_pressure import (
     NODE_MEMORY_PRESSURE,
     PROCESS_GUARANTEED_BYTES,
     MemoryUser,
@@ -25,6 +24,7 @@ from prism_agent.sandboxes.pressure import (
     choose_victim,
     guaranteed_bytes,
 )
+from prism_agent.sandboxes.monitor import kill_immediately
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.limits import MIB
 
@@ -103,7 +103,7 @@ class MemoryGuard:
             extra={"sandbox": victim.key, "memory_mib": victim.used_bytes // MIB},
         )
         self._metrics.memory_pressure_stops.inc()
-        await end_at_once(handle, NODE_MEMORY_PRESSURE, message)
+        await kill_immediately(handle, NODE_MEMORY_PRESSURE, message)
 
     def _users(self, guests: list[tuple[SandboxHandle, Footprint]]) -> list[MemoryUser]:
         """Measure sandboxes. Blocking."""

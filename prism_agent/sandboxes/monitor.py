@@ -119,7 +119,7 @@ async def kill(runtime: Runtime, handle: SandboxHandle) -> None:
             return
 
 
-async def end_at_once(handle: SandboxHandle, reason: str, message: str) -> None:
+async def kill_immediately(handle: SandboxHandle, reason: str, message: str) -> None:
     """Kill all processes of a sandbox at once, such as when its node is short of something.
 
     `SandboxMonitor` does the rest, as after any other end; or `StopHandler`, if it waits for them.

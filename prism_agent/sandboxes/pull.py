@@ -11,8 +11,8 @@ from prism_agent.data.disks.snapshot_disk import copy_for_sandbox
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.pull import PullProgress
 from prism_agent.errors import StartError
+from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
-from prism_agent.sandboxes.supplies import Supplies
 from prism_contract.causes import DATA_UNAVAILABLE
 from prism_contract.errors import PrismError
 from prism_contract.image_names import SNAPSHOT, without_owner
@@ -32,9 +32,9 @@ _SOURCE_IS_AWAY: Final = frozenset({"SNAPSHOT_UNKNOWN", "SNAPSHOT_FAILED", DATA_
 class PullHandler:
     """Performs `PullImage` and `CancelPull` actions."""
 
-    def __init__(self, state: AgentState, supplies: Supplies) -> None:
+    def __init__(self, state: AgentState, dependencies: StartDependencies) -> None:
         self._state = state
-        self._images, self._mounted = supplies.images, supplies.mounted
+        self._images, self._mounted = dependencies.images, dependencies.mounted
         #: Pulls in progress by sandbox ID. Sandboxes with the same image share the transfer.
         self._tasks: dict[str, asyncio.Task[None]] = {}
 

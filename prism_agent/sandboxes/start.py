@@ -33,8 +33,8 @@ from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.sandboxes.monitor import SandboxMonitor, kill
+from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
-from prism_agent.sandboxes.supplies import Supplies
 from prism_agent.sandboxes.volume_writers import VolumeWriters
 from prism_agent.storage.journal import boot_id
 from prism_contract.causes import DATA_UNAVAILABLE
@@ -54,7 +54,7 @@ class StartHandler:
     Args:
         state: The sandboxes on this node.
         monitor: Watches the started sandboxes.
-        supplies: What sandboxes are started with.
+        dependencies: What sandboxes are started with.
         failed_reads: Explains starts that fail for lack of data.
         metrics: The agent's metrics.
         histories: Records the starts.
@@ -64,14 +64,14 @@ class StartHandler:
         self,
         state: AgentState,
         monitor: SandboxMonitor,
-        supplies: Supplies,
+        dependencies: StartDependencies,
         failed_reads: FailedReads,
         metrics: AgentMetrics,
         histories: Histories,
     ) -> None:
         self._histories = histories
         self._state = state
-        self._supplies = supplies
+        self._dependencies = dependencies
         self._failed_reads = failed_reads
         self._metrics = metrics
         self._monitor = monitor
@@ -121,7 +121,7 @@ class StartHandler:
         image = self._choose_image(handle, is_copy)
         if image is None:
             return False
-        mounted = self._supplies.mounted.find(handle) if record.wanted.mounted else {}
+        mounted = self._dependencies.mounted.find(handle) if record.wanted.mounted else {}
         if mounted is None:
             return False
         # Calls that read its files while it was stopped.
@@ -143,7 +143,7 @@ class StartHandler:
                 handle.execs.reload()
             with tracing.span("connect to supervisor"):
                 await handle.execs.connect(running, time.time())
-            set_up = start_command.go_on if is_resumed else start_command.start
+            set_up = start_command.resume if is_resumed else start_command.start
             is_hostile = Capability.OWN_KERNEL in runtime.capabilities
             try:
                 async with asyncio.timeout(limits.SET_UP_TIMEOUT_S if is_hostile else None):
@@ -162,12 +162,12 @@ class StartHandler:
 
     def _choose_image(self, handle: SandboxHandle, is_copy: bool) -> Image | None:
         """Return the image of a sandbox, and note it in the record; None: it must be pulled."""
-        record, reference, images = handle.record, handle.spec.image, self._supplies.images
+        record, reference, images = handle.record, handle.spec.image, self._dependencies.images
         if record.image and not is_copy:  # it has run before, and needs the same image again
             image = images.load(record.image, split_owner(reference)[0])
             if image is None:
                 raise StartError(f"image {without_owner(reference)} was removed from this node")
-            image = self._supplies.with_layers(image, record)
+            image = self._dependencies.with_layers(image, record)
         else:
             with known_as(reference):
                 image = images.find(record.wanted.pin or reference)
@@ -213,10 +213,10 @@ class StartHandler:
         mounted: Mapping[str, Image],
     ) -> RunningSandbox:
         """Let the runtime start a sandbox with its secrets and devices."""
-        record, spec, secrets = handle.record, handle.spec, self._supplies.secrets
+        record, spec, secrets = handle.record, handle.spec, self._dependencies.secrets
         await secrets.wait(spec)
         record.devices = self._choose_devices(handle)
-        devices = self._supplies.devices.edits(record.devices)
+        devices = self._dependencies.devices.edits(record.devices)
         disks = SandboxDisks(
             image, own, spec.volumes, secrets.files(spec), spec.mounts, mounted, may_resume=True
         )
@@ -259,7 +259,7 @@ class StartHandler:
 
     def _choose_runtime(self, handle: SandboxHandle) -> Runtime:
         """Return the first runtime that the sandbox may have, and that has all that it needs."""
-        working = self._supplies.runtimes
+        working = self._dependencies.runtimes
         requested = handle.record.runtime or handle.spec.runtime
         if requested and requested not in working:
             raise StartError(f"runtime {requested} does not work on this node")
@@ -276,7 +276,7 @@ class StartHandler:
             return ()
         others = (each for each in self._state.handles.values() if each is not handle)
         in_use = {name for each in others if _holds_devices(each) for name in each.record.devices}
-        return self._supplies.devices.choose(handle.spec.devices, handle.record.devices, in_use)
+        return self._dependencies.devices.choose(handle.spec.devices, handle.record.devices, in_use)
 
     async def _finish(self, handle: SandboxHandle, began_s: float) -> None:
         """Tell the reconciler that the sandbox runs, or undo the start if the write failed."""

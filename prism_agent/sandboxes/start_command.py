@@ -76,7 +76,7 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
         raise StartError(problem)
 
 
-async def go_on(handle: SandboxHandle, directory: Path) -> None:
+async def resume(handle: SandboxHandle, directory: Path) -> None:
     """Do what is left of `start` for a saved sandbox, whose command still runs."""
     await _write_certificates(handle, directory)
 

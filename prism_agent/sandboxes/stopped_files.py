@@ -20,8 +20,8 @@ from prism_agent.runtime.base import Runtime, SandboxDisks
 from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.monitor import kill
+from prism_agent.sandboxes.start_dependencies import StartDependencies
 from prism_agent.sandboxes.state import AgentState
-from prism_agent.sandboxes.supplies import Supplies
 from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, split_owner
 from prism_daemon_base.objects import is_object
@@ -41,12 +41,12 @@ class StoppedFiles:
 
     Args:
         state: The sandboxes on this node.
-        supplies: What sandboxes are started with.
+        dependencies: What sandboxes are started with.
     """
 
-    def __init__(self, state: AgentState, supplies: Supplies) -> None:
+    def __init__(self, state: AgentState, dependencies: StartDependencies) -> None:
         self._state = state
-        self._supplies = supplies
+        self._dependencies = dependencies
         self._opened: dict[str, _Opened] = {}
 
     def calls(self, sandbox_id: str) -> int:
@@ -119,7 +119,7 @@ class StoppedFiles:
         Raises:
             WrongStateError: Its files cannot be mounted.
         """
-        runtime = self._supplies.runtimes.get(handle.record.runtime)
+        runtime = self._dependencies.runtimes.get(handle.record.runtime)
         if runtime is None:
             raise WrongStateError(f"runtime {handle.record.runtime} does not work on this node")
         try:
@@ -134,7 +134,7 @@ class StoppedFiles:
             await kill(runtime, handle)
 
     async def _start(self, handle: SandboxHandle, runtime: Runtime) -> RunningSandbox:
-        record, images = handle.record, self._supplies.images
+        record, images = handle.record, self._dependencies.images
         owner = split_owner(handle.spec.image)[0]
         source = record.wanted.pin or handle.spec.image
         image = images.load(record.image, owner) if record.image else images.find(source)
@@ -142,14 +142,14 @@ class StoppedFiles:
             raise StartError("its image was removed from this node")
         spec = sandbox_pb2.SandboxSpec(image=handle.spec.image, limits=handle.spec.limits)
         own = self._state.journal.directory(record.sandbox_id) / DISK
-        image = self._supplies.with_layers(image, record)
+        image = self._dependencies.with_layers(image, record)
         if handle.spec.image.startswith(SNAPSHOT) and not own.exists():
             # An empty disk would take the place of the snapshot's files.
             raise StartError("it was stopped before it got the files of its snapshot: start it")
         if not all(map(is_object, record.wanted.mounted)):
             raise StartError("it was stopped before it got the images that it mounts: start it")
-        await self._supplies.mounted.pull(handle, lambda _: None)  # it may have moved to this node
-        if (mounted := self._supplies.mounted.find(handle)) is None:
+        await self._dependencies.mounted.pull(handle, lambda _: None)  # it may have moved here
+        if (mounted := self._dependencies.mounted.find(handle)) is None:
             raise StartError("an image that it mounts was removed from this node")
         disks = SandboxDisks(image, own, handle.spec.volumes, (), handle.spec.mounts, mounted)
         return RunningSandbox(await runtime.start(record, spec, disks, NO_EDITS), image.config)

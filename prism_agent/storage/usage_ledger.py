@@ -20,7 +20,7 @@ logger = logging.getLogger(__name__)
 FILE: Final = "usage"
 
 
-class Sums(msgspec.Struct, omit_defaults=True):
+class UsageTotals(msgspec.Struct, omit_defaults=True):
     """What the sandboxes of a project have used since the ledger has begun. No field ever falls.
 
     Seconds and MiB, also of the products: a core for a second is 1.
@@ -50,7 +50,7 @@ class Reading(msgspec.Struct, frozen=True):
     memory_limit_mib: float
 
 
-class Counted(msgspec.Struct, omit_defaults=True):
+class CountedUsage(msgspec.Struct, omit_defaults=True):
     """How much of one sandbox is in the sums.
 
     Attributes:
@@ -75,8 +75,8 @@ class _Content(msgspec.Struct):
 
     id: str
     boot_id: str
-    projects: dict[str, Sums]
-    sandboxes: dict[str, Counted]
+    projects: dict[str, UsageTotals]
+    sandboxes: dict[str, CountedUsage]
 
 
 class UsageLedger:
@@ -109,7 +109,7 @@ class UsageLedger:
         return self._content.id
 
     @property
-    def projects(self) -> dict[str, Sums]:
+    def projects(self) -> dict[str, UsageTotals]:
         """The sums by project; empty: the default project."""
         return self._content.projects
 
@@ -117,7 +117,7 @@ class UsageLedger:
         """Count the start of a sandbox, and its time from now on."""
         before = self._content.sandboxes.get(sandbox_id)
         disk_mib = 0.0 if before is None else before.disk_mib
-        self._content.sandboxes[sandbox_id] = Counted(project, _now_s(), disk_mib=disk_mib)
+        self._content.sandboxes[sandbox_id] = CountedUsage(project, _now_s(), disk_mib=disk_mib)
         self._sums(project).starts += 1
         self.has_changes = True
 
@@ -132,7 +132,7 @@ class UsageLedger:
         now_s = _now_s()
         known = self._content.sandboxes.get(sandbox_id)
         if known is None:
-            known = self._content.sandboxes[sandbox_id] = Counted(project, now_s)
+            known = self._content.sandboxes[sandbox_id] = CountedUsage(project, now_s)
         sums, elapsed_s = self._sums(known.project), max(0.0, now_s - known.at_s)
         known.at_s = now_s
         if reading is not None:
@@ -180,8 +180,8 @@ class UsageLedger:
                 self.has_changes = True
                 raise
 
-    def _sums(self, project: str) -> Sums:
-        return self._content.projects.setdefault(project, Sums())
+    def _sums(self, project: str) -> UsageTotals:
+        return self._content.projects.setdefault(project, UsageTotals())
 
 
 def _now_s() -> float:

@@ -3,7 +3,7 @@
 import pytest
 
 from prism_agent.sandboxes.disk_pressure import NODE_DISK_PRESSURE
-from prism_agent.sandboxes.pressure import NODE_MEMORY_PRESSURE
+from prism_agent.sandboxes.memory_pressure import NODE_MEMORY_PRESSURE
 from prism_contract.causes import Condition
 from prism_contract.errors import WrongStateError
 from prism_contract.rpc.status import RemoteError, to_status

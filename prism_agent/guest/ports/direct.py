@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from prism_agent.guest.ports.forward import PortForward
-from prism_agent.network.copying import Side
+from prism_agent.network.copying import Endpoint
 from prism_contract.addresses import Address
 from prism_contract.errors import PrismError, StartupError
 from prism_contract.rpc import tls
@@ -143,14 +143,14 @@ class DirectPorts:
                 await self._connect(client, permission)
             permission.connections.discard(task)
 
-    async def _connect(self, client: Side, permission: _Permission) -> None:
+    async def _connect(self, client: Endpoint, permission: _Permission) -> None:
         async with self._open_forward(permission.sandbox_id) as forward:
             with await forward.open_connection(permission.port) as program:
                 client.transport.write(prove(permission.secret))
                 await forward.copied(client.copy(program))
 
 
-async def _accept_gateway(connection: socket.socket) -> Side:
+async def _accept_gateway(connection: socket.socket) -> Endpoint:
     """Take over the connection of a gateway.
 
     Raises:
@@ -160,7 +160,7 @@ async def _accept_gateway(connection: socket.socket) -> Side:
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_S)
     certificate = tls.current_certificate()
-    return await Side.accept(connection, certificate.server if certificate else None)
+    return await Endpoint.accept(connection, certificate.server if certificate else None)
 
 
 async def _accept(listener: socket.socket) -> socket.socket:

@@ -13,7 +13,7 @@ import msgspec
 
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.chunks.fetcher import Fetcher
-from prism_agent.network.proxy.link import Head
+from prism_agent.network.proxy.store_link import Head
 from prism_contract.errors import WrongStateError
 
 #: Size of the lists of all layers of a recording, which are in memory: about 50,000 answers.

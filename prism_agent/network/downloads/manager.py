@@ -19,12 +19,17 @@ from prism_agent.network.connection_log import ConnectionLogs
 from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.recording import FetchVersion, Recording
 from prism_agent.network.downloads.rules import SecretFinder
-from prism_agent.network.downloads.serving import SILENCE_S, Request, Shared, User
+from prism_agent.network.downloads.serving import (
+    SILENCE_S,
+    DownloadingSandbox,
+    Request,
+    RequestContext,
+)
 from prism_agent.network.downloads.store import Answer, AnswerFailedError, AnswerStore
 from prism_agent.network.policy import Policy
-from prism_agent.network.proxy.channel import Note
+from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
-from prism_agent.network.proxy.link import Link
+from prism_agent.network.proxy.store_link import Link
 from prism_agent.network.proxy.trust import CERTIFICATES
 from prism_agent.secret_store import SecretStore
 from prism_contract.downloads import Downloads, Mode, owned_downloads
@@ -83,10 +88,10 @@ class DownloadManager:
         self._answers = answers
         self._cluster = cluster
         self._new_recording = partial(Recording, images, answers, fetch)
-        self._shared = Shared(
+        self._shared = RequestContext(
             answers, cluster, secrets, logs, self._start, self._keep, self._add_gap
         )
-        self._users: dict[str, User] = {}
+        self._users: dict[str, DownloadingSandbox] = {}
         #: By their scopes: those that sandboxes have, or that have unsaved answers.
         self._recordings: dict[str, Recording] = {}
         self._saving: dict[str, _Saving] = {}
@@ -132,7 +137,7 @@ class DownloadManager:
         """Start serving a sandbox."""
         downloads = owned_downloads(spec.downloads)
         recording = self._recording(downloads.scope) if downloads.recording else None
-        self._users[sandbox_id] = User(sandbox_id, downloads, spec, recording)
+        self._users[sandbox_id] = DownloadingSandbox(sandbox_id, downloads, spec, recording)
         if downloads.mode is Mode.RECORD:  # the recording exists even if it downloads nothing
             self._save_soon(downloads.scope, sandbox_id)
 
@@ -159,7 +164,7 @@ class DownloadManager:
             self.on_unsaved()
         self._tidy(scope)
 
-    async def _add_other_ports(self, user: User) -> None:
+    async def _add_other_ports(self, user: DownloadingSandbox) -> None:
         """Add gaps for the connections of a sandbox that have not passed the proxy."""
         tcp, udp = sandbox_pb2.CONNECTION_PROTOCOL_TCP, sandbox_pb2.CONNECTION_PROTOCOL_UDP
         with contextlib.suppress(OSError):
@@ -255,7 +260,7 @@ class DownloadManager:
             self._recording(scope).add(answer)
             self._save_soon(scope, answer.label.sandbox_id)
 
-    def _add_gap(self, user: User, gap: Gap) -> None:
+    def _add_gap(self, user: DownloadingSandbox, gap: Gap) -> None:
         """Let the recording of a sandbox say what it did not keep."""
         if user.recording is None or user.downloads.mode is not Mode.RECORD:
             return
@@ -317,7 +322,7 @@ class DownloadManager:
             await asyncio.sleep(_RETRY_S)
         return True
 
-    def _recorder(self, recording: Recording) -> User | None:
+    def _recorder(self, recording: Recording) -> DownloadingSandbox | None:
         users = (it for it in self._users.values() if it.recording is recording)
         return next((it for it in users if it.downloads.mode is Mode.RECORD), None)
 

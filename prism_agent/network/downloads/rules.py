@@ -13,7 +13,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from prism_agent.network.proxy.headers import Headers
-from prism_agent.network.proxy.link import Head, Lookup
+from prism_agent.network.proxy.store_link import Head, Lookup
 
 _OPTIONS: Final[hishel.CacheOptions] = {"shared": True}
 #: The store has found the answer by its key, so hishel need not compare URLs.

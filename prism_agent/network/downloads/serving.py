@@ -27,10 +27,10 @@ from prism_agent.network.downloads.store import (
     NoRoomError,
 )
 from prism_agent.network.policy import Policy
-from prism_agent.network.proxy import link
-from prism_agent.network.proxy.channel import Note
+from prism_agent.network.proxy import store_link
+from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTPS_PORT, NOT_RECORDED, RefusedError
-from prism_agent.network.proxy.link import Head, Link, Lookup
+from prism_agent.network.proxy.store_link import Head, Link, Lookup
 from prism_agent.secret_store import SecretStore
 from prism_contract.downloads import Downloads, Mode
 from prism_contract.errors import PrismError
@@ -57,7 +57,7 @@ _Body = AsyncGenerator[bytes, None]
 
 
 @dataclass(slots=True)
-class User:
+class DownloadingSandbox:
     """A sandbox that shares downloads."""
 
     sandbox_id: str
@@ -100,7 +100,7 @@ class User:
 
 
 @dataclass(slots=True)
-class Shared:
+class RequestContext:
     """What all requests on this node share.
 
     Attributes:
@@ -117,19 +117,19 @@ class Shared:
     logs: ConnectionLogs
     start: Callable[[Callable[[], Coroutine[None, None, None]]], None]
     on_complete: Callable[[Answer], None]
-    on_gap: Callable[[User, Gap], None]
+    on_gap: Callable[[DownloadingSandbox, Gap], None]
     problems: dict[str, str] = field(default_factory=dict)
     passed: dict[tuple[str, str], tuple[float, str]] = field(default_factory=dict)
 
 
-class _Known(NamedTuple):
+class _StaleResponse(NamedTuple):
     """A stale answer, on this node or on another one. Its host may say that it is still right."""
 
     head: Head
     body: _Body
 
 
-class _PassError(Exception):
+class _BypassError(Exception):
     """The request goes to its host, and the answer is not stored. The text says why."""
 
 
@@ -137,7 +137,13 @@ class Request:
     """Serves one link of the proxy. `link` describes its messages."""
 
     def __init__(
-        self, shared: Shared, user: User, policy: Policy, host: str, port: int, proxy: Link
+        self,
+        shared: RequestContext,
+        user: DownloadingSandbox,
+        policy: Policy,
+        host: str,
+        port: int,
+        proxy: Link,
     ) -> None:
         self._shared, self._answers = shared, shared.answers
         self._user, self._policy, self._proxy = user, policy, proxy
@@ -145,7 +151,7 @@ class Request:
         self._mode, self._scope = user.downloads.mode, user.downloads.scope
         self._lookup = Lookup(b"", b"", [])
         self._key = ""
-        self._known: _Known | None = None
+        self._known: _StaleResponse | None = None
         self._finder = rules.SecretFinder(())
 
     async def serve(self) -> None:
@@ -157,7 +163,7 @@ class Request:
         try:
             try:
                 await self._serve()
-            except _PassError as why:
+            except _BypassError as why:
                 if self._mode is not Mode.CACHE:
                     self._log_missing(str(why))
                 if self._mode is Mode.REPLAY:
@@ -165,9 +171,9 @@ class Request:
                     raise RefusedError(
                         NOT_RECORDED, f"not in the recording {name}: {why}"
                     ) from None
-                await self._proxy.send(link.Pass())
+                await self._proxy.send(store_link.Bypass())
         except RefusedError as error:
-            await self._proxy.send(link.Refuse(error.status, error.text))
+            await self._proxy.send(store_link.Refuse(error.status, error.text))
 
     async def _serve(self) -> None:
         lookup, recording = self._lookup, self._user.recording
@@ -191,7 +197,7 @@ class Request:
             raise RefusedError(503, error.message) from None
         self._finder, lookup = user.finder(self._shared.secrets), self._lookup
         if self._finder.is_in(lookup.target, lookup.body, *(value for _, value in lookup.headers)):
-            raise _PassError("the request has a secret")
+            raise _BypassError("the request has a secret")
 
     async def _load(self, found: downloads_pb2.FindAnswerResponse | None = None) -> None:
         """Use the versions that the leader has named. If that fails, ask it again for a while."""
@@ -256,7 +262,7 @@ class Request:
                 if head is not None or is_own:
                     raise
                 if answer.is_declined and self._mode is Mode.CACHE:
-                    raise _PassError from None
+                    raise _BypassError from None
         return head is not None
 
     async def _find_head_of_get(self) -> bool:
@@ -279,10 +285,10 @@ class Request:
         self, head: Head, read: Callable[[int, int], _Body], *, is_own: bool = False
     ) -> None:
         if not self._may_have(head):
-            raise _PassError(f"the sandbox may not reach {head.address}, which has answered")
-        await self._proxy.send(link.Found(head))
+            raise _BypassError(f"the sandbox may not reach {head.address}, which has answered")
+        await self._proxy.send(store_link.Found(head))
         wanted, sent_bytes = await self._proxy.receive(), 0
-        if not isinstance(wanted, link.Read) or wanted.start < 0:
+        if not isinstance(wanted, store_link.Read) or wanted.start < 0:
             return
         async with contextlib.aclosing(read(wanted.start, wanted.end)) as body:
             async for data in body:
@@ -292,7 +298,7 @@ class Request:
             entry = self._user.entry(self._host, self._port)
             entry.cached_bytes = sent_bytes
             self._shared.logs.add(self._user.sandbox_id, entry)
-        await self._proxy.send(link.End())
+        await self._proxy.send(store_link.End())
 
     # ── what it does not have ──
 
@@ -302,19 +308,23 @@ class Request:
             await self._look_for_later_versions()
             if not (await self._find_here() or await self._find_head_of_get()):
                 if self._user.recording is not None and self._user.recording.is_incomplete:
-                    raise _PassError("a part of it is on a lost node: see `prismctl recording ls`")
-                raise _PassError("no sandbox has recorded this request")
+                    raise _BypassError(
+                        "a part of it is on a lost node: see `prismctl recording ls`"
+                    )
+                raise _BypassError("no sandbox has recorded this request")
             return True
         until_s, why = self._shared.passed.get((self._scope, self._key), (0, ""))
         if time.monotonic() < until_s or (self._mode is Mode.CACHE and self._lookup.is_partial):
-            raise _PassError(why)
+            raise _BypassError(why)
         if problem := self._shared.problems.get(self._scope):
             raise self._not_saved(problem)
         stale = self._answers.find(self._scope, self._key)
         async with contextlib.AsyncExitStack() as stack:
             if stale is not None:
                 stack.enter_context(self._answers.holding(stale))
-                self._known = _Known(stale.head, stale.read(0, -1, None)) if stale.head else None
+                self._known = (
+                    _StaleResponse(stale.head, stale.read(0, -1, None)) if stale.head else None
+                )
             answer = self._answers.begin(Label(self._scope, self._key, self._user.sandbox_id))
             stack.enter_context(self._answers.holding(answer))
             is_copied = False
@@ -374,7 +384,7 @@ class Request:
                 if self._known is None or rules.conditions(self._known.head) != rules.conditions(
                     head
                 ):
-                    self._known = _Known(head, body)
+                    self._known = _StaleResponse(head, body)
             stack.push_async_callback(body.aclose)
         return False
 
@@ -398,7 +408,9 @@ class Request:
     async def _download(self, answer: Answer) -> None:
         """Let the proxy download an answer, and store it."""
         known = self._known if self._known and self._may_have(self._known.head) else None
-        await self._proxy.send(link.Turn([] if known is None else rules.conditions(known.head)))
+        await self._proxy.send(
+            store_link.Download([] if known is None else rules.conditions(known.head))
+        )
         head, start = await self._proxy.receive(), await self._proxy.receive()
         if not isinstance(head, Head) or not isinstance(start, bytes):
             raise EOFError
@@ -410,9 +422,9 @@ class Request:
             if head.status == 304 and known is not None:
                 body = known.body
             self._answers.start(answer, stored)
-            await self._proxy.send(link.Accepted(answer.label.ticket))
+            await self._proxy.send(store_link.Accepted(answer.label.ticket))
             await self._store(answer, body)
-        except (_PassError, NoRoomError) as error:
+        except (_BypassError, NoRoomError) as error:
             answer.is_declined, is_full = True, isinstance(error, NoRoomError)
             if is_full and self._mode is Mode.RECORD:
                 raise self._not_saved("the node has no room: raise its --download-disk") from None
@@ -422,7 +434,7 @@ class Request:
                 passed[self._scope, self._key] = time.monotonic() + _PASS_S, str(error)
                 if len(passed) > _PASSED_MAX:
                     del passed[next(iter(passed))]
-            raise _PassError(str(error)) from None
+            raise _BypassError(str(error)) from None
         except (OSError, EOFError):
             self.log_interruption()
             raise
@@ -439,12 +451,12 @@ class Request:
             self._log_missing("the download was interrupted")
 
     def _check(self, head: Head, start: bytes, known: Head | None) -> Head:
-        """Return the head to store. Raises a _PassError."""
+        """Return the head to store. Raises a _BypassError."""
         texts = (f"{name}: {value}".encode("latin-1") for name, value in head.headers)
         if self._finder.is_in(start, *texts):
-            raise _PassError("the answer has a secret")
+            raise _BypassError("the answer has a secret")
         if self._finder and head.get("content-encoding") not in ("", "identity"):
-            raise _PassError("the answer is compressed, and could have a secret")
+            raise _BypassError("the answer is compressed, and could have a secret")
         needs_rule = self._policy.needs_rule(ip_address(head.address))
         head = replace(head, address=head.address if needs_rule else "")
         if self._mode is Mode.RECORD:
@@ -454,9 +466,9 @@ class Request:
         else:
             stored = rules.for_cache(head)
         if stored is None and head.status == 200:
-            raise _PassError("the answer is a stream of events, or its headers are too large")
+            raise _BypassError("the answer is a stream of events, or its headers are too large")
         if stored is None:
-            raise _PassError(f"the host has answered with {head.status}")
+            raise _BypassError(f"the host has answered with {head.status}")
         return stored
 
     async def _receive(self, start: bytes) -> _Body:
@@ -471,7 +483,7 @@ class Request:
                 return
             data = data[end:] + more
             if self._finder.is_in(data):
-                raise _PassError("the answer has a secret")
+                raise _BypassError("the answer has a secret")
 
     def _not_saved(self, problem: str) -> RefusedError:
         text = f"the recording {self._user.downloads.recording} cannot grow: {problem}"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES, open_chunk
 from prism_agent.data.chunks.store import ChunkStore, Draft
-from prism_agent.network.proxy.link import Head
+from prism_agent.network.proxy.store_link import Head
 from prism_contract.image_names import split_owner
 from prism_daemon_base.cancellation import join_thread
 

@@ -11,11 +11,11 @@ import h11
 from blake3 import blake3
 from msgspec.structs import replace
 
-from prism_agent.network.proxy import link, sharing
+from prism_agent.network.proxy import sharing, store_link
 from prism_agent.network.proxy.exchange import CONNECTION_ERRORS, Connect, Exchange, HttpStream
+from prism_agent.network.proxy.fairness import wait_for_turn
 from prism_agent.network.proxy.headers import NOT_RECORDED, Headers, RefusedError
-from prism_agent.network.proxy.link import Head, Link, Lookup
-from prism_agent.network.proxy.turns import wait_for_turn
+from prism_agent.network.proxy.store_link import Head, Link, Lookup
 from prism_contract.downloads import Mode
 
 #: Attempts to get an answer. The download of another sandbox ends when that sandbox does.
@@ -54,9 +54,9 @@ class _SourceFailedError(Exception):
 class _Delivery:
     """What a program has got of the answer to a request."""
 
-    wishes: sharing.Wishes
+    request_conditions: sharing.RequestConditions
     #: The head that it has got; None: none yet.
-    fitted: sharing.Fitted | None = None
+    fitted: sharing.FittedResponse | None = None
     sent_bytes: int = 0
     digest: Any = field(default_factory=blake3)
 
@@ -90,8 +90,10 @@ class DownloadExchange(Exchange):
                 raise RefusedError(NOT_RECORDED, f"recordings do not have this request: {why}")
             return await super()._answer(request)
         body = await self._read_body() if request.method == b"POST" else b""
-        lookup, wishes = sharing.make_lookup(request.method, request.target, headers, body)
-        if not await self._share(lookup, _Delivery(wishes)):
+        lookup, request_conditions = sharing.make_lookup(
+            request.method, request.target, headers, body
+        )
+        if not await self._share(lookup, _Delivery(request_conditions)):
             return await super()._answer(request)
         if request.method != b"POST":
             await self._program.receive()  # the end of the request
@@ -104,7 +106,7 @@ class DownloadExchange(Exchange):
         body = bytearray()
         while isinstance(event := await self._program.receive(), h11.Data):
             body += event.data
-            if len(body) > link.REQUEST_BYTES_MAX:
+            if len(body) > store_link.REQUEST_BYTES_MAX:
                 raise RefusedError(413, "the request is too large for a recording")
         return bytes(body)
 
@@ -114,10 +116,10 @@ class DownloadExchange(Exchange):
             lookup = replace(lookup, is_patient=attempt >= _IMPATIENT_ATTEMPTS)
             with contextlib.suppress(_SourceFailedError), await self._site.open_link() as store:
                 match await _ask(store, lookup):
-                    case link.Found() as found:
+                    case store_link.Found() as found:
                         await self._read(store, found, lookup, delivery)
-                    case link.Turn(conditions):
-                        await self._take_turn(store, lookup, conditions, delivery)
+                    case store_link.Download(conditions):
+                        await self._download_and_store(store, lookup, conditions, delivery)
                     case _ if delivery.fitted is None and lookup.method != b"POST":
                         return False
                     case _:
@@ -127,12 +129,12 @@ class DownloadExchange(Exchange):
         raise RefusedError(502, f"{self._site.host} has not sent its whole answer")
 
     async def _read(
-        self, store: Link, found: link.Found, lookup: Lookup, delivery: _Delivery
+        self, store: Link, found: store_link.Found, lookup: Lookup, delivery: _Delivery
     ) -> None:
-        fitted = sharing.fit(found.head, lookup.method, delivery.wishes)
+        fitted = sharing.fit(found.head, lookup.method, delivery.request_conditions)
 
         async def parts() -> _Body:
-            message = await _ask(store, link.Read(fitted.start, fitted.end))
+            message = await _ask(store, store_link.Read(fitted.start, fitted.end))
             while isinstance(message, bytes):
                 yield message
                 await wait_for_turn()
@@ -140,20 +142,20 @@ class DownloadExchange(Exchange):
 
         await self._deliver(fitted, parts(), delivery)
 
-    async def _take_turn(
+    async def _download_and_store(
         self, store: Link, lookup: Lookup, conditions: Headers, delivery: _Delivery
     ) -> None:
         """Download an answer as fast as the host sends it. The program reads it like any other."""
         head, is_checked, body = await self._download(lookup, conditions)
         start = await self._read_start() if is_checked else b""
-        verdict: link.Message = link.Pass()
+        verdict: store_link.Message = store_link.Bypass()
         if is_checked:
             with contextlib.suppress(OSError):  # the next call fails too
                 await store.send(head)
             verdict = await _ask(store, start)
         elif self._site.mode is Mode.RECORD:
             await self._site.note(lookup.target, "the host does not say how long its answer is")
-        if not isinstance(verdict, link.Accepted):
+        if not isinstance(verdict, store_link.Accepted):
             store.close()  # those who wait for it go on
             if conditions and head.status == 304:
                 raise _SourceFailedError
@@ -165,7 +167,7 @@ class DownloadExchange(Exchange):
                 async with contextlib.aclosing(body):
                     async for data in body:
                         await store.send(data)
-                await store.send(link.End())
+                await store.send(store_link.End())
 
         has_failed = False
         async with asyncio.TaskGroup() as both:
@@ -173,7 +175,7 @@ class DownloadExchange(Exchange):
             try:
                 with await self._site.open_link() as own:
                     found = await _ask(own, replace(lookup, ticket=verdict.ticket))
-                    if not isinstance(found, link.Found):
+                    if not isinstance(found, store_link.Found):
                         raise _SourceFailedError
                     await self._read(own, found, lookup, delivery)
             except _SourceFailedError:
@@ -233,7 +235,7 @@ class DownloadExchange(Exchange):
         self, head: Head, body: _Body, lookup: Lookup, delivery: _Delivery
     ) -> None:
         """Give a program an answer that is not stored."""
-        fitted = sharing.fit(head, lookup.method, delivery.wishes)
+        fitted = sharing.fit(head, lookup.method, delivery.request_conditions)
 
         async def parts() -> _Body:
             position = 0
@@ -248,7 +250,9 @@ class DownloadExchange(Exchange):
 
         await self._deliver(fitted, parts(), delivery)
 
-    async def _deliver(self, fitted: sharing.Fitted, parts: _Body, delivery: _Delivery) -> None:
+    async def _deliver(
+        self, fitted: sharing.FittedResponse, parts: _Body, delivery: _Delivery
+    ) -> None:
         """Send an answer. If the program has the beginning of an earlier one, send only the rest.
 
         Raises:
@@ -278,7 +282,7 @@ class DownloadExchange(Exchange):
         await self._begin(fitted, delivery)
         await self._program.send(h11.EndOfMessage())
 
-    async def _begin(self, fitted: sharing.Fitted, delivery: _Delivery) -> None:
+    async def _begin(self, fitted: sharing.FittedResponse, delivery: _Delivery) -> None:
         if delivery.fitted is None:
             delivery.fitted = fitted
             reason = _REASONS.get(fitted.status, "")
@@ -287,7 +291,7 @@ class DownloadExchange(Exchange):
             )
 
 
-async def _ask(store: Link, message: link.Message | None) -> link.Message:
+async def _ask(store: Link, message: store_link.Message | None) -> store_link.Message:
     """Send a message, if there is one, and return the agent's next one.
 
     Raises:
@@ -299,7 +303,7 @@ async def _ask(store: Link, message: link.Message | None) -> link.Message:
         answer = await store.receive()
     except (OSError, EOFError):
         raise _SourceFailedError from None
-    if isinstance(answer, link.Refuse):
+    if isinstance(answer, store_link.Refuse):
         raise RefusedError(answer.status, answer.text)
     return answer
 

@@ -7,6 +7,7 @@ from typing import Any, Final, TypeAlias
 
 import h11
 
+from prism_agent.network.proxy.fairness import wait_for_turn
 from prism_agent.network.proxy.headers import (
     HTTPS_PORT,
     NOT_RECORDED,
@@ -17,7 +18,6 @@ from prism_agent.network.proxy.headers import (
     closes,
     request_headers,
 )
-from prism_agent.network.proxy.turns import wait_for_turn
 
 #: Maximum size of all headers of a request or an answer.
 _HEADERS_BYTES_MAX: Final = 64 * 1024

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
 from prism_agent.linux.project_processes import charged
-from prism_agent.network.proxy.channel import (
+from prism_agent.network.proxy.control_channel import (
     Admit,
     Channel,
     Connect,
@@ -66,7 +66,7 @@ class Downloads(Protocol):
 
 
 @dataclass(slots=True)
-class Served:
+class ProxiedSandbox:
     """A sandbox that has secrets for hosts, or shares downloads.
 
     Attributes:
@@ -102,7 +102,7 @@ class SecretProxy:
         self._by_sandbox: dict[str, _ProjectProxy] = {}
         self._to_start = asyncio.Queue[str]()
 
-    def add(self, sandbox_id: str, served: Served) -> None:
+    def add(self, sandbox_id: str, served: ProxiedSandbox) -> None:
         """Serve the requests of a sandbox."""
         self.remove(sandbox_id)
         project = served.project
@@ -162,7 +162,7 @@ class _ProjectProxy:
         self._project = project
         self._store = store
         self._has_room = has_room
-        self._served: dict[str, Served] = {}
+        self._served: dict[str, ProxiedSandbox] = {}
         #: What the agent is doing for the process.
         self.requests: set[asyncio.Task[None]] = set()
         #: What the process must learn next.
@@ -172,7 +172,7 @@ class _ProjectProxy:
         self._answers: deque[tuple[Connected, socket.socket | None]] = deque()
         self._wake = asyncio.Event()
 
-    def add(self, sandbox_id: str, served: Served) -> None:
+    def add(self, sandbox_id: str, served: ProxiedSandbox) -> None:
         self._served[sandbox_id] = served
         self._new_secrets.update(*served.hosts.values())
         self._new_limits.add(sandbox_id)
@@ -332,7 +332,7 @@ class _ProjectProxy:
         self._wake.set()
 
 
-async def _send_listeners(channel: Channel, sandbox_id: str, served: Served) -> None:
+async def _send_listeners(channel: Channel, sandbox_id: str, served: ProxiedSandbox) -> None:
     hosts = {host: list(names) for host, names in served.hosts.items()}
     mode, listeners = Mode.DIRECT, {HTTPS_PORT: served.listener}
     if served.downloads is not None:

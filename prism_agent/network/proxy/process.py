@@ -24,7 +24,7 @@ import h11
 from prism_agent.linux.libc import check, libc
 from prism_agent.linux.missing_calls import add_missing_calls
 from prism_agent.linux.project_processes import raise_oom_score
-from prism_agent.network.proxy.channel import (
+from prism_agent.network.proxy.control_channel import (
     Admit,
     Channel,
     Connect,
@@ -40,15 +40,15 @@ from prism_agent.network.proxy.channel import (
 )
 from prism_agent.network.proxy.downloads import DownloadExchange, Site
 from prism_agent.network.proxy.exchange import CONNECTION_ERRORS, Exchange, HttpStream
-from prism_agent.network.proxy.greeting import peek_host
+from prism_agent.network.proxy.fairness import share_turns, wait_for_turn
 from prism_agent.network.proxy.headers import (
     HTTPS_PORT,
     NOT_RECORDED,
     HeaderSecret,
     RefusedError,
 )
-from prism_agent.network.proxy.link import Link
-from prism_agent.network.proxy.turns import share_turns, wait_for_turn
+from prism_agent.network.proxy.host_sniffing import peek_host
+from prism_agent.network.proxy.store_link import Link
 from prism_agent.secret_store import placeholder
 from prism_contract.downloads import Mode
 from prism_contract.limits import MIB

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from prism_agent.network.proxy.headers import OF_CONNECTION, Headers
-from prism_agent.network.proxy.link import Head, Lookup
+from prism_agent.network.proxy.store_link import Head, Lookup
 
 #: Headers that the host gets, and that are a part of the key.
 _KEYED: Final = frozenset(
@@ -41,7 +41,7 @@ _AGE_S_MIN: Final = 30
 _UNSHARED: Final = OF_CONNECTION | {b"alt-svc", b"transfer-encoding"}
 
 
-class Wishes(NamedTuple):
+class RequestConditions(NamedTuple):
     """The headers of a request with which a program asks for a part of an answer, or for none."""
 
     range: str
@@ -50,7 +50,7 @@ class Wishes(NamedTuple):
     if_modified_since: str
 
 
-class Fitted(NamedTuple):
+class FittedResponse(NamedTuple):
     """What a program gets of an answer: the body from `start` to `end`; -1: to its end."""
 
     status: int
@@ -81,16 +81,18 @@ def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool
 
 def make_lookup(
     method: bytes, target: bytes, headers: Headers, body: bytes
-) -> tuple[Lookup, Wishes]:
+) -> tuple[Lookup, RequestConditions]:
     """Return what the store is asked for a request that `why_private` has passed."""
     keyed = {b"accept": b"*/*"} | {name: value for name, value in headers if name in _KEYED}
     values = {name.decode(): value.decode("latin-1") for name, value in headers}
-    wishes = Wishes(*(values.get(name.replace("_", "-"), "") for name in Wishes._fields))
+    conditions = RequestConditions(
+        *(values.get(name.replace("_", "-"), "") for name in RequestConditions._fields)
+    )
     control = f"{values.get('cache-control', '')} {values.get('pragma', '')}".lower()
     age = "0" if "no-cache" in control else (found := _MAX_AGE.search(control)) and found[1]
     age_s_max = max(int(age), _AGE_S_MIN) if age else None
-    lookup = Lookup(method, target, sorted(keyed.items()), body, age_s_max, bool(wishes.range))
-    return lookup, wishes
+    lookup = Lookup(method, target, sorted(keyed.items()), body, age_s_max, bool(conditions.range))
+    return lookup, conditions
 
 
 def headers_for_host(lookup: Lookup, host: str) -> Headers:
@@ -119,23 +121,25 @@ def make_head(
     return Head(status, kept, size, address), is_chunked or size >= 0
 
 
-def fit(head: Head, method: bytes, wishes: Wishes) -> Fitted:
+def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedResponse:
     """Return what a program gets of an answer."""
     headers = [(name.encode(), value.encode("latin-1")) for name, value in head.headers]
     tag, modified = head.get("etag"), head.get("last-modified")
     if head.status == 200 and method != b"POST":
-        if wishes.if_none_match:
-            is_known = wishes.if_none_match == tag
+        if conditions.if_none_match:
+            is_known = conditions.if_none_match == tag
         else:
-            is_known = bool(modified) and wishes.if_modified_since == modified
+            is_known = bool(modified) and conditions.if_modified_since == modified
         if is_known:
-            return Fitted(304, headers, 0, 0)
+            return FittedResponse(304, headers, 0, 0)
     if method == b"HEAD" or head.status == 204:
-        return Fitted(head.status, headers, 0, 0)
+        return FittedResponse(head.status, headers, 0, 0)
     if head.size < 0:
-        return Fitted(head.status, headers, 0, -1)
+        return FittedResponse(head.status, headers, 0, -1)
     status, start, end = head.status, 0, head.size
-    asked = _RANGE.fullmatch(wishes.range) if wishes.if_range in ("", tag, modified) else None
+    asked = (
+        _RANGE.fullmatch(conditions.range) if conditions.if_range in ("", tag, modified) else None
+    )
     if asked and any(asked.groups()) and status == 200 and method == b"GET":
         first, last = asked.groups()
         start = int(first) if first else max(0, end - int(last))
@@ -144,4 +148,6 @@ def fit(head: Head, method: bytes, wishes: Wishes) -> Fitted:
         if start >= end:
             status, part, start, end = 416, "*", 0, 0
         headers.append((b"content-range", f"bytes {part}/{head.size}".encode()))
-    return Fitted(status, [*headers, (b"content-length", b"%d" % (end - start))], start, end)
+    return FittedResponse(
+        status, [*headers, (b"content-length", b"%d" % (end - start))], start, end
+    )

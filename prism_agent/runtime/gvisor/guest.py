@@ -5,7 +5,7 @@ from prism_agent.guest.supervisor.link import SupervisorLink
 from prism_agent.linux.process import Process
 from prism_agent.runtime.gvisor.forward import SupervisedForward
 from prism_agent.runtime.gvisor.shared_files import SharedChannel, SharedDirectory
-from prism_agent.runtime.process_guest import Place, ProcessGuest
+from prism_agent.runtime.process_guest import ProcessGuest, SandboxLocation
 
 
 class GvisorGuest(ProcessGuest):
@@ -21,7 +21,7 @@ class GvisorGuest(ProcessGuest):
 
     def __init__(
         self,
-        place: Place,
+        place: SandboxLocation,
         shared: SharedDirectory,
         kernel: Process,
         file_server: Process,

@@ -45,7 +45,7 @@ from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
 from prism_agent.runtime.limits import limits_with_defaults, resize_files, shared_memory_bytes
 from prism_agent.runtime.process_guest import used_disk_bytes
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.file_remover import remove_tree
 from prism_agent.storage.journal import Journal, boot_id
@@ -149,7 +149,7 @@ class GvisorRuntime(CgroupRuntime):
 
     def __init__(self, data: DataDirectory, journal: Journal, cgroups: Cgroups | None) -> None:
         # The other runtime claims its ranges for the data directory, this one for a part of it.
-        used = (Traces(record).uid for record in journal.load()[0].values())
+        used = (RuntimeState(record).uid for record in journal.load()[0].values())
         super().__init__(data, journal, cgroups, IdRanges(journal.path, used))
         self._runsc = ""
 
@@ -178,10 +178,10 @@ class GvisorRuntime(CgroupRuntime):
         if limits.memory_bytes < _MEMORY_BYTES_MIN:
             raise StartError(_TOO_LITTLE_MEMORY)
         del devices
-        traces = Traces(record)
-        self._ids.release(traces.uid)
-        traces.uid = self._ids.take()
-        traces.cgroup, record.boot_id = record.sandbox_id, boot_id()
+        runtime_state = RuntimeState(record)
+        self._ids.release(runtime_state.uid)
+        runtime_state.uid = self._ids.take()
+        runtime_state.cgroup, record.boot_id = record.sandbox_id, boot_id()
         # Write the record first: a restarted agent needs it to find the cgroup and the mounts.
         self._journal.save(record)
         loop = asyncio.get_running_loop()
@@ -201,7 +201,7 @@ class GvisorRuntime(CgroupRuntime):
         limits = limits_with_defaults(spec)
         directory = self._journal.directory(record.sandbox_id)
         if self._cgroups is not None:
-            self._cgroups.create(Traces(record).cgroup, _cgroup_limits(limits))
+            self._cgroups.create(RuntimeState(record).cgroup, _cgroup_limits(limits))
         self._create_shared_directory(record, limits)
         for name in ("bundle", "runsc"):
             remove_tree(directory / name, ignore_errors=True)
@@ -213,7 +213,7 @@ class GvisorRuntime(CgroupRuntime):
             directory / "bundle",
             gvisor_bundle.BundleSettings(
                 hostname=record.wanted.name or record.sandbox_id,
-                first_id=Traces(record).uid,
+                first_id=RuntimeState(record).uid,
                 shared_memory_bytes=shared_memory_bytes(limits),
                 arguments=self._arguments(record, limits),
                 mounted=tuple(sorted(mounted)),
@@ -232,7 +232,7 @@ class GvisorRuntime(CgroupRuntime):
             settings += self._launcher_settings(record, disks, descriptors)
             settings += self._settings(record)
             # A new launcher sees the mounts that were made until now.
-            launcher = Launcher(SUPERVISOR, Traces(record).uid)
+            launcher = Launcher(SUPERVISOR, RuntimeState(record).uid)
             self._children[self._tag(record)] = launcher
             launcher.launch(settings, descriptors)
         return launcher
@@ -246,7 +246,7 @@ class GvisorRuntime(CgroupRuntime):
         output.chmod(0o700)
         remove_tree(output / _SHARED, ignore_errors=True)
         (output / _SHARED).mkdir(mode=0o700)
-        os.chown(output / _SHARED, Traces(record).uid, Traces(record).uid)
+        os.chown(output / _SHARED, RuntimeState(record).uid, RuntimeState(record).uid)
 
     def _settings(self, record: Record) -> Iterator[str]:
         """Yield the launcher's settings that only this runtime needs."""
@@ -278,11 +278,11 @@ class GvisorRuntime(CgroupRuntime):
         self, record: Record, launcher: Launcher, timeout_s: float
     ) -> Guest:
         """Wait until runsc has ended and the supervisor listens."""
-        traces = Traces(record)
+        runtime_state = RuntimeState(record)
         try:
             async with asyncio.timeout(timeout_s):
                 await _wait(launcher)
-                traces.pid, traces.start_ticks = self._read_pid(record), 0
+                runtime_state.pid, runtime_state.start_ticks = self._read_pid(record), 0
                 guest = self._find(record)
                 if guest is None:
                     raise StartError(
@@ -335,17 +335,17 @@ class GvisorRuntime(CgroupRuntime):
         return self._find(record)
 
     def _find(self, record: Record) -> GvisorGuest | None:
-        traces = Traces(record)
-        kernel = traces.find_process()
+        runtime_state = RuntimeState(record)
+        kernel = runtime_state.find_process()
         if kernel is None:
             return None
-        traces.start_ticks = kernel.start_ticks
+        runtime_state.start_ticks = kernel.start_ticks
         try:
             file_server = self._find_file_server(record)
         except (ProcessLookupError, OSError, ValueError, KeyError, TypeError):
             kernel.close()
             return None
-        shared = SharedDirectory(self._shared_directory(record), traces.uid)
+        shared = SharedDirectory(self._shared_directory(record), runtime_state.uid)
         return GvisorGuest(
             self._place(record), shared, kernel, file_server, has_network=bool(record.device)
         )
@@ -359,7 +359,7 @@ class GvisorRuntime(CgroupRuntime):
         (state,) = directory.glob("*.state")
         pid = int(json.loads(state.read_bytes())["goferPid"])
         # A later process with the same pid would not be in the sandbox's cgroup.
-        if self._cgroups is None or pid not in self._cgroups.pids(Traces(record).cgroup):
+        if self._cgroups is None or pid not in self._cgroups.pids(RuntimeState(record).cgroup):
             raise ProcessLookupError(pid)
         return Process(pid)
 
@@ -371,8 +371,8 @@ class GvisorRuntime(CgroupRuntime):
     def _resize(self, record: Record, limits: sandbox_pb2.Limits) -> None:
         if limits.memory_bytes < _MEMORY_BYTES_MIN:
             raise OSError(errno.EOPNOTSUPP, _TOO_LITTLE_MEMORY)
-        if self._cgroups is not None and Traces(record).cgroup:
-            self._cgroups.set_limits(Traces(record).cgroup, _cgroup_limits(limits))
+        if self._cgroups is not None and RuntimeState(record).cgroup:
+            self._cgroups.set_limits(RuntimeState(record).cgroup, _cgroup_limits(limits))
         directory = self._journal.directory(record.sandbox_id)
         if os.path.ismount(self._output_directory(record)):
             resize_tmpfs(self._output_directory(record), memory_bytes(limits), "exec outputs")
@@ -387,7 +387,7 @@ class GvisorRuntime(CgroupRuntime):
     # ── kill and delete ──
 
     def _kill_without_cgroup(self, record: Record) -> None:
-        if Traces(record).cgroup and record.boot_id == boot_id():
+        if RuntimeState(record).cgroup and record.boot_id == boot_id():
             # Only the cgroup can kill all processes reliably. After a reboot none of them exists.
             raise OSError(errno.EOPNOTSUPP, "cannot kill the sandbox: this agent has no cgroups")
 
@@ -400,9 +400,9 @@ class GvisorRuntime(CgroupRuntime):
 
         The number of processes is unknown, because only the sandbox's kernel knows it.
         """
-        if self._cgroups is None or not Traces(record).cgroup:
+        if self._cgroups is None or not RuntimeState(record).cgroup:
             return Usage()
-        measured = self._cgroups.usage(Traces(record).cgroup)
+        measured = self._cgroups.usage(RuntimeState(record).cgroup)
         usage = Usage(
             is_counted=True,
             memory_bytes=measured.memory_bytes,

@@ -53,7 +53,7 @@ from prism_agent.runtime.namespaces.preallocated import (
 from prism_agent.runtime.namespaces.sandbox_directory import CONTROL_SOCKET
 from prism_agent.runtime.namespaces.system_view import SystemView
 from prism_agent.runtime.process_guest import used_disk_bytes
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal, boot_id
 from prism_agent.storage.record import Record
@@ -138,7 +138,7 @@ class NamespaceRuntime(CgroupRuntime):
         cgroups: Cgroups | None,
         ids: OnlyRange | None = None,
     ) -> None:
-        used = (Traces(each).uid for each in journal.load()[0].values())
+        used = (RuntimeState(each).uid for each in journal.load()[0].values())
         super().__init__(data, journal, cgroups, ids or IdRanges(data.path, used))
         #: Resources for the next start.
         self._preallocated = PreallocatedResources(
@@ -181,19 +181,19 @@ class NamespaceRuntime(CgroupRuntime):
         except ProcessLookupError:
             log = self.read_start_log(record)
             raise StartError(f"the sandbox ended during its start: {log}") from None
-        traces = Traces(record)
-        traces.pid, traces.start_ticks = pid, process.start_ticks
+        runtime_state = RuntimeState(record)
+        runtime_state.pid, runtime_state.start_ticks = pid, process.start_ticks
         self._reap_soon(self._tag(record))
         return self._guest(record, process)
 
     def _choose_cgroup(self, record: Record, limits: sandbox_pb2.Limits) -> bool:
         """Set the sandbox's cgroup in the record; return whether it exists with these limits."""
-        traces = Traces(record)
+        runtime_state = RuntimeState(record)
         if self._cgroups is None:
-            traces.cgroup = ""
-        elif not traces.cgroup:
+            runtime_state.cgroup = ""
+        elif not runtime_state.cgroup:
             preallocated = self._preallocated.take_cgroup()
-            traces.cgroup = preallocated or record.sandbox_id
+            runtime_state.cgroup = preallocated or record.sandbox_id
             return bool(preallocated) and cgroup_limits(limits) == DEFAULT_LIMITS
         return False
 
@@ -243,7 +243,7 @@ class NamespaceRuntime(CgroupRuntime):
             settings.append(f"argument={descriptors.add(listener)}")
             settings.append(self._prepare_disk(start, descriptors, disk))
             if self._cgroups is not None and not start.has_cgroup:
-                self._cgroups.create(Traces(record).cgroup, cgroup_limits(limits))
+                self._cgroups.create(RuntimeState(record).cgroup, cgroup_limits(limits))
             # First, so that the volumes of the user can cover them.
             settings += launcher_settings(start.devices)
             settings += self._launcher_settings(record, start.disks, descriptors)
@@ -258,8 +258,8 @@ class NamespaceRuntime(CgroupRuntime):
                 os.close(info)
                 raise
         # From here on the launcher's ids belong to the sandbox.
-        self._ids.release(Traces(record).uid)
-        Traces(record).uid = launcher.first_id
+        self._ids.release(RuntimeState(record).uid)
+        RuntimeState(record).uid = launcher.first_id
         return info
 
     def _prepare_disk(self, start: Start, descriptors: LaunchDescriptors, mounted: int) -> str:
@@ -285,7 +285,7 @@ class NamespaceRuntime(CgroupRuntime):
         record, limits = start.record, start.limits
         yield f"open-files={open_files_max()}"
         yield f"shm={shared_memory_bytes(limits)}"
-        for name, path in self._system_view.mounts(Traces(record).cgroup).items():
+        for name, path in self._system_view.mounts(RuntimeState(record).cgroup).items():
             yield from (f"bind={path}", f"at={name}")
         yield f"argument={limits.open_files_max}"
         yield f"argument={0 if self._cgroups else limits.processes_max}"
@@ -295,20 +295,20 @@ class NamespaceRuntime(CgroupRuntime):
 
     async def adopt(self, record: Record) -> Guest | None:
         """Find a running sandbox by the pid and start time of its first process."""
-        process = Traces(record).find_process()
+        process = RuntimeState(record).find_process()
         return None if process is None else self._guest(record, process)
 
     # ── resize ──
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Change the sandbox's cgroup and /dev/shm. A new disk limit waits for the next start."""
-        if self._cgroups is None or not Traces(record).cgroup:
+        if self._cgroups is None or not RuntimeState(record).cgroup:
             text = "without cgroups, new limits apply only after a restart of the sandbox"
             raise OSError(errno.EOPNOTSUPP, text)
         self.limit_cpu(record, spec)  # first, because a memory limit can be refused
         limits = limits_with_defaults(spec)
         await asyncio.to_thread(
-            self._cgroups.set_limits, Traces(record).cgroup, cgroup_limits(limits)
+            self._cgroups.set_limits, RuntimeState(record).cgroup, cgroup_limits(limits)
         )
         await asyncio.to_thread(_resize_shared_memory, record, shared_memory_bytes(limits))
         if Capability.DISK in self.capabilities:
@@ -347,7 +347,7 @@ class NamespaceRuntime(CgroupRuntime):
     def final_usage(self, record: Record) -> Usage:
         """Return the usage of the sandbox's cgroup and disk, and its limit of open files."""
         open_files, disk_bytes = 0, None
-        if process := Traces(record).find_process():
+        if process := RuntimeState(record).find_process():
             process.close()
             with contextlib.suppress(OSError):
                 # Execs inherit the limit of the supervisor, which is at most that of the node.
@@ -356,9 +356,9 @@ class NamespaceRuntime(CgroupRuntime):
                 disk_bytes = (
                     used_disk_bytes(process.pid) if Capability.DISK in self.capabilities else None
                 )
-        if self._cgroups is None or not Traces(record).cgroup:
+        if self._cgroups is None or not RuntimeState(record).cgroup:
             return Usage(disk_bytes=disk_bytes, open_files_max=open_files)
-        usage = self._cgroups.usage(Traces(record).cgroup)
+        usage = self._cgroups.usage(RuntimeState(record).cgroup)
         helpers = 2 if record.device == DEVICE else 1  # the supervisor, and the relay of a network
         return Usage(
             True,
@@ -403,7 +403,7 @@ class NamespaceRuntime(CgroupRuntime):
             if tag.partition("/")[2] not in keep:
                 yield f"process {pid} of {tag}", partial(kill_supervisor, tag)
         if self._cgroups is not None:
-            used = {Traces(records[name]).cgroup for name in keep if name in records}
+            used = {RuntimeState(records[name]).cgroup for name in keep if name in records}
             unused = self._cgroups.names() - keep - used - self._preallocated.cgroups
             for name in sorted(unused):
                 yield f"cgroup {name}", partial(self._cgroups.remove, name)
@@ -435,7 +435,7 @@ def _resize_shared_memory(record: Record, size_bytes: int) -> None:
     """Give /dev/shm of a running sandbox a new size, or that of its files if they take more."""
     with contextlib.ExitStack() as stack:
         process = stack.enter_context(
-            contextlib.closing(Process(Traces(record).pid, Traces(record).start_ticks))
+            contextlib.closing(Process(RuntimeState(record).pid, RuntimeState(record).start_ticks))
         )
         mounts = Path(f"/proc/{process.pid}/mountinfo").read_bytes().split(b"\n")
         points = [line.split(b" ")[4] for line in mounts if line]

@@ -33,8 +33,8 @@ from prism_agent.runtime.node_files.files import NodeFiles
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.user import become_user
 from prism_agent.runtime.node_files.user_database import find_user, is_root
-from prism_agent.runtime.process_guest import Place, ProcessGuest
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.process_guest import ProcessGuest, SandboxLocation
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm.own_disk import read_own_disk
 from prism_agent.runtime.vm.system_calls import ROOT_DESCRIPTOR, GuestSystem
 from prism_contract.errors import PrismError, QueueFullError, SandboxGoneError
@@ -145,17 +145,21 @@ class VmGuest(ProcessGuest):
 
     Args:
         place: Where it is on the node.
-        traces: The runtime's part of its record.
+        runtime_state: The runtime's part of its record.
         bridge: The bridge. The guest closes it.
         memory: Saves it.
     """
 
     def __init__(
-        self, place: Place, traces: Traces, bridge: Process, memory: GuestMemory | None
+        self,
+        place: SandboxLocation,
+        runtime_state: RuntimeState,
+        bridge: Process,
+        memory: GuestMemory | None,
     ) -> None:
         self._directory = place.disk.parent
         super().__init__(place, DescriptorChannel(self._directory / CONTROL_SOCKET), bridge)
-        self._traces = traces
+        self._runtime_state = runtime_state
         self._memory = memory
         #: Each search for a user needs a thread.
         self._finding_user = asyncio.Lock()
@@ -193,7 +197,11 @@ class VmGuest(ProcessGuest):
     def _begin_call(self, access: FileAccess) -> "_GuestFiles":
         stream = open_stream(self._directory)
         return _GuestFiles(
-            stream, self._place.uid, access, lambda: bool(self._traces.is_frozen), self._cleaning
+            stream,
+            self._place.uid,
+            access,
+            lambda: bool(self._runtime_state.is_frozen),
+            self._cleaning,
         )
 
     def connect(self, link: SupervisorLink) -> PortForward:
@@ -208,17 +216,17 @@ class VmGuest(ProcessGuest):
 
     async def freeze(self) -> None:
         """Let the guest write its data, then freeze QEMU. It may be killed before it runs again."""
-        if not self._traces.is_frozen:
+        if not self._runtime_state.is_frozen:
             # A guest that does not answer must not prevent its pause.
             with contextlib.suppress(OSError):
                 await run_in_new_thread(partial(sync_guest, self._directory))
         await super().freeze()
-        self._traces.is_frozen = 1
+        self._runtime_state.is_frozen = 1
 
     async def thaw(self) -> None:
         """Thaw QEMU."""
         await super().thaw()
-        self._traces.is_frozen = 0
+        self._runtime_state.is_frozen = 0
 
     def read_own_disk(
         self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
@@ -239,7 +247,7 @@ class VmGuest(ProcessGuest):
         """Freeze QEMU after the guest has written its data. The journal makes a copy consistent."""
         cgroups, name = self._place.cgroups, self._place.cgroup
         with contextlib.ExitStack() as stack:
-            if cgroups is not None and not self._traces.is_frozen:
+            if cgroups is not None and not self._runtime_state.is_frozen:
                 sync_guest(self._directory)
                 cgroups.freeze(name)
                 stack.callback(cgroups.thaw, name)

@@ -93,7 +93,7 @@ class Monitor:
                 raise TimeoutError
             time.sleep(0.001)
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Let the machine run, wherever a save was interrupted."""
         self.call("migrate_cancel")
         # Until the migration has ended, it refuses this, and may still stop the machine.

@@ -47,7 +47,7 @@ from prism_agent.runtime.id_ranges import IdRanges
 from prism_agent.runtime.launcher import LaunchDescriptors, Launcher
 from prism_agent.runtime.limits import limits_with_defaults, resize_files, shared_memory_bytes
 from prism_agent.runtime.namespaces.runtime import open_log
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import qemu, saving, sizes
 from prism_agent.runtime.vm.guest import (
     SYNC_TIMEOUT_S,
@@ -130,7 +130,7 @@ class VmRuntime(CgroupRuntime):
         self, data: DataDirectory, journal: Journal, cgroups: Cgroups | None, settings: VmSettings
     ) -> None:
         # Each runtime claims its ranges for another path.
-        used = (Traces(record).uid for record in journal.load()[0].values())
+        used = (RuntimeState(record).uid for record in journal.load()[0].values())
         super().__init__(data, journal, cgroups, IdRanges(data.path / "image" / self.name, used))
         self._disks = Disks(data.path / "image", for_guests=True)
         self._settings = settings
@@ -226,15 +226,15 @@ class VmRuntime(CgroupRuntime):
                     f"it needs {saved.machine}, and this node has {self._machine}"
                 )
             sizes.check_saved(saved, limits, is_copy=is_copy)
-        traces = Traces(record)
-        self._ids.release(traces.uid)
-        traces.uid = self._ids.take()
-        traces.cgroup, record.boot_id = record.sandbox_id, boot_id()
-        traces.memory_bytes, traces.shape = limits.memory_bytes, sizes.shape(limits)
+        runtime_state = RuntimeState(record)
+        self._ids.release(runtime_state.uid)
+        runtime_state.uid = self._ids.take()
+        runtime_state.cgroup, record.boot_id = record.sandbox_id, boot_id()
+        runtime_state.memory_bytes, runtime_state.shape = limits.memory_bytes, sizes.shape(limits)
         if saved:  # it keeps the hardware of its boot
-            traces.memory_bytes = min(limits.memory_bytes, saved.memory_bytes + MIB - 1)
-        traces.is_frozen = 0
-        traces.base = "" if not saved else DISK if source == disks.own else SHARED
+            runtime_state.memory_bytes = min(limits.memory_bytes, saved.memory_bytes + MIB - 1)
+        runtime_state.is_frozen = 0
+        runtime_state.base = "" if not saved else DISK if source == disks.own else SHARED
         # Write the record first: a restarted agent needs it to find the cgroup.
         self._journal.save(record)
         loop = asyncio.get_running_loop()
@@ -250,23 +250,25 @@ class VmRuntime(CgroupRuntime):
             raise self._ended_early(record) from None
         except OSError as error:
             raise StartError(str(error)) from None
-        traces.pid, traces.start_ticks = pid, bridge.start_ticks
+        runtime_state.pid, runtime_state.start_ticks = pid, bridge.start_ticks
         try:
             await self._wait_for_boot(record, bridge)
         except BaseException:
             bridge.close()
             raise
         self._reap()
-        return VmGuest(self._place(record), traces, bridge, self._memory(record, bool(saved)))
+        return VmGuest(
+            self._place(record), runtime_state, bridge, self._memory(record, bool(saved))
+        )
 
     def _memory(self, record: Record, is_resumed: bool = False) -> saving.VmMemory | None:
         if self._cgroups is None:
             return None
         directory = self._journal.directory(record.sandbox_id)
         sync = partial(sync_guest, directory)
-        make_room = partial(sizes.make_room, self._cgroups, self._accelerator, record)
+        set_save_limits = partial(sizes.set_save_limits, self._cgroups, self._accelerator, record)
         return saving.VmMemory(
-            directory, Traces(record), self._cgroups, sync, make_room, is_resumed
+            directory, RuntimeState(record), self._cgroups, sync, set_save_limits, is_resumed
         )
 
     def _launch(
@@ -284,16 +286,16 @@ class VmRuntime(CgroupRuntime):
         """
         if self._kernel is None or self._cgroups is None:
             raise StartError("runtime vm does not work on this node")
-        traces, directory = Traces(record), self._journal.directory(record.sandbox_id)
+        runtime_state, directory = RuntimeState(record), self._journal.directory(record.sandbox_id)
         processors = saved.processors if saved else sizes.processors(limits)
-        hardware = qemu.Hardware(self._accelerator, traces.memory_bytes, processors)
+        hardware = qemu.Hardware(self._accelerator, runtime_state.memory_bytes, processors)
         bounds = sizes.cgroup_limits(hardware, limits.cpu_millicores)
-        self._cgroups.create(traces.cgroup, bounds)
+        self._cgroups.create(runtime_state.cgroup, bounds)
         directory.mkdir(mode=0o700, exist_ok=True)
         disk_bytes = saved.disk_bytes if saved else self._prepare_disk(disks, limits.disk_bytes)
         hardware.disk_bytes = disk_bytes
-        if not traces.has_guest_disk:
-            traces.has_guest_disk = 1
+        if not runtime_state.has_guest_disk:
+            runtime_state.has_guest_disk = 1
             self._journal.save(record)
         with contextlib.ExitStack() as stack:
             with LaunchDescriptors() as descriptors:
@@ -311,7 +313,7 @@ class VmRuntime(CgroupRuntime):
                 supervisor, tag = self._program.read_bytes(), self._tag(record)
                 settings += launch.finish(self._kernel, supervisor, directory, tag)
                 # A new launcher sees the mounts that were made until now.
-                launcher = self._children[tag] = Launcher(self._program, traces.uid)
+                launcher = self._children[tag] = Launcher(self._program, runtime_state.uid)
                 launcher.launch(settings, descriptors)
             # The launcher answers in one piece. It waits for nothing that a guest does.
             poll = select.poll()
@@ -372,7 +374,7 @@ class VmRuntime(CgroupRuntime):
             raise saving.cannot_resume("it had other volumes, mounts or secrets as files")
         if saved and saved.has_network != machine.has_network:
             raise saving.cannot_resume("it had no network")
-        Traces(record).machine = msgspec.json.encode(machine).decode() * launch.can_be_saved
+        RuntimeState(record).machine = msgspec.json.encode(machine).decode() * launch.can_be_saved
         if machine.has_network:
             launch.add_network(RESOLV_CONF)
         if record.address:
@@ -406,8 +408,8 @@ class VmRuntime(CgroupRuntime):
 
     async def adopt(self, record: Record) -> Guest | None:
         """Find a running machine by the pid and start time of its bridge."""
-        traces = Traces(record)
-        if (bridge := traces.find_process()) is None:
+        runtime_state = RuntimeState(record)
+        if (bridge := runtime_state.find_process()) is None:
             return None
         memory = self._memory(record)
         if memory is not None:
@@ -416,8 +418,8 @@ class VmRuntime(CgroupRuntime):
         if find_saved(self._journal.directory(record.sandbox_id) / DISK):
             bridge.close()
             return None
-        guest = VmGuest(self._place(record), traces, bridge, memory)
-        if not traces.is_frozen:
+        guest = VmGuest(self._place(record), runtime_state, bridge, memory)
+        if not runtime_state.is_frozen:
             # The last agent may have been killed while it copied the disk.
             with contextlib.suppress(OSError):
                 await guest.thaw()
@@ -426,8 +428,11 @@ class VmRuntime(CgroupRuntime):
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Change the CPU limit. All else waits for the next start."""
         self.limit_cpu(record, spec)
-        limits, traces = limits_with_defaults(spec), Traces(record)
-        if (limits.memory_bytes, sizes.shape(limits)) != (traces.memory_bytes, traces.shape):
+        limits, runtime_state = limits_with_defaults(spec), RuntimeState(record)
+        if (limits.memory_bytes, sizes.shape(limits)) != (
+            runtime_state.memory_bytes,
+            runtime_state.shape,
+        ):
             raise OSError(
                 errno.EOPNOTSUPP,
                 "vm applies new limits of memory, processes and open files, and another number of "
@@ -437,21 +442,21 @@ class VmRuntime(CgroupRuntime):
 
     def final_usage(self, record: Record) -> Usage:
         """Return the usage of the machine's cgroup, and what the guest says of the rest."""
-        traces = Traces(record)
-        if self._cgroups is None or not traces.cgroup:
+        runtime_state = RuntimeState(record)
+        if self._cgroups is None or not runtime_state.cgroup:
             return Usage()
-        measured = self._cgroups.usage(traces.cgroup)
+        measured = self._cgroups.usage(runtime_state.cgroup)
         directory, size_bytes = self._journal.directory(record.sandbox_id), 0
         status = read_status(directory)
         with contextlib.suppress(OSError):
             size_bytes = stored_bytes(directory / DISK)
         return Usage(
             is_counted=True,
-            memory_bytes=min(measured.memory_bytes, traces.memory_bytes),
+            memory_bytes=min(measured.memory_bytes, runtime_state.memory_bytes),
             processes=status.processes if status else 0,
             oom_kills=measured.oom_kills + (status.oom_kills if status else 0),
             cpu_ns=measured.cpu_ns,
-            memory_limit_bytes=traces.memory_bytes,
+            memory_limit_bytes=runtime_state.memory_bytes,
             disk_bytes=status.disk_bytes if status else None,
             stored_bytes=size_bytes,
         )
@@ -460,10 +465,10 @@ class VmRuntime(CgroupRuntime):
 
     async def kill(self, record: Record) -> None:
         """Let the guest kill its programs and write its disk, then kill the machine."""
-        traces, directory = Traces(record), self._journal.directory(record.sandbox_id)
+        runtime_state, directory = RuntimeState(record), self._journal.directory(record.sandbox_id)
         # One that is saved stands still, and cannot answer. The agent has died before its end.
         can_answer = read_status(directory) is not None and not find_saved(directory / DISK)
-        if can_answer and not traces.is_frozen and (bridge := traces.find_process()):
+        if can_answer and not runtime_state.is_frozen and (bridge := runtime_state.find_process()):
             with contextlib.closing(bridge), contextlib.suppress(ProcessLookupError, TimeoutError):
                 bridge.send_signal(signal.SIGINT)
                 async with asyncio.timeout(SYNC_TIMEOUT_S):
@@ -471,10 +476,13 @@ class VmRuntime(CgroupRuntime):
         await super().kill(record)
 
     def _kill(self, record: Record, *, remove: bool) -> None:
-        traces, disk = Traces(record), self._journal.directory(record.sandbox_id) / DISK
+        runtime_state, disk = (
+            RuntimeState(record),
+            self._journal.directory(record.sandbox_id) / DISK,
+        )
         super()._kill(record, remove=remove)
-        traces.is_frozen = 0
-        if traces.has_guest_disk and not remove:
+        runtime_state.is_frozen = 0
+        if runtime_state.has_guest_disk and not remove:
             with contextlib.suppress(FileNotFoundError):
                 restore_header(disk)
                 if not find_saved(disk):
@@ -483,14 +491,17 @@ class VmRuntime(CgroupRuntime):
             remove_old_tickets(disk)
 
     def _kill_without_cgroup(self, record: Record) -> None:
-        if Traces(record).cgroup and record.boot_id == boot_id():
+        if RuntimeState(record).cgroup and record.boot_id == boot_id():
             raise OSError(errno.EOPNOTSUPP, "cannot kill the sandbox: this agent has no cgroups")
 
     async def mark_disk(self, record: Record) -> bool:
         """Return True. `kill` may have failed to end QEMU, or to write the header again."""
-        traces, disk = Traces(record), self._journal.directory(record.sandbox_id) / DISK
-        if traces.has_guest_disk and record.phase is Phase.STOPPED:
-            if traces.pid:
+        runtime_state, disk = (
+            RuntimeState(record),
+            self._journal.directory(record.sandbox_id) / DISK,
+        )
+        if runtime_state.has_guest_disk and record.phase is Phase.STOPPED:
+            if runtime_state.pid:
                 await asyncio.to_thread(self._kill, record, remove=False)
             with contextlib.suppress(FileNotFoundError):
                 await asyncio.to_thread(restore_header, disk)

@@ -31,7 +31,7 @@ from prism_agent.data.disks.user import MachineCopy
 from prism_agent.errors import StartError
 from prism_agent.guest.supervisor.protocol import EXECS_MAX
 from prism_agent.linux.cgroups import Cgroups
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import qemu
 from prism_agent.runtime.vm.memory_copy import MemoryCopy
 from prism_agent.runtime.vm.monitor import SAVING_SOCKET, STEP_TIMEOUT_S, Monitor, connect
@@ -141,7 +141,7 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
 
 
 @dataclass(slots=True)
-class _Moment:
+class _Checkpoint:
     """A machine at one moment. Its disk stays unchanged while `bridge` is open."""
 
     bridge: socket.socket
@@ -156,7 +156,7 @@ class VmMemory:
 
     Attributes:
         directory: The sandbox's directory.
-        traces: The runtime's part of its record.
+        runtime_state: The runtime's part of its record.
         cgroups: The cgroups of all sandboxes.
         sync: Lets the guest write its data.
         make_room: Raises the limits of its cgroup for a save, or lowers them again.
@@ -164,69 +164,71 @@ class VmMemory:
     """
 
     directory: Path
-    traces: Traces
+    runtime_state: RuntimeState
     cgroups: Cgroups
     sync: Callable[[], None]
-    make_room: Callable[[bool], None]
+    set_save_limits: Callable[[bool], None]
     is_resumed: bool = False
 
     @property
     def obstacle(self) -> str:
         """Why it cannot be saved: the state of a file server is outside of QEMU."""
-        if self.traces.machine:
+        if self.runtime_state.machine:
             return ""
         return "it uses directories of its node (a volume, or the image `host`)"
 
     def _description(self) -> SavedMachine:
-        return msgspec.json.decode(self.traces.machine, type=SavedMachine)
+        return msgspec.json.decode(self.runtime_state.machine, type=SavedMachine)
 
     def save_copy(self, copy: MachineCopy, on_part: Callable[[], None]) -> SavedMachine:
         """Save a copy. Programs stand still for a moment, and can write when the disk is read."""
         machine = self._description()
         with (
             tempfile.TemporaryFile(dir=self.directory) as rest,
-            self._capture(on_part, goes_on=not self.traces.is_frozen) as moment,
+            self._capture(on_part, goes_on=not self.runtime_state.is_frozen) as checkpoint,
         ):
 
             def release() -> None:
-                _check_held(moment.bridge)
-                if not self.traces.is_frozen:
-                    moment.bridge.close()
+                _check_held(checkpoint.bridge)
+                if not self.runtime_state.is_frozen:
+                    checkpoint.bridge.close()
 
             copy.add_disk(machine.disk_bytes, release)
-            blocks = moment.memory.changed_blocks()
-            if self.traces.base == DISK:
+            blocks = checkpoint.memory.changed_blocks()
+            if self.runtime_state.base == DISK:
                 blocks.update(self._saved_blocks())
-            elif self.traces.base:
+            elif self.runtime_state.base:
                 copy.keep(machine.memory_offset, machine.state_offset)
             for position in sorted(blocks):
-                copy.put(machine.memory_offset + position, moment.memory.read(position))
-            machine = self._write_rest(moment, rest.fileno())
+                copy.put(machine.memory_offset + position, checkpoint.memory.read(position))
+            machine = self._write_rest(checkpoint, rest.fileno())
             copy.add_file(rest.fileno(), machine.state_offset, machine.end)
         return machine
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
         """Save it in its own disk. If its memory came from there, only changes are written."""
-        blocks = self._saved_blocks() if self.traces.base == saved_machine.SHARED else []
+        blocks = self._saved_blocks() if self.runtime_state.base == saved_machine.SHARED else []
         with (
             (self.directory / DISK).open("r+b", buffering=0) as disk,
-            self._capture(on_part, goes_on=False) as moment,
+            self._capture(on_part, goes_on=False) as checkpoint,
         ):
             file, machine = disk.fileno(), self._description()
             # What must remain of the file if the machine goes on.
-            kept_bytes = machine.state_offset if self.traces.base == DISK else machine.disk_bytes
+            kept_bytes = (
+                machine.state_offset if self.runtime_state.base == DISK else machine.disk_bytes
+            )
             mark_used(file, machine)
             try:
                 os.ftruncate(file, kept_bytes)
                 os.ftruncate(file, machine.state_offset)
-                size_bytes = len(blocks) * BLOCK_BYTES + moment.memory.changed_bytes()
+                size_bytes = len(blocks) * BLOCK_BYTES + checkpoint.memory.changed_bytes()
                 check_space(self.directory, min(size_bytes, machine.memory_bytes))
-                moment.memory.write(file, machine.memory_offset, blocks, on_part)
-                saved = self._write_rest(moment, file)
+                checkpoint.memory.write(file, machine.memory_offset, blocks, on_part)
+                saved = self._write_rest(checkpoint, file)
                 os.fsync(file)
                 write_header(file, saved)
                 os.fdatasync(file)
-                self.cgroups.kill(self.traces.cgroup)
+                self.cgroups.kill(self.runtime_state.cgroup)
             except BaseException:
                 write_header(file, replace(machine, is_used=True))
                 os.ftruncate(file, kept_bytes)
@@ -235,31 +237,31 @@ class VmMemory:
 
     def _saved_blocks(self) -> list[int]:
         """Return the blocks with data in the memory with which it has gone on."""
-        base, machine = self.traces.base, self._description()
+        base, machine = self.runtime_state.base, self._description()
         return saved_machine.saved_blocks(self.directory / base, machine, is_ticket=base != DISK)
 
-    def _write_rest(self, moment: _Moment, file: int) -> SavedMachine:
+    def _write_rest(self, checkpoint: _Checkpoint, file: int) -> SavedMachine:
         """Write what follows the memory to a file, and return the header for it."""
         machine = self._description()
-        if os.pwrite(file, moment.state, machine.state_offset) != len(moment.state):
+        if os.pwrite(file, checkpoint.state, machine.state_offset) != len(checkpoint.state):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        machine = replace(machine, state_bytes=len(moment.state))
-        size = write_execs(self.directory / _EXECS, moment.execs, file, machine.execs_offset)
+        machine = replace(machine, state_bytes=len(checkpoint.state))
+        size = write_execs(self.directory / _EXECS, checkpoint.execs, file, machine.execs_offset)
         return replace(machine, execs_bytes=size)
 
     @contextlib.contextmanager
-    def _capture(self, on_part: Callable[[], None], *, goes_on: bool) -> Iterator[_Moment]:
+    def _capture(self, on_part: Callable[[], None], *, goes_on: bool) -> Iterator[_Checkpoint]:
         """Stop the machine, and keep its state. It goes on at once, or after the block."""
-        traces, directory = self.traces, self.directory
-        if not traces.is_frozen:
+        runtime_state, directory = self.runtime_state, self.directory
+        if not runtime_state.is_frozen:
             self.sync()  # so that programs wait less for their disk
         with _explained(), contextlib.ExitStack() as stack:
             (directory / _UNFINISHED).touch(mode=0o600)
             bridge = stack.enter_context(connect(directory / SAVING_SOCKET, socket.SOCK_SEQPACKET))
             stack.callback(self.finish_save)
-            self.make_room(True)
-            if traces.is_frozen:
-                self.cgroups.thaw(traces.cgroup)
+            self.set_save_limits(True)
+            if runtime_state.is_frozen:
+                self.cgroups.thaw(runtime_state.cgroup)
             with Monitor(directory) as monitor, _memory_file() as state:
                 monitor.prepare(state)
                 _ask(bridge, _HOLD)
@@ -268,7 +270,7 @@ class VmMemory:
                 monitor.begin("migrate")
                 execs = hold_execs(directory / _EXECS, entries)
                 size_bytes = self._description().memory_bytes
-                memory = MemoryCopy(directory, traces.uid + _QEMU_USER, size_bytes)
+                memory = MemoryCopy(directory, runtime_state.uid + _QEMU_USER, size_bytes)
                 stack.callback(memory.close)
                 monitor.finish()
                 _check_held(bridge)
@@ -277,23 +279,23 @@ class VmMemory:
                     monitor.call("cont")
                 if len(content := os.pread(state, STATE_BYTES_MAX, 0)) == STATE_BYTES_MAX:
                     raise OSError(errno.EFBIG, "the state of the machine's devices is too large")
-            yield _Moment(bridge, memory, content, execs)
+            yield _Checkpoint(bridge, memory, content, execs)
 
     def finish_save(self) -> None:
         """Put the machine back as it was before a save, also one of an earlier agent process."""
         if not (self.directory / _UNFINISHED).exists():
             return
         if saved_machine.find_saved(self.directory / DISK):  # it must not run twice
-            self.cgroups.kill(self.traces.cgroup)
+            self.cgroups.kill(self.runtime_state.cgroup)
         with contextlib.ExitStack() as stack:
             # Also after an error: a QEMU that stalls would delay each later start of the agent.
             stack.callback((self.directory / _UNFINISHED).unlink)
-            if self.cgroups.pids(self.traces.cgroup):
-                self.cgroups.thaw(self.traces.cgroup)
-                stack.callback(self.make_room, False)
-                if self.traces.is_frozen:
-                    stack.callback(self.cgroups.freeze, self.traces.cgroup)
-                stack.enter_context(Monitor(self.directory)).go_on()
+            if self.cgroups.pids(self.runtime_state.cgroup):
+                self.cgroups.thaw(self.runtime_state.cgroup)
+                stack.callback(self.set_save_limits, False)
+                if self.runtime_state.is_frozen:
+                    stack.callback(self.cgroups.freeze, self.runtime_state.cgroup)
+                stack.enter_context(Monitor(self.directory)).resume()
 
 
 def _check_held(bridge: socket.socket) -> None:

@@ -13,7 +13,7 @@ from prism_agent.data.disks.saved_machine import SavedMachine
 from prism_agent.errors import StartError
 from prism_agent.linux.cgroups import CgroupLimits, Cgroups
 from prism_agent.runtime.limits import limits_with_defaults
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import qemu
 from prism_agent.runtime.vm.saving import cannot_resume
 from prism_agent.storage.record import Record
@@ -62,19 +62,21 @@ def cgroup_limits(hardware: qemu.Hardware, millicores: int) -> CgroupLimits:
     return CgroupLimits(memory_bytes, _THREADS + hardware.processors, millicores)
 
 
-def make_room(cgroups: Cgroups, accelerator: str, record: Record, is_saving: bool) -> None:
+def set_save_limits(cgroups: Cgroups, accelerator: str, record: Record, during_save: bool) -> None:
     """Set the limits of the cgroup. While a machine is saved, each page can be there twice."""
     limits = limits_with_defaults(sandbox_pb2.SandboxSpec.FromString(record.wanted.spec))
-    traces = Traces(record)
-    machine = msgspec.json.decode(traces.machine, type=SavedMachine)
-    if is_saving and machine.memory_bytes > limits.memory_bytes:
+    runtime_state = RuntimeState(record)
+    machine = msgspec.json.decode(runtime_state.machine, type=SavedMachine)
+    if during_save and machine.memory_bytes > limits.memory_bytes:
         # It could not go on, and the quota would count too little.
         raise OSError(errno.EINVAL, "its memory limit was lowered: raise it, or restart it")
-    hardware = qemu.Hardware(accelerator, traces.memory_bytes * (1 + is_saving), machine.processors)
-    millicores = limits.cpu_millicores + 1000 * is_saving
+    hardware = qemu.Hardware(
+        accelerator, runtime_state.memory_bytes * (1 + during_save), machine.processors
+    )
+    millicores = limits.cpu_millicores + 1000 * during_save
     try:
-        cgroups.set_limits(traces.cgroup, cgroup_limits(hardware, millicores))
+        cgroups.set_limits(runtime_state.cgroup, cgroup_limits(hardware, millicores))
     except OSError as error:
-        if is_saving:
+        if during_save:
             raise
         logger.warning("cannot lower the limits after a save", extra={"error": str(error)})

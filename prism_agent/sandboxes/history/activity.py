@@ -5,7 +5,7 @@ import time
 from prism.history.v1 import history_pb2 as pb
 
 
-class Running:
+class RunningCalls:
     """What runs in a sandbox now."""
 
     def __init__(self) -> None:

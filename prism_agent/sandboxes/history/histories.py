@@ -39,11 +39,11 @@ class Histories:
         self, state: AgentState, layers: SnapshotLayers, images: ImageSource, secrets: SecretStore
     ) -> None:
         self.state, self.layers, self.images, self.secrets = state, layers, images, secrets
-        self.rooms: dict[str, int] = {}
+        self.quota_left: dict[str, int] = {}
         #: Called when a heartbeat should name histories now.
         self.on_due: Callable[[], None] = lambda: None
         #: What the leader has last said about `rooms`.
-        self._told_rooms: dict[str, int] = {}
+        self._reported_quota_left: dict[str, int] = {}
         #: By sandbox ID, as all of the following.
         self._recorders: dict[str, Recorder] = {}
         #: Those with steps that the catalogue lacks, and the monotonic time at which they are due.
@@ -118,15 +118,15 @@ class Histories:
         )
         return [*urgent], [*others]
 
-    def set_rooms(self, projects: set[str], rooms: Mapping[str, int]) -> None:
+    def set_quota_left(self, projects: set[str], quota_left: Mapping[str, int]) -> None:
         """Take what the quotas of some projects leave. Those that `rooms` lacks have no limit."""
-        for project in projects - rooms.keys():
-            self.rooms.pop(project, None)
-            self._told_rooms.pop(project, None)
-        for project, room_bytes in rooms.items():
+        for project in projects - quota_left.keys():
+            self.quota_left.pop(project, None)
+            self._reported_quota_left.pop(project, None)
+        for project, room_bytes in quota_left.items():
             # The leader repeats a measurement, of which this node may have used a part.
-            if self._told_rooms.get(project) != room_bytes:
-                self.rooms[project] = self._told_rooms[project] = room_bytes
+            if self._reported_quota_left.get(project) != room_bytes:
+                self.quota_left[project] = self._reported_quota_left[project] = room_bytes
 
     def confirm(self, refusals: Mapping[str, str]) -> None:
         """Take `ConfirmHistoriesRequest.refusals`."""

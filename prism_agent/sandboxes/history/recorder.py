@@ -26,7 +26,7 @@ from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history import texts
-from prism_agent.sandboxes.history.activity import Running
+from prism_agent.sandboxes.history.activity import RunningCalls
 from prism_agent.sandboxes.history.head import (
     Head,
     last_file_call,
@@ -53,7 +53,7 @@ _LOOK_S: Final = 0.01
 _QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
 
 
-class Node(Protocol):
+class RecorderHost(Protocol):
     """What a recorder needs of its node."""
 
     state: AgentState
@@ -61,7 +61,7 @@ class Node(Protocol):
     images: ImageSource
     secrets: SecretStore
     #: By project: what its quota leaves for new files, in bytes. The others have no limit.
-    rooms: dict[str, int]
+    quota_left: dict[str, int]
 
     def wake(self, recorder: "Recorder") -> None:
         """Let `Recorder.work` run."""
@@ -71,7 +71,7 @@ class Node(Protocol):
 
 
 @dataclass(slots=True)
-class _Ended:
+class _PendingStep:
     """A step that is not stored yet.
 
     Attributes:
@@ -88,7 +88,7 @@ class _Ended:
 class Recorder:
     """The history of one sandbox on this node. All methods run on the event loop."""
 
-    def __init__(self, node: Node, handle: SandboxHandle) -> None:
+    def __init__(self, node: RecorderHost, handle: SandboxHandle) -> None:
         self._node, self.handle = node, handle
         self._directory = node.state.journal.directory(handle.record.sandbox_id)
         #: What is stored; None: no step has begun.
@@ -103,17 +103,17 @@ class Recorder:
         #: The last step whose work has ended. Notified when that changes.
         self._done, self._progress = self._next - 1, Notifier()
         self._packer: Packer | None = None
-        self._running = Running()
+        self._running = RunningCalls()
         self._redactor = texts.Redactor()
         #: Steps whose files are not read yet, and steps that could not be stored.
-        self._unread: list[_Ended] = []
+        self._unread: list[_PendingStep] = []
         self._unstored: list[pb.Step] = []
         #: Set while no command has to wait, and while there is no work.
         self._is_read, self.is_idle = asyncio.Event(), asyncio.Event()
         self._is_read.set()
         self.is_idle.set()
         #: The request that was told of the recovery. It gets the same answer if it is repeated.
-        self._told_request = ""
+        self._notified_request = ""
 
     @property
     def blobs(self) -> tuple[str, ...]:
@@ -132,7 +132,7 @@ class Recorder:
 
     # ── before a call ──
 
-    def tell_recovery(self, request_id: str = "", known: int | None = None) -> None:
+    def raise_if_recovered(self, request_id: str = "", known: int | None = None) -> None:
         """Raise a SandboxRestoredError in the first call after the sandbox has gone back.
 
         Args:
@@ -142,9 +142,9 @@ class Recorder:
         head, wanted = self.head, self.handle.record.wanted
         if head is None or (back := wanted.recovery) is None:
             return
-        is_repeated = request_id and request_id == self._told_request
+        is_repeated = request_id and request_id == self._notified_request
         if head.must_tell:
-            head.must_tell, self._told_request = False, request_id
+            head.must_tell, self._notified_request = False, request_id
             if self.is_idle.is_set():  # otherwise the work writes it
                 with contextlib.suppress(OSError):  # then the next agent process tells it again
                     write_head(self._directory, head)
@@ -311,7 +311,7 @@ class Recorder:
     ) -> int:
         self._begin_part()
         step.number, self._next = self._next, self._next + 1
-        self._unread.append(_Ended(step, self.handle.record.disk_key, exec_, layers))
+        self._unread.append(_PendingStep(step, self.handle.record.disk_key, exec_, layers))
         if layers is None:
             self._is_read.clear()
         if self.is_idle.is_set():
@@ -344,12 +344,12 @@ class Recorder:
             self.is_idle.set()
             self._progress.notify()
 
-    async def _read(self, hold: Callable[[str], None]) -> tuple[list[_Ended], Files | None]:
+    async def _read(self, hold: Callable[[str], None]) -> tuple[list[_PendingStep], Files | None]:
         """Take the next steps that have the same files, and return them with these."""
         layers, project = self._node.layers, self.handle.record.wanted.project
         first, count, files, gap, added_bytes = self._unread[0], 1, None, "", 0
         try:
-            if not (self._node.rooms.get(project, 1) > 0 or self.is_restored):
+            if not (self._node.quota_left.get(project, 1) > 0 or self.is_restored):
                 count = len(self._unread)
                 raise SnapshotQuotaError(_QUOTA_IS_FULL)
             if first.layers is not None:
@@ -378,15 +378,15 @@ class Recorder:
         if all(each.layers is not None for each in self._unread):
             self._is_read.set()
         taken[0].step.added_bytes, self.gap = added_bytes, gap
-        if files is not None and project in self._node.rooms:
-            room_bytes = self._node.rooms[project]
+        if files is not None and project in self._node.quota_left:
+            room_bytes = self._node.quota_left[project]
             gap = _QUOTA_IS_FULL if not room_bytes or added_bytes > room_bytes else ""
-            self._node.rooms[project] -= 0 if gap else added_bytes
+            self._node.quota_left[project] -= 0 if gap else added_bytes
         for each in taken:
             each.step.gap = gap
         return taken, files
 
-    def _count_like(self, first: _Ended) -> int:
+    def _count_like(self, first: _PendingStep) -> int:
         """Return how many of the next steps get the files that are read now."""
         others = (
             number
@@ -397,7 +397,7 @@ class Recorder:
 
     def _check_room(self, size_bytes: int) -> None:
         # The files to which a sandbox goes back are paid for by the quota of its disk.
-        room_bytes = self._node.rooms.get(self.handle.record.wanted.project, size_bytes)
+        room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
         if size_bytes > room_bytes and not self.is_restored:
             raise SnapshotQuotaError(_QUOTA_IS_FULL)
 
@@ -430,7 +430,7 @@ class Recorder:
             await asyncio.sleep(_LOOK_S)
 
     async def _store(
-        self, ended: list[_Ended], files: Files | None, hold: Callable[[str], None]
+        self, ended: list[_PendingStep], files: Files | None, hold: Callable[[str], None]
     ) -> None:
         """Put steps into a pack, and replace the head."""
         node, spec, record = self._node, self.handle.spec, self.handle.record

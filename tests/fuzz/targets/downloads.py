@@ -6,7 +6,7 @@ import re
 import h11
 
 from prism_agent.network.downloads import archive, rules
-from prism_agent.network.proxy import greeting, sharing, trust
+from prism_agent.network.proxy import host_sniffing, sharing, trust
 from prism_contract.downloads import Mode
 from prism_daemon_base.recording_gaps import read_gaps
 
@@ -14,7 +14,7 @@ _SENT = {b"host", b"user-agent", b"accept-encoding", b"content-length"}
 
 
 def run(data: bytes) -> None:
-    for host in (greeting.host_in_tls(data), greeting.host_in_http(data)):
+    for host in (host_sniffing.host_in_tls(data), host_sniffing.host_in_http(data)):
         assert not host or re.fullmatch("[-_.a-z0-9]{1,253}", host)
     with contextlib.suppress(archive.NoRecordingError):
         listing = archive.read_list("", lambda at, size: data[at : at + size], len(data), 1 << 20)
@@ -34,7 +34,7 @@ def _exchange(sent: bytes, answered: bytes) -> None:
     method, target, headers = request.method, request.target, list(request.headers)
     if sharing.why_private(method, target, headers, records=True):
         return
-    lookup, wishes = sharing.make_lookup(method, target, headers, b"")
+    lookup, conditions = sharing.make_lookup(method, target, headers, b"")
     for_host = sharing.headers_for_host(lookup, "example.org")
     assert all(each in lookup.headers or each[0] in _SENT for each in for_host)
     host.send(h11.Request(method=method, target=target, headers=for_host))
@@ -47,5 +47,5 @@ def _exchange(sent: bytes, answered: bytes) -> None:
         if stored is not None:
             assert not stored.get("set-cookie")
             rules.is_fresh(stored, lookup.age_s_max)
-            fitted = sharing.fit(stored, method, wishes)
+            fitted = sharing.fit(stored, method, conditions)
             assert fitted.end == -1 or 0 <= fitted.start <= fitted.end <= max(stored.size, 0)

@@ -25,7 +25,7 @@ from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2_grpc
 from prism_agent.guest.supervisor.processes import find_supervisors
 from prism_agent.node.purge import purge
 from prism_agent.runtime.namespaces.preallocated import CGROUP_PREFIX
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
 from prism_contract.rpc.call_end import CallEnd
@@ -169,9 +169,9 @@ class AgentProcess:
         finally:
             journal.close()
 
-    def traces(self, sandbox_id: str) -> Traces:
+    def traces(self, sandbox_id: str) -> RuntimeState:
         """Return what the runtime has noted about a sandbox."""
-        return Traces(self.records()[sandbox_id])
+        return RuntimeState(self.records()[sandbox_id])
 
     def cgroups(self, sandbox_id: str) -> list[str]:
         """Return the agent's cgroups, in all hierarchies, that belong to no other sandbox.
@@ -180,7 +180,7 @@ class AgentProcess:
         agent keeps for the next start is left out.
         """
         others = {
-            Traces(each).cgroup for name, each in self.records().items() if name != sandbox_id
+            RuntimeState(each).cgroup for name, each in self.records().items() if name != sandbox_id
         }
         found, empty = [], set()
         for directory, names, _ in os.walk("/sys/fs/cgroup"):

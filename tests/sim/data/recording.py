@@ -74,7 +74,7 @@ class Recording:
     async def write(self, sandbox: Any, file: str, known_recoveries: int | None) -> int:
         """Run a command that writes a file, and return the number of its step."""
         recorder = self.histories.find(sandbox.row.id)
-        recorder.tell_recovery(known=known_recoveries)
+        recorder.raise_if_recovered(known=known_recoveries)
         try:
             async with asyncio.timeout(_WAIT_S):
                 await recorder.wait_for_files()

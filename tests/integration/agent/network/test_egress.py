@@ -11,7 +11,7 @@ from prism.node.v1 import node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_agent.linux.mounts import mount_points_below
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage.journal import Journal
 from tests.integration.agent import internet as net
 from tests.integration.agent.conftest import why_no_gvisor
@@ -194,7 +194,7 @@ async def test_network_survives_a_restart_of_the_agent_and_ends_with_its_sandbox
 def _lose_record(agent: AgentProcess, sandbox_id: str) -> None:
     """Remove a sandbox's journal record and kill its processes, as after a disk error."""
     records = agent.records()
-    os.kill(Traces(records.pop(sandbox_id)).pid, signal.SIGKILL)
+    os.kill(RuntimeState(records.pop(sandbox_id)).pid, signal.SIGKILL)
     for file in agent.data_dir.glob("journal*"):
         file.unlink()
     with closing(Journal(agent.data_dir / "sandboxes")) as journal:

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from prism_agent.network.copying import Side
+from prism_agent.network.copying import Endpoint
 
 Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -36,7 +36,7 @@ async def tcp_pair() -> tuple[Streams, socket.socket]:
 async def copying() -> AsyncIterator[Copying]:
     client, client_end = await tcp_pair()
     server, server_end = await tcp_pair()
-    side = await Side.accept(client_end)
+    side = await Endpoint.accept(client_end)
     task = asyncio.get_running_loop().create_task(side.copy(server_end))
     yield Copying(client, server, task)
     for _, writer in (client, server):

@@ -29,7 +29,7 @@ from prism_agent.linux.cgroups import CgroupUsage
 from prism_agent.linux.seccomp import build_ioctl_filter
 from prism_agent.runtime.namespaces.sandbox_directory import listen
 from prism_agent.runtime.registry import AUTO, candidates, vm_settings
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.runtime.vm import guest as vm_guest
 from prism_agent.runtime.vm import own_disk, sizes, system_calls
 from prism_agent.runtime.vm.kernel import load_kernel
@@ -302,7 +302,7 @@ def test_a_guest_does_not_decide_what_its_disk_costs(tmp_path: Path, told_bytes:
         }
     )
     record = Record.unassigned("sb-1", "", "vm")
-    Traces(record).cgroup = "sb-1"
+    RuntimeState(record).cgroup = "sb-1"
     count_end(state, SandboxHandle(record, sandbox_pb2.SandboxSpec(), Mock()))
     assert 1 <= state.ledger.count.call_args.args[2].disk_mib < 2
     # A QEMU that was taken over can also fill the map of its blocks.

@@ -17,7 +17,7 @@ from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.fake import FakeGuest, FakeRuntime
 from prism_agent.runtime.guest import Guest
 from prism_agent.runtime.namespaces.guest import DescriptorChannel
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.journal import Journal
@@ -53,7 +53,7 @@ class ProcessRuntime(FakeRuntime):
         self.was_thawed = False
 
     async def adopt(self, record: Record) -> Guest | None:
-        process = Traces(record).find_process()
+        process = RuntimeState(record).find_process()
         return None if process is None else _OneProcess(self, process)
 
     async def freeze(self) -> None:

@@ -19,7 +19,7 @@ from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.protocol import Event, Message, Request
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.guest import Guest
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.record import Record
@@ -48,7 +48,7 @@ class FreezableRuntime(ProcessRuntime):
             self._connection.close()
 
     async def adopt(self, record: Record) -> Guest | None:
-        self._pid = Traces(record).pid
+        self._pid = RuntimeState(record).pid
         return await super().adopt(record)
 
     async def freeze(self) -> None:

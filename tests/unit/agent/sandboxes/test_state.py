@@ -18,7 +18,7 @@ from prism_agent.linux.mounts import mount_tmpfs, unmount
 from prism_agent.reconciler.model import Desired, Phase, WantedSandbox
 from prism_agent.runtime.fake import FakeRuntime
 from prism_agent.runtime.guest import Guest
-from prism_agent.runtime.traces import Traces
+from prism_agent.runtime.runtime_state import RuntimeState
 from prism_agent.storage import journal as journal_module
 from prism_agent.storage.record import Record
 from prism_control.scheduler.liveness import LivenessConfig
@@ -178,11 +178,11 @@ async def test_a_record_that_cannot_be_removed_has_no_user_id(
 
     class RuntimeWithUserIds(FakeRuntime):
         async def start(self, record: Record, *others: Any) -> Guest:
-            Traces(record).uid = 70_001
+            RuntimeState(record).uid = 70_001
             return await super().start(record, *others)
 
         async def delete(self, record: Record) -> None:
-            Traces(record).uid = 0
+            RuntimeState(record).uid = 0
 
     def fail(sandbox_id: str) -> None:
         raise OSError(errno.EIO, "its directory cannot be removed")
@@ -193,7 +193,7 @@ async def test_a_record_that_cannot_be_removed_has_no_user_id(
         monkeypatch.setattr(node.journal, "forget", fail)
         node.assign(["sb-1"], Desired.DELETED)
         await node.wait_for_reports(1, DELETED)
-    assert Traces(read_journal(node.path)[0]["sb-1"]).uid == 0
+    assert RuntimeState(read_journal(node.path)[0]["sb-1"]).uid == 0
 
 
 async def test_a_sandbox_expires_by_the_time_of_the_cluster(tmp_path: Path) -> None:

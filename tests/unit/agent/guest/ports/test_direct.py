@@ -17,7 +17,7 @@ from prism.sandbox.v1.sandbox_pb2 import DirectPort
 from prism_agent.guest.ports import direct as direct_module
 from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.guest.ports.forward import PortForward, port_closed_error
-from prism_agent.network.copying import Side
+from prism_agent.network.copying import Endpoint
 from prism_contract.addresses import Address, parse_address
 from prism_contract.rpc import tls
 from prism_contract.rpc.trust import Authorities
@@ -137,13 +137,13 @@ async def test_slow_clients_get_everything_after_the_program_has_ended(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(asyncio.constants, "SSL_SHUTDOWN_TIMEOUT", 0.05)
-    accept = Side.accept
+    accept = Endpoint.accept
 
-    async def with_small_buffer(connection: socket.socket, *rest: Any, **named: Any) -> Side:
+    async def with_small_buffer(connection: socket.socket, *rest: Any, **named: Any) -> Endpoint:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
         return await accept(connection, *rest, **named)
 
-    monkeypatch.setattr(Side, "accept", with_small_buffer)
+    monkeypatch.setattr(Endpoint, "accept", with_small_buffer)
     data = bytes(4_000_000)
 
     async def send(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -274,7 +274,7 @@ async def test_a_connection_ends_if_the_gateway_has_gone_before(context: ssl.SSL
                 )
             )
             connection, _ = await loop.sock_accept(listener)
-            client = await Side.accept(connection, certificate.server)
+            client = await Endpoint.accept(connection, certificate.server)
             assert await client.read(GREETING_BYTES) == greet(secret)
             gateway.close()
             assert await client.read(1) == b""

@@ -19,8 +19,8 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.network.downloads import archive, manager, recording
 from prism_agent.network.downloads.store import AnswerStore
 from prism_agent.network.policy import Policy
-from prism_agent.network.proxy import greeting, link
-from prism_agent.network.proxy.link import Head, Link
+from prism_agent.network.proxy import host_sniffing, store_link
+from prism_agent.network.proxy.store_link import Head, Link
 from prism_agent.secret_store import SecretStore
 from prism_contract.errors import PermissionDeniedError, QuotaExceededError
 from prism_daemon_base.recording_gaps import Gap, describe_gaps, read_gaps
@@ -71,18 +71,18 @@ class Node:
         async with asyncio.TaskGroup() as group:
             group.create_task(self.downloads.serve(sandbox_id, Policy(), "a.org", 443, other))
             with await Link.open(own) as proxy:
-                await proxy.send(link.Lookup(b"GET", b"/", []))
+                await proxy.send(store_link.Lookup(b"GET", b"/", []))
                 yield proxy
 
     async def download(self, sandbox_id: str) -> str:
         """Return the ticket of a new answer."""
         async with self.ask(sandbox_id) as proxy:
-            assert isinstance(await proxy.receive(), link.Turn)
+            assert isinstance(await proxy.receive(), store_link.Download)
             await proxy.send(Head(200, [], 1, "1.0.0.1"))
             await proxy.send(b"a")
             accepted = await proxy.receive()
-            assert isinstance(accepted, link.Accepted)
-            await proxy.send(link.End())
+            assert isinstance(accepted, store_link.Accepted)
+            await proxy.send(store_link.End())
         return accepted.ticket
 
 
@@ -98,7 +98,7 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 def test_a_line_full_of_spaces_does_not_stop_the_proxy() -> None:
     start_s = time.thread_time()
-    assert greeting.host_in_http(b"GET / HTTP/1.1\nhost:" + b" " * 50_000) is None
+    assert host_sniffing.host_in_http(b"GET / HTTP/1.1\nhost:" + b" " * 50_000) is None
     assert time.thread_time() - start_s < 1
 
 
@@ -113,7 +113,7 @@ async def test_an_impossible_head_of_another_node_is_not_stored(node: Node, head
     node.cluster.find.return_value = pb.FindAnswerResponse(ticket="a", versions=VERSIONS)
     node.add("one")
     async with node.ask("one") as proxy:
-        assert isinstance(await proxy.receive(), link.Turn)
+        assert isinstance(await proxy.receive(), store_link.Download)
 
 
 def test_an_imported_list_takes_about_as_much_memory_as_it_counts() -> None:
@@ -200,10 +200,10 @@ async def test_an_unfinished_download_is_a_gap_even_if_the_proxy_closes_its_link
     node.cluster.find.return_value = pb.FindAnswerResponse(versions=VERSIONS)
     node.add("one")
     async with node.ask("one") as proxy:
-        assert isinstance(await proxy.receive(), link.Turn)
+        assert isinstance(await proxy.receive(), store_link.Download)
         await proxy.send(Head(200, [], 2, "1.0.0.1"))
         await proxy.send(b"a")
-        assert isinstance(await proxy.receive(), link.Accepted)
+        assert isinstance(await proxy.receive(), store_link.Accepted)
         await node.downloads.remove("one")
     assert [each.text for each in gaps] == ["a.org: the download was interrupted"]
     assert node.logs.add.call_count == 1

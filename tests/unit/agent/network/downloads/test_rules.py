@@ -8,7 +8,7 @@ import pytest
 
 from prism_agent.network.downloads import rules
 from prism_agent.network.proxy import sharing
-from prism_agent.network.proxy.link import Head
+from prism_agent.network.proxy.store_link import Head
 
 
 def test_keys_never_change_because_recordings_have_them() -> None:
@@ -49,8 +49,11 @@ def test_a_secret_is_found_in_base64_at_any_position(before: str) -> None:
 def test_a_range_is_cut_from_the_whole_answer(
     asked: str, if_range: str, expected: tuple[int, int, int]
 ) -> None:
-    head, wishes = Head(200, [("etag", '"a"')], 10), sharing.Wishes(asked, if_range, "", "")
-    fitted = sharing.fit(head, b"GET", wishes)
+    head, conditions = (
+        Head(200, [("etag", '"a"')], 10),
+        sharing.RequestConditions(asked, if_range, "", ""),
+    )
+    fitted = sharing.fit(head, b"GET", conditions)
     assert (fitted.status, fitted.start, fitted.end) == expected
 
 

@@ -11,7 +11,7 @@ from prism_agent.network.downloads.store import (
     Label,
     NoRoomError,
 )
-from prism_agent.network.proxy.link import Head
+from prism_agent.network.proxy.store_link import Head
 
 LIMIT = 100_000
 

@@ -9,8 +9,15 @@ from unittest.mock import Mock
 import pytest
 
 from prism_agent.network.proxy import manager
-from prism_agent.network.proxy.channel import Channel, Connect, Connected, Forget, PutSecret, Serve
-from prism_agent.network.proxy.manager import SecretProxy, Served
+from prism_agent.network.proxy.control_channel import (
+    Channel,
+    Connect,
+    Connected,
+    Forget,
+    PutSecret,
+    Serve,
+)
+from prism_agent.network.proxy.manager import ProxiedSandbox, SecretProxy
 from prism_agent.secret_store import SecretStore
 
 
@@ -20,7 +27,9 @@ async def refuse(host: str) -> socket.socket:
 
 def add(proxy: SecretProxy, sandbox_id: str) -> None:
     listener = socket.create_server(("127.0.0.1", 0))
-    proxy.add(sandbox_id, Served("", 0, listener, b"c" * 100_000, {"a.org": ["KEY"]}, refuse))
+    proxy.add(
+        sandbox_id, ProxiedSandbox("", 0, listener, b"c" * 100_000, {"a.org": ["KEY"]}, refuse)
+    )
 
 
 class Processes:
@@ -86,7 +95,7 @@ async def test_a_process_that_sends_garbage_is_replaced(processes: Processes) ->
 def test_the_listeners_for_https_and_http_end_with_their_sandbox() -> None:
     proxy = SecretProxy(SecretStore())
     with socket.socket() as https, socket.socket() as http:
-        proxy.add("sb-1", Served("", 0, https, b"", {}, refuse, Mock(listener=http)))
+        proxy.add("sb-1", ProxiedSandbox("", 0, https, b"", {}, refuse, Mock(listener=http)))
         proxy.remove("sb-1")
         assert https.fileno() == http.fileno() == -1
 
@@ -117,7 +126,7 @@ async def test_each_project_has_a_process_with_its_own_secrets_and_its_share_of_
         running = tasks.create_task(proxy.run())
         for name, share in (("first", 12), ("second", 3)):
             proxy.store.put(name, f"key-of-{name}")
-            proxy.add(name, Served(name, 0, socket.socket(), b"", {"a.org": [name]}, hang))
+            proxy.add(name, ProxiedSandbox(name, 0, socket.socket(), b"", {"a.org": [name]}, hang))
             ends.append(await processes.ends.get())
             channel = Channel(ends[-1])
             for number in range(share + 1):
@@ -129,7 +138,7 @@ async def test_each_project_has_a_process_with_its_own_secrets_and_its_share_of_
             proxy.remove(name)
             with end, pytest.raises(EOFError):
                 await until_answer(Channel(end))
-        proxy.add("third", Served("first", 0, socket.socket(), b"", {}, hang))
+        proxy.add("third", ProxiedSandbox("first", 0, socket.socket(), b"", {}, hang))
         with await processes.ends.get():
             running.cancel()
             await asyncio.wait([running])

@@ -14,7 +14,7 @@ import pytest
 
 from prism_agent.network.proxy import process as proxy
 from prism_agent.network.proxy.authority import issue, open_authority, read_certificate
-from prism_agent.network.proxy.channel import (
+from prism_agent.network.proxy.control_channel import (
     Channel,
     Connect,
     Connected,

@@ -16,7 +16,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent import limits
-from prism_agent.guest.ports.node_share import WATCHED_DIRECTORIES, DirectoryCounts
+from prism_agent.guest.ports.open_limits import WATCHED_DIRECTORIES, DirectoryCounts
 from prism_agent.linux import inotify
 from prism_agent.linux.libc import libc
 from prism_agent.runtime.node_files import watch
@@ -136,7 +136,7 @@ def test_limits_are_errors(
 ) -> None:
     monkeypatch.setattr(limits, limit, 3)
     share = WATCHED_DIRECTORIES._replace(node_max=limits.WATCHED_DIRECTORIES_NODE_MAX)
-    monkeypatch.setattr("prism_agent.guest.ports.node_share.WATCHED_DIRECTORIES", share)
+    monkeypatch.setattr("prism_agent.guest.ports.open_limits.WATCHED_DIRECTORIES", share)
     (watched.path / "a/b/c/d/e").mkdir(parents=True)
     with pytest.raises(error, match=text):
         watched.events()

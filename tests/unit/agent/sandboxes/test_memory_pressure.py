@@ -3,7 +3,7 @@
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.sandboxes.pressure import (
+from prism_agent.sandboxes.memory_pressure import (
     IdleSandboxes,
     MemoryUser,
     choose_victim,

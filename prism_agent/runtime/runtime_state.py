@@ -18,14 +18,14 @@ class _Field(Generic[_Value]):
     def __set_name__(self, owner: type, name: str) -> None:
         self._name = name
 
-    def __get__(self, traces: "Traces", owner: type) -> _Value:
-        return cast("_Value", traces.record.runtime_state.get(self._name, self._default))
+    def __get__(self, runtime_state: "RuntimeState", owner: type) -> _Value:
+        return cast("_Value", runtime_state.record.runtime_state.get(self._name, self._default))
 
-    def __set__(self, traces: "Traces", value: _Value) -> None:
-        traces.record.runtime_state[self._name] = value
+    def __set__(self, runtime_state: "RuntimeState", value: _Value) -> None:
+        runtime_state.record.runtime_state[self._name] = value
 
 
-class Traces:
+class RuntimeState:
     """Reads and changes the runtime's part of a record."""
 
     #: The host's id of the sandbox's root; 0: none was assigned.

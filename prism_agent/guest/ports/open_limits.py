@@ -9,7 +9,7 @@ from prism_agent import limits
 from prism_contract.errors import QueueFullError
 
 
-class Share(NamedTuple):
+class OpenLimit(NamedTuple):
     """A kind of things that sandboxes can have open.
 
     Attributes:
@@ -33,12 +33,14 @@ class Share(NamedTuple):
         return self.node_max * 3 // 4
 
 
-CONNECTIONS: Final = Share("connections to ports", limits.FORWARDS_MAX, limits.FORWARDS_NODE_MAX)
-FILE_CALLS: Final = Share("file calls", limits.FILE_CALLS_MAX, limits.FILE_CALLS_NODE_MAX)
-FILE_WATCHES: Final = Share(
+CONNECTIONS: Final = OpenLimit(
+    "connections to ports", limits.FORWARDS_MAX, limits.FORWARDS_NODE_MAX
+)
+FILE_CALLS: Final = OpenLimit("file calls", limits.FILE_CALLS_MAX, limits.FILE_CALLS_NODE_MAX)
+FILE_WATCHES: Final = OpenLimit(
     "watches of directories", limits.FILE_WATCHES_MAX, limits.FILE_WATCHES_NODE_MAX, 5.0
 )
-WATCHED_DIRECTORIES: Final = Share(
+WATCHED_DIRECTORIES: Final = OpenLimit(
     "watched directories",
     limits.WATCHED_DIRECTORIES_SANDBOX_MAX,
     limits.WATCHED_DIRECTORIES_NODE_MAX,
@@ -47,7 +49,7 @@ WATCHED_DIRECTORIES: Final = Share(
 _NODE: Final = ("on this node", "")
 
 
-class Use(NamedTuple):
+class OpenCount(NamedTuple):
     """What one sandbox has open. An empty `project` is the default one."""
 
     sandbox_id: str
@@ -55,7 +57,7 @@ class Use(NamedTuple):
     number: int
 
 
-def check_room(share: Share, sandbox_id: str, project: str, uses: Iterable[Use]) -> None:
+def check_room(share: OpenLimit, sandbox_id: str, project: str, uses: Iterable[OpenCount]) -> None:
     """Check that a sandbox may open another one.
 
     Args:

@@ -129,7 +129,7 @@ def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser |
 
 
 @dataclass(frozen=True, slots=True)
-class _Rest:
+class _IdlePeriod:
     """How long a sandbox has used almost no CPU time.
 
     Attributes:
@@ -151,26 +151,26 @@ class IdleSandboxes:
     """
 
     def __init__(self) -> None:
-        self._rests: dict[str, _Rest] = {}
+        self._idle_periods: dict[str, _IdlePeriod] = {}
         #: Those that `pop` has returned since they last worked.
         self._popped: set[str] = set()
 
     def observe(self, now_s: float, cpu_ns: Mapping[str, int]) -> None:
         """Compare the CPU time of each sandbox with that of the last call."""
-        self._rests = {key: self._update(key, now_s, used) for key, used in cpu_ns.items()}
-        self._popped &= {key for key, rest in self._rests.items() if rest.since_s < now_s}
+        self._idle_periods = {key: self._update(key, now_s, used) for key, used in cpu_ns.items()}
+        self._popped &= {key for key, rest in self._idle_periods.items() if rest.since_s < now_s}
 
-    def _update(self, sandbox_id: str, now_s: float, cpu_ns: int) -> _Rest:
-        rest = self._rests.get(sandbox_id)
+    def _update(self, sandbox_id: str, now_s: float, cpu_ns: int) -> _IdlePeriod:
+        rest = self._idle_periods.get(sandbox_id)
         if rest is None or cpu_ns - rest.cpu_ns > _IDLE_CORES * (now_s - rest.seen_s) * 1e9:
-            return _Rest(now_s, now_s, cpu_ns)
-        return _Rest(rest.since_s, now_s, cpu_ns)
+            return _IdlePeriod(now_s, now_s, cpu_ns)
+        return _IdlePeriod(rest.since_s, now_s, cpu_ns)
 
     def pop(self) -> str | None:
         """Return the sandbox that has waited longest; each only once until it works again."""
         waiting = (
             (rest.since_s, key)
-            for key, rest in self._rests.items()
+            for key, rest in self._idle_periods.items()
             if rest.since_s < rest.seen_s and key not in self._popped
         )
         found = min(waiting, default=None)

@@ -9,7 +9,7 @@ import re
 import socket
 from typing import Final
 
-from prism_agent.network.proxy.channel import wait_until_ready
+from prism_agent.network.proxy.control_channel import wait_until_ready
 
 #: A record of TLS with its header. The headers of a request must name the host within as much.
 _BYTES_MAX: Final = 5 + 16 * 1024

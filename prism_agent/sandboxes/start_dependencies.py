@@ -17,7 +17,7 @@ StackLayers: TypeAlias = Callable[[Sequence[str]], tuple[MountedLayer, ...]]
 
 
 @dataclass(frozen=True, slots=True)
-class Supplies:
+class StartDependencies:
     """What a start needs beside the spec of its sandbox.
 
     Attributes:

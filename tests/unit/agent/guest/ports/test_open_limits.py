@@ -2,13 +2,13 @@
 
 import pytest
 
-from prism_agent.guest.ports.node_share import CONNECTIONS, DirectoryCounts, Use, check_room
+from prism_agent.guest.ports.open_limits import CONNECTIONS, DirectoryCounts, OpenCount, check_room
 from prism_contract.errors import QueueFullError
 
 
-def open_all(project: str) -> list[Use]:
+def open_all(project: str) -> list[OpenCount]:
     """Open as much as possible in twenty sandboxes of a project."""
-    uses = [Use(f"{project}-{number}", project, 0) for number in range(20)]
+    uses = [OpenCount(f"{project}-{number}", project, 0) for number in range(20)]
     for place in range(20):
         while True:
             try:

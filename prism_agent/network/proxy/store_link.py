@@ -2,10 +2,10 @@
 
     proxy                agent
     Lookup        ─►
-                  ◄─     Found, Pass, Refuse or Turn
-    after Found:  Read ─►, then ◄─ bytes …, End
-    after Turn:   Head ─►, bytes ─►, then ◄─ Accepted, Pass or Refuse;
-                  after Accepted: bytes …, End ─►
+                  ◄─     Found, Bypass, Refuse or Download
+    after Found:    Read ─►, then ◄─ bytes …, End
+    after Download: Head ─►, bytes ─►, then ◄─ Accepted, Bypass or Refuse;
+    after Accepted: bytes …, End ─►
 
 A link that closes before `End` has failed.
 """
@@ -72,7 +72,7 @@ class Found(Struct, frozen=True, tag=3):
     head: Head
 
 
-class Pass(Struct, frozen=True, tag=4):
+class Bypass(Struct, frozen=True, tag=4):
     """The program gets the answer of the host, and the store does not."""
 
 
@@ -83,7 +83,7 @@ class Refuse(Struct, frozen=True, tag=5):
     text: str
 
 
-class Turn(Struct, frozen=True, tag=6):
+class Download(Struct, frozen=True, tag=6):
     """The proxy is to download the answer, with these further headers."""
 
     conditions: Headers
@@ -106,7 +106,9 @@ class End(Struct, frozen=True, tag=9):
     """The body is complete."""
 
 
-Message: TypeAlias = bytes | Head | Lookup | Found | Pass | Refuse | Turn | Accepted | Read | End
+Message: TypeAlias = (
+    bytes | Head | Lookup | Found | Bypass | Refuse | Download | Accepted | Read | End
+)
 
 _decoder: Final = msgspec.msgpack.Decoder(Message)
 
