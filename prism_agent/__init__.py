@@ -1,1 +1,1 @@
-"""The agent: makes, limits, watches and ends the sandboxes of one node."""
+"""The node daemon `prism-agent`: creates, limits, monitors and deletes the sandboxes of a node."""

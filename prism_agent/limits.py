@@ -41,7 +41,8 @@ ATTACH_GRACE_S: Final = 10.0
 #: After this time, an exec does not wait any more for a client that does not read its output, if
 #: the client wants that.
 UNREAD_GRACE_S: Final = 10.0
-#: The same if the client says that nobody reads. It may be about to say the opposite.
+#: The grace period if the client reports that nobody reads. It is not 0, because reading may be
+#: about to start.
 NOT_READING_GRACE_S: Final = 0.5
 
 # ── supervisors ──
@@ -52,17 +53,20 @@ SUPERVISOR_TIMEOUT_S: Final = 5.0
 FIND_PORTS_S: Final = 0.2
 #: Time from the start of a sandbox's first process until its supervisor answers.
 START_TIMEOUT_S: Final = 20.0
-#: The same for a sandbox with volumes or mounts that may get the files of its image.
+#: The start timeout for a sandbox whose volumes or mounts are first filled from its image.
 FILL_TIMEOUT_S: Final = 620.0
-#: After this time, such a start no longer counts for --max-starts: it waits for the disk.
+#: After this time, a start that fills volumes no longer counts for --max-starts: it waits for the
+#: disk.
 SLOW_START_S: Final = 2.0
-#: The same for a saved machine. It needs less than a second, but its guest can stall each step.
+#: After this time, the resume of a saved machine no longer counts for --max-starts. It needs less
+#: than a second, but a hostile guest can stall each step.
 SLOW_RESUME_S: Final = 5.0
-#: Time for the files and the command that a new sandbox gets. A guest with its own kernel can send
-#: each byte of its answers just in time.
+#: Total timeout to set up the files and the command of a new sandbox. A guest with its own kernel
+#: could evade timeouts of single steps by sending each byte just in time.
 SET_UP_TIMEOUT_S: Final = 120.0
-#: How long a restarted agent waits for a supervisor before it goes on and connects later, and how
-#: long once that has happened. The leases of all sandboxes run out meanwhile.
+#: How long a restarted agent waits for a supervisor before it continues and connects later. After
+#: the first such timeout, the second value applies, because the leases of all sandboxes are running
+#: out.
 ADOPT_WAIT_S: Final = 5.0
 ADOPT_WAIT_AGAIN_S: Final = 0.05
 #: Requests that wait until a supervisor reads them. The queue only gets this long if the supervisor

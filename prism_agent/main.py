@@ -42,14 +42,15 @@ from prism_daemon_base import listening, log, process, settings, tracing
 
 _HELP = """Run sandboxes on this machine for a Prism control plane.
 
-SIGTERM and SIGINT end the agent, but its sandboxes keep running. The next prism-agent with the same
---data-dir takes over the sandboxes and their execs. To remove them instead, use --on-exit=delete.
+SIGTERM and SIGINT end prism-agent, but its sandboxes keep running. The next prism-agent with the
+same --data-dir takes over the sandboxes and their execs. To remove them instead, use
+--on-exit=delete.
 
 To add this machine to a cluster, run the command that `prismctl invite agent` prints.
 """
 _SLOTS_MAX: Final = 100_000
 _STARTS_MAX: Final = 256
-#: As for Podman and Docker. What the second one says counts.
+#: The defaults of Podman and Docker. Files in the second directory take precedence.
 _CDI_SPEC_DIRS: Final = ("/etc/cdi", "/var/run/cdi")
 #: Each sandbox has some objects that live as long as it does. With Python's default first threshold
 #: of 700 the garbage collector would check them very often without freeing anything.
@@ -155,7 +156,7 @@ def _become_root_of_namespace(data_dir: Path | None, *, is_purge: bool = False) 
         if not is_purge:  # a user without such a namespace has no sandboxes
             reason = error.strerror or error
             raise StartupError(
-                f"without root, the agent cannot isolate sandboxes: {reason}"
+                f"without root, prism-agent cannot isolate sandboxes: {reason}"
             ) from None
 
 
@@ -163,7 +164,7 @@ def _find_namespace(data_dir: Path) -> int | None:
     """Return the namespace of the agent's running sandboxes, because it can manage them only there.
 
     Returns:
-        None if no sandbox runs.
+        A descriptor of the user namespace; None if no sandbox runs.
     """
     data = DataDirectory(data_dir)
     data.close()
@@ -214,13 +215,13 @@ def _find_namespace(data_dir: Path) -> int | None:
     multiple=True,
     metavar="A,B,C",
     help="API addresses of control nodes; the default port is 8008.  "
-    "[default: those that the agent remembers]",
+    "[default: those that the node remembers]",
 )
 @click.option(
     "--join-token",
     default="",
     metavar="TOKEN",
-    help="With it, the agent gets its certificate at the first start. `prismctl invite agent` "
+    help="Token with which the node gets its first certificate. `prismctl invite agent` "
     "prints it. Prefer the variable PRISM_JOIN_TOKEN: other users can see flags.",
 )
 @click.option(
@@ -228,7 +229,7 @@ def _find_namespace(data_dir: Path) -> int | None:
     default="",
     metavar="FILE",
     help="File with such a token, such as agent.token in the data directory of a control node. The "
-    "agent waits until the file exists.",
+    "node waits until the file exists.",
 )
 @click.option(
     "--runtime",
@@ -359,12 +360,12 @@ def _find_namespace(data_dir: Path) -> int | None:
     type=click.Choice(["keep", "delete"]),
     default="keep",
     show_default=True,
-    help="When the agent ends: keep leaves the sandboxes running, delete removes them.",
+    help="When prism-agent ends: keep leaves the sandboxes running, delete removes them.",
 )
 @click.option(
     "--purge",
     is_flag=True,
-    help="Remove the sandboxes that a stopped agent has left in --data-dir, and exit. Without "
+    help="Remove the sandboxes that prism-agent has left in --data-dir, and exit. Without "
     "root, also remove its images, whose files your user could not delete.",
 )
 @click.option(

@@ -83,7 +83,7 @@ class UsageMetrics(Collector):
 
 
 class DataMetrics(Collector):
-    """Where images and snapshots have come from, and how long programs have waited for it."""
+    """Metrics of image and snapshot data: its sources, and how long programs have waited for it."""
 
     def __init__(self, registry: CollectorRegistry, *stores: tuple[ChunkStore, Fetcher]) -> None:
         self._chunks = [chunks for chunks, _ in stores]

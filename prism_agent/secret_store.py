@@ -10,8 +10,8 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_contract.downloads import Mode, owned_downloads
 from prism_contract.errors import WrongStateError
 
-#: After a start of the agent, sandboxes wait so long for their secrets. By then, the agent normally
-#: has a session with the leader, which sends them.
+#: After a start of the agent, sandboxes wait this long for their secrets. By then, the agent
+#: normally has a session with the leader, which sends them.
 _WAIT_S: Final = 15.0
 
 

@@ -1,4 +1,4 @@
-"""Makes images of the disks of sandboxes."""
+"""Commits sandboxes: creates container images from their disks."""
 
 import contextlib
 import os
@@ -33,13 +33,13 @@ from prism_daemon_base.capabilities import Capability
 
 
 class Committer:
-    """Makes images of the disks of sandboxes.
+    """Creates container images from the disks of sandboxes.
 
     Args:
         store: The images of this node.
-        snapshots: Its snapshots.
-        sandboxes: Its sandboxes.
-        directory: Directory for the names of frozen disks; created if necessary.
+        snapshots: The snapshots of this node.
+        sandboxes: The sandboxes of this node.
+        directory: Directory that lists the disks that are frozen now; created if necessary.
     """
 
     def __init__(
@@ -73,14 +73,14 @@ class Committer:
             changes: Instructions of a Dockerfile that change the settings of the image.
             settings: Settings of the new image, as JSON; empty: those of the sandbox's image.
             exclude: Absolute paths in the sandbox whose changes are left out.
-            size_bytes_max: What the quota of the project leaves for the image; 0: no limit.
-            is_cache: Whether this node may evict it.
+            size_bytes_max: The remaining quota of the project for this image; 0: no limit.
+            is_cache: Whether this node may evict the new image.
 
         Raises:
             NotFoundError: The sandbox is not on this node.
-            WrongStateError: It is starting or stopping, is a paused machine, or has the image
-                `host`.
-            NotServedError: It has no disk of its own.
+            WrongStateError: The sandbox is starting or stopping, is a paused virtual machine, or
+                uses the image `host`.
+            NotServedError: The sandbox has no disk of its own.
             InvalidArgumentError: An instruction or the settings are invalid.
             ImageError: The image cannot be stored.
         """
@@ -141,8 +141,8 @@ class Committer:
     ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox.
 
-        If the file system can share blocks, its processes do not wait. On others they cannot write
-        until the archive is complete.
+        If the node's file system supports reflinks, the sandbox's processes keep running. Otherwise
+        their writes block until the archive is complete.
         """
         with contextlib.ExitStack() as stack:
             left_out = [*exclude, TRUST_DIRECTORY]

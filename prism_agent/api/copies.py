@@ -31,9 +31,10 @@ _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
 #: The fastest level of zstd that makes programs a third as large. It compresses 400 MB a second.
 _LEVEL: Final = 1
-#: Threads that read and compress chunks. Many nodes at once must not take those of the agent.
+#: Threads that read and compress chunks. The pool is separate, so that requests from many nodes
+#: cannot use up the agent's other threads.
 _THREADS_MAX: Final = 4
-#: Chunks in one request, and those that one thread reads at a time.
+#: Maximum chunks in one request, and chunks that one thread reads at a time.
 _CHUNKS_MAX, _STEP_CHUNKS = 4096, 4
 #: Folders of the object store whose tables stay in memory, and chunks in one request to it.
 _FOLDERS_MAX, _STORED_STEP_CHUNKS = 8, 32
@@ -47,7 +48,8 @@ class ImageTransferService(
     Args:
         store: The images.
         snapshots: The snapshots.
-        bucket: The object store, which this node reads for those that cannot; None: it has none.
+        bucket: The object store, which this node reads for nodes without access to it; None: this
+            node has no object store.
         node_name: The node's name.
     """
 
@@ -88,14 +90,14 @@ class ImageTransferService(
     async def ReportForgery(
         self, request: image_pb2.ReportForgeryRequest, context: _Context
     ) -> image_pb2.ReportForgeryResponse:
-        """Check an image in the background that another node has found to be forged."""
+        """Verify an image in the background, because another node has reported it as forged."""
         self._store.suspect(request.content_digest)
         return image_pb2.ReportForgeryResponse()
 
     async def ReadChunks(
         self, request: image_pb2.ReadChunksRequest, context: _Context
     ) -> AsyncIterator[image_pb2.ReadChunksResponse]:
-        """Send the index of a blob, or those of some chunks that are here."""
+        """Send the index of a blob, or those of the requested chunks that this node has."""
         if len(request.chunks) > _CHUNKS_MAX:
             raise InvalidArgumentError("chunks: there are too many", field="chunks")
         if request.stored_folder:
@@ -105,8 +107,8 @@ class ImageTransferService(
         numbers, loop = request.chunks, asyncio.get_running_loop()
         with contextlib.ExitStack() as kept:
             blob = await self._open(request, kept)
-            # The answer must not tell whether this node has something to one who does not know
-            # its data.
+            # The blob id is a digest of the content. A caller that does not know the id must not
+            # learn whether this node has the data.
             if blob is None or blob.id != request.blob:
                 raise self._not_here("the data")
             if any(each >= blob.index.count for each in numbers):
@@ -130,7 +132,7 @@ class ImageTransferService(
             if request.blob not in snapshot.blobs:
                 return await run(self._snapshots.indexes.blob, snapshot)
             return await self._open_layer(request.blob, kept)
-        image = self._store.load(request.digest, None)  # the id of the blob proves the right
+        image = self._store.load(request.digest, None)  # knowing the blob id is the permission
         if image is not None and request.blob in self._store.record(image).blobs:
             kept.enter_context(self._store.keep(image))
             with contextlib.suppress(FileNotFoundError):

@@ -24,7 +24,7 @@ class DownloadService(
     async def ReadAnswer(
         self, request: pb.ReadAnswerRequest, context: _Context
     ) -> AsyncIterator[pb.ReadAnswerResponse]:
-        """Send an answer to a node that has its ticket."""
+        """Send a response to a node that has its ticket."""
         async with contextlib.aclosing(self._downloads.read_answer(request.ticket)) as parts:
             async for data in parts:
                 yield pb.ReadAnswerResponse(data=data)

@@ -28,13 +28,13 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 _CELLS_MAX: Final = 65_535
 #: Characters of each command in a list: up to 4,352 execs of a sandbox must fit in a message.
 _ARGV_LISTED_MAX: Final = 160
-#: Sandboxes whose last hour a response can have. Each takes 5 KB and 1 ms.
+#: Maximum sandboxes in a response with usage history. Each takes 5 KB and 1 ms.
 _HISTORIES_MAX: Final = 100
 #: When this process has started.
 _START_TIME_NS: Final = time.time_ns()
 #: Pause between two responses of a watch: a burst of short commands is one response.
 _WATCH_PAUSE_S: Final = 0.2
-#: Half of the groups that the supervisor can set. The others are for those of the user.
+#: Half of the groups that the supervisor can set. The other half is for the user's own groups.
 _GROUPS_MAX: Final = 32
 _ClientRequest = sandbox_pb2.ExecRequest | sandbox_pb2.AttachExecRequest
 
@@ -83,7 +83,7 @@ def validate_start(start: sandbox_pb2.ExecStart) -> None:
     if start.on_disconnect not in sandbox_pb2.OnDisconnect.values():
         raise InvalidArgumentError(
             f"start.on_disconnect: this node does not know the value {start.on_disconnect}; use "
-            "KEEP or KILL, or upgrade the node's agent",
+            "KEEP or KILL, or upgrade prism-agent on the node",
             field="start.on_disconnect",
         )
     if start.detach and start.on_disconnect == sandbox_pb2.ON_DISCONNECT_KILL:

@@ -146,7 +146,7 @@ class Health:
         session = self._session
         if session is None:
             return _check(
-                "control_session", _WARNING, "not configured: start the agent with --control"
+                "control_session", _WARNING, "not configured: start prism-agent with --control"
             )
         if session.connected_to:
             return _check("control_session", _OK, f"connected to {session.connected_to}")

@@ -34,7 +34,8 @@ _Context = grpc.aio.ServicerContext[Any, Any]
 
 #: Time between two messages about the progress of a pull.
 _PROGRESS_INTERVAL_S: Final = 0.5
-#: Images in a list, the most recently used ones. All together fit into one message.
+#: Maximum images in a list, so that it fits into one message. The most recently used ones are
+#: listed.
 _LISTED_MAX: Final = 2000
 #: The free disk space is checked each time that this much of an archive has arrived.
 _CHECK_BYTES: Final = 64 * MIB
@@ -43,13 +44,13 @@ _CHANGES_MAX, _COMMIT_BYTES_MAX = 1000, 512 * KIB
 
 
 class ObjectFetcher(Protocol):
-    """Gets images and snapshots from other nodes."""
+    """Fetches images and snapshots from other nodes."""
 
     async def pull(self, reference: str, on_progress: OnProgress) -> Image:
-        """Get what a start needs."""
+        """Fetch the part of an object that a sandbox needs to start."""
 
     async def complete(self, image: Image, on_progress: OnProgress) -> None:
-        """Get the rest of a result of `pull`."""
+        """Fetch the remaining data of an image that `pull` has returned."""
 
 
 class ImageService(image_pb2_grpc.ImageServiceServicer):
@@ -58,8 +59,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     Args:
         store: The images.
         node: The node's id and name.
-        committer: Makes images of sandboxes.
-        objects: Gets objects; None: this node only pulls from registries.
+        committer: Creates images from sandboxes.
+        objects: Fetches objects from other nodes; None: this node only pulls from registries.
     """
 
     def __init__(
@@ -276,7 +277,9 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         requests: AsyncIterator[image_pb2.ImportImageRequest],
         count: Callable[[int], None],
     ) -> int:
-        """Write an archive to a file, and return its size. `count` is of `ImageCache.scratch`.
+        """Write an archive to a file, and return its size.
+
+        `count` is the callback of `ImageCache.scratch`, which accounts for the disk space.
 
         Raises:
             ImageDiskFullError: The disk is almost full, or the archive is larger than the space for
@@ -342,7 +345,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     def _check_node(self, node: str) -> None:
         if node not in ("", self._node_id, self._node_name):
             raise NotFoundError(
-                f"no node {shorten(node)} here: this is the agent of {self._node_name}; send the "
+                f"no node {shorten(node)} here: this is node {self._node_name}; send the "
                 "request to a control node",
                 field="node",
             )

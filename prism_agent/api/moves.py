@@ -20,12 +20,12 @@ class MoveService(agent_pb2_grpc.MoveServiceServicer):
     async def OfferMove(
         self, request: agent_pb2.OfferMoveRequest, context: _Context
     ) -> agent_pb2.OfferMoveResponse:
-        """Let the target read the data."""
+        """On the source node: let the target node read the data of a move."""
         return await self._moves.offer(request)
 
     async def ReceiveMove(
         self, request: agent_pb2.ReceiveMoveRequest, context: _Context
     ) -> empty_pb2.Empty:
-        """Get the data from the source."""
+        """On the target node: fetch the data of a move from the source node."""
         await self._moves.receive(request)
         return empty_pb2.Empty()

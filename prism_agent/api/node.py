@@ -35,14 +35,14 @@ class NodeService(node_pb2_grpc.NodeServiceServicer):
         return self._health.measure()
 
     async def _refuse(self, request: object, context: _Context) -> NoReturn:
-        raise NotServedError("this call on an agent's port (send it to a control node, port 8008)")
+        raise NotServedError("this call on a node's port (send it to a control node, port 8008)")
 
     ListNodes = GetNode = CordonNode = UncordonNode = DeleteNode = DrainNode = _refuse
     WatchNodes = _refuse  # type: ignore[assignment]  # it yields nothing
 
 
 class VolumeService(volume_pb2_grpc.VolumeServiceServicer):
-    """Says how much disk space the volumes of this node take."""
+    """Reports the disk usage of the volumes on this node."""
 
     def __init__(self, volumes: Volumes) -> None:
         self._volumes = volumes

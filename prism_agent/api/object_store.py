@@ -1,4 +1,4 @@
-"""The service with which the leader has this node write to the object store."""
+"""The service with which the leader tells this node to write to the object store."""
 
 import asyncio
 import contextlib
@@ -30,12 +30,12 @@ _THREADS_MAX: Final = 4
 
 
 class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
-    """Writes and removes folders. This node decides nothing, and remembers nothing of them.
+    """Writes and removes folders in the object store. The leader decides; this node keeps no state.
 
     Args:
         bucket: The object store; None: this node has none.
         images: The images of this node.
-        snapshots: Its snapshots.
+        snapshots: The snapshots of this node.
     """
 
     def __init__(self, bucket: Bucket | None, images: ImageStore, snapshots: SnapshotStore) -> None:
@@ -104,7 +104,8 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
                 _log(error)
                 raise
             finally:
-                # The leader has given up this folder, and may have removed it too early.
+                # The leader has abandoned this folder, and may have removed it before our last
+                # write.
                 with contextlib.suppress(ObjectStoreError):
                     if stop.is_set():
                         remove_folder(bucket, folder)
@@ -115,7 +116,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
     async def RemoveFolder(
         self, request: agent_pb2.RemoveFolderRequest, context: _Context
     ) -> agent_pb2.RemoveFolderResponse:
-        """Remove a folder that nothing needs."""
+        """Remove a folder that the leader has found to be unused."""
         bucket, loop = self._check(request.store, (request.folder,)), asyncio.get_running_loop()
         try:
             await loop.run_in_executor(self._threads, remove_folder, bucket, request.folder)

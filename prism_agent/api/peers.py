@@ -12,9 +12,10 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism_contract.errors import NodeLockedOutError, NodeUnreachableError
 from prism_contract.rpc.channels import open_channel
 
-#: An answer of the leader counts for this time. So long, a removed node can still read.
+#: The leader's response is cached for this time. A removed node can still read for as long.
 _VALID_S: Final = 5.0
-#: Well below the time after which the caller turns to another source.
+#: Timeout of a request to the leader: well below the time after which the calling node tries
+#: another source.
 _ASK_S: Final = 2.0
 #: Certificates that are remembered: several for each node of a large cluster.
 _PEERS_MAX: Final = 10_000
@@ -34,7 +35,8 @@ class _Peer:
 class PeerCheck:
     """Asks the leader about the certificates of other agents, and caches its answers.
 
-    Without a leader the last answer stays valid, so that sandboxes can go on loading their images.
+    While there is no leader, cached responses stay valid, so that sandboxes can continue to load
+    their images.
 
     Args:
         ask: Asks the leader.
@@ -44,7 +46,7 @@ class PeerCheck:
     def __init__(self, ask: AskLeader, clock: Callable[[], float] = time.monotonic) -> None:
         self._ask = ask
         self._clock = clock
-        #: The most recently used last.
+        #: An LRU cache: the most recently used entry is last.
         self._peers: dict[tuple[str, ...], _Peer] = {}
 
     async def require(self, names: Sequence[str], admission: str) -> None:
@@ -72,7 +74,10 @@ class PeerCheck:
 
 
 async def ask_leader(leader: Callable[[], str], request: agent_pb2.CheckPeerRequest) -> bool | None:
-    """Do what `AskLeader` describes. `leader` returns an address; empty: there is no session."""
+    """Ask the leader whether the cluster admits a certificate; None: no response.
+
+    `leader` returns the leader's address, or an empty string if there is no session.
+    """
     if not (address := leader()):
         return None
     try:

@@ -24,7 +24,7 @@ class PortService(ArchiveService):
 
     Args:
         sandboxes: The sandboxes of this node.
-        direct: Accepts connections of clients that need no control node.
+        direct: Accepts connections from gateways that bypass the control nodes.
     """
 
     def __init__(self, sandboxes: SandboxManager, direct: DirectPorts) -> None:

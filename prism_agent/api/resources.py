@@ -25,7 +25,7 @@ class Resources:
         offered: The resources that are offered to sandboxes.
         runtimes: The status of each runtime when the agent started.
         sandboxes: The sandboxes of this node.
-        disk: How long the disk needs for writes.
+        disk: Measures the sync latency of the disk.
         cgroups: The cgroups of the sandboxes; None: they have none.
         images: The images of this node.
     """
@@ -79,7 +79,7 @@ class Resources:
         )
 
     def load(self) -> tuple[node_pb2.ResourceAmounts, float, str]:
-        """Return what a heartbeat contains.
+        """Return the load figures for a heartbeat.
 
         Returns:
             The resources in use, the load per core, and why the node takes no new sandboxes now.

@@ -33,7 +33,7 @@ from prism_daemon_base.grpc_server.local_user import user_of_call, user_of_liste
 from prism_daemon_base.grpc_server.server import RpcServer
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
-#: Calls that everybody may make, on the same machine too.
+#: Public calls: every caller may make them, including other users of this machine.
 _PUBLIC: Final = ("/grpc.health.v1.", "/grpc.reflection.")
 _CONTROL_NODE: Final = Caller("(control node)")
 
@@ -62,7 +62,7 @@ def add_services(
         image_transfers,
         PeerRole.CONTROL,
         PeerRole.AGENT,
-        # Other nodes must not take the room for the calls of control nodes.
+        # A separate limit, so that calls of other nodes cannot starve those of control nodes.
         limiter=CallLimiter(),
     )
     server.add(
@@ -91,7 +91,8 @@ def add_services(
 class CallerCheck:
     """Checks the callers of the agent's port.
 
-    With TLS, a certificate proves the role. That of another agent must also still be admitted.
+    With TLS, the certificate proves the caller's role. If the caller is another agent, the cluster
+    must also still admit its certificate.
 
     Without TLS, other users of this machine could call the agent, and would need no token. So on
     the loopback interface the agent asks the kernel for the user of the caller: it must be root,
@@ -132,12 +133,12 @@ class CallerCheck:
         ):
             return _original_caller()
         raise PermissionDeniedError(
-            "only control nodes may call an agent: use the API of a control node"
+            "only control nodes may call prism-agent: use the API of a control node"
         )
 
 
 def _original_caller() -> Caller:
-    """Return the identity for which a control node makes the call. It is only for the logs."""
+    """Return the user on whose behalf a control node makes the call. Used only for logs."""
     of_call = caller.metadata.get()
     name = caller.metadata_text(of_call, caller.NAME)
     if not name:

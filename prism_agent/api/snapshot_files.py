@@ -27,7 +27,7 @@ from prism_contract.names import shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _Response = TypeVar("_Response")
-#: Size of the paths in one message with changes, and what each change counts beside its path.
+#: Target size of one message with changes, and the overhead of each change besides its path.
 _CHANGES_BYTES, _CHANGE_BYTES = 128 * KIB, 32
 #: The years 1 to 9999, which a Timestamp can have.
 _TIME_NS_MIN, _TIME_NS_MAX = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
@@ -42,7 +42,7 @@ _BINARIES: Final = {
     pb.CHANGES_FORMAT_PATCH_AS_TEXT: Binaries.AS_TEXT,
     pb.CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: Binaries.NAMED,
 }
-#: Errors that say something about the path in a request.
+#: Errors that are caused by the path in a request.
 _OF_PATHS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES})
 
 
@@ -188,7 +188,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
     async def _reading(
         self, sandbox_id: str, reference: str, path: bytes
     ) -> AsyncIterator[ViewReader]:
-        """Do what `Views.reading` does, with errors for the client who has asked for a path."""
+        """Wrap `Views.reading`, and turn each OSError into an API error that names the path."""
         try:
             async with self._views.reading(sandbox_id, reference) as reading:
                 yield reading
@@ -253,7 +253,7 @@ def _info(path: bytes, node: Node) -> sandbox_pb2.FileInfo:
 
 
 def _joined(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the same data in parts that fill a message."""
+    """Yield the same data again, in parts of the maximum message size."""
     held = bytearray()
     for part in parts:
         held += part

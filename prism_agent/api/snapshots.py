@@ -29,7 +29,7 @@ from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import HOST_IMAGE, generate_id, shorten
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: Snapshots in a list, the latest ones. All together fit into one message.
+#: Maximum snapshots in a list, so that it fits into one message. The newest ones are listed.
 _LISTED_MAX: Final = 2000
 #: How long a call waits for the index of a disk. Another region waits only 2 s for an answer.
 _INDEX_WAIT_S: Final = 1.0
@@ -39,16 +39,17 @@ _INDEX_WAIT_S: Final = 1.0
 async def hold_files(
     sandboxes: SandboxManager, store: SnapshotStore, sandbox_id: str, *, for_files: bool = False
 ) -> AsyncIterator[tuple[Record, SourceDisk]]:
-    """Do what `SandboxManager.hold_disk` does, when all layers below the disk are on this node.
+    """Fetch all layers below a sandbox's disk, then hold it with `SandboxManager.hold_disk`.
 
-    So a new snapshot is whole on its node, and does not depend on the one that its sandbox has.
+    A new snapshot is therefore complete on its node, and does not depend on the snapshot from which
+    the sandbox was created.
     """
     while True:
         async with sandboxes.hold_disk(sandbox_id, for_files=for_files) as (record, disk):
             if store.layers.has_all(disk.layers):
                 yield record, disk
                 return
-        # Not under the lock, because a stop of the sandbox would wait for the sources.
+        # Fetch outside the lock. Otherwise a stop of the sandbox would wait for other nodes.
         try:
             await store.layers.complete(disk.layers, record.wanted.project)
         except OSError as error:

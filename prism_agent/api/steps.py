@@ -43,9 +43,9 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     """Serves the histories of this node to control nodes, which check the requests of clients.
 
     Args:
-        histories: Those of its sandboxes.
-        store: The objects with histories.
-        images: Gets such objects from other nodes.
+        histories: The histories of the sandboxes on this node.
+        store: The snapshot store, which also stores saved histories.
+        images: Fetches saved histories from other nodes.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     async def SaveHistories(
         self, request: steps_pb2.SaveHistoriesRequest, context: _Context
     ) -> steps_pb2.SaveHistoriesResponse:
-        """Store the heads of some histories as objects."""
+        """Save the current state (the head) of the requested histories in the snapshot store."""
         histories, response = self._histories, steps_pb2.SaveHistoriesResponse()
         recorders = [*filter(None, map(histories.find, request.names))]
         histories.set_quota_left(
@@ -98,7 +98,10 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         return response
 
     def _version(self, recorder: Recorder, head: Head, name: str) -> Snapshot:
-        """Return the object with a head. It has the last files only if a sandbox may need them."""
+        """Return the snapshot record that stores the head of a history.
+
+        It includes the latest files only if the sandbox may be restored from them.
+        """
         record = recorder.handle.record
         has_files = recorder.is_restored and not head.is_deleted and head.files_step >= 0
         layers = (*(head.files.layers if has_files else ()), *head.packs)
@@ -128,7 +131,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     async def ConfirmHistories(
         self, request: steps_pb2.ConfirmHistoriesRequest, context: _Context
     ) -> empty_pb2.Empty:
-        """Note what the catalogue has taken."""
+        """Record which saved histories the catalogue has accepted or refused."""
         self._histories.confirm(request.refusals)
         return empty_pb2.Empty()
 
@@ -149,7 +152,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     async def ListSteps(
         self, request: history_pb2.ListStepsRequest, context: _Context
     ) -> history_pb2.ListStepsResponse:
-        """Return a page of the steps in an object."""
+        """Return a page of the steps of a saved history."""
         layers, version = self._store.layers, await self._find(request.sandbox)
 
         def read() -> history_pb2.ListStepsResponse:
@@ -196,7 +199,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         return to_proto(snapshot)
 
     async def _find(self, name: str) -> Snapshot:
-        """Return an object with a history. Get it if only the object store has it."""
+        """Return a saved history. If this node does not have it, fetch it first."""
         if self._store.find(name) is None:
             await self._images.fetch(name, lambda _: None)
         if (found := self._store.find(name)) is None:

@@ -42,13 +42,13 @@ from prism_contract.names import SECRETS_DIRECTORY
 from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 
-#: Calls that have views open, each with its trees and mounts. One project can have half of them.
+#: Maximum calls with open views; each holds trees and mounts. One project can use half.
 _CALLS_MAX: Final = 32
 #: Threads that read views. More would mostly wait for each other, and delay the event loop.
 _THREADS_MAX: Final = 4
 _DEFAULTS: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
-#: What Prism writes or mounts in each sandbox. These paths are not resolved: with a link, a sandbox
-#: could hide other changes.
+#: Paths that Prism writes or mounts in each sandbox. Symbolic links in them are not resolved,
+#: because a sandbox could hide other changes behind a link.
 _OF_PRISM: Final = OF_THE_SANDBOX | MOUNT_POINTS | {
     os.fsencode(each.strip("/")) for each in (TRUST_DIRECTORY, SECRETS_DIRECTORY)
 }  # fmt: skip
@@ -57,11 +57,11 @@ _Result = TypeVar("_Result")
 
 @dataclass(frozen=True, slots=True)
 class FileState:
-    """The files of a sandbox at one moment. Its image and its layers are held.
+    """The files of a sandbox at one moment. Its image and layers are pinned during the call.
 
     Attributes:
         blobs: The layers on top of the image, the lowest first.
-        spec: Of the sandbox.
+        spec: The spec of the sandbox.
     """
 
     image: Image
@@ -73,10 +73,10 @@ class Views:
     """Opens the files of the sandboxes and the snapshots of this node.
 
     Args:
-        snapshots: Its snapshots.
-        sandboxes: Its sandboxes.
+        snapshots: The snapshots of this node.
+        sandboxes: The sandboxes of this node.
         images: Gets snapshots and their images from other nodes.
-        store: Its container images.
+        store: The container images of this node.
     """
 
     def __init__(
@@ -97,7 +97,11 @@ class Views:
 
     @contextlib.asynccontextmanager
     async def reading(self, sandbox_id: str, reference: str) -> AsyncIterator["ViewReader"]:
-        """Wait for the turn of a call about a sandbox, or else about a snapshot."""
+        """Wait for a free call slot, and yield a reader.
+
+        The call counts for the project of the sandbox, or of the snapshot if there is no such
+        sandbox.
+        """
         owner = split_owner(reference)[0].partition(".")[0]  # the name of its project
         if (sandbox := self.sandboxes.reconciler.sandboxes.get(sandbox_id)) is not None:
             owner = sandbox.wanted.project
@@ -106,7 +110,7 @@ class Views:
 
 
 class ViewReader:
-    """What one call has open. Its coroutines raise a PrismError or an OSError."""
+    """The views and pins of one call. Its coroutines raise a PrismError or an OSError."""
 
     def __init__(self, views: Views, owner: str, held: contextlib.AsyncExitStack) -> None:
         self._views, self._owner, self._held = views, owner, held
@@ -152,7 +156,10 @@ class ViewReader:
             return self._keep(image, blobs, record.wanted.spec), copy.copy(record)
 
     async def start_of(self, state: FileState, record: Record) -> FileState:
-        """Return the files with which a sandbox has begun. The arguments are from `sandbox`."""
+        """Return the files that a sandbox had at its creation.
+
+        The arguments are the result of `sandbox`.
+        """
         if not record.began_with_disk:
             return FileState(state.image, record.layers, state.spec)
         reference = record.wanted.pin or state.spec.image
@@ -174,7 +181,7 @@ class ViewReader:
         return FileState(image, blobs, parse_spec(spec))
 
     async def run(self, work: Callable[[], _Result]) -> _Result:
-        """Run a function that uses views. If this is cancelled, the function ends first."""
+        """Run a function that uses views in a thread. A cancellation waits until it has ended."""
 
         def run() -> _Result:
             on_stop(self._stop.set)
@@ -190,17 +197,17 @@ class ViewReader:
             while (result := await self.run(lambda: next(results, None))) is not None:
                 await write(result)
 
-    # ── in `run` or `send` ──
+    # ── blocking: call these only inside `run` or `send` ──
 
     def view(self, state: FileState) -> View:
-        """Return all files of a state."""
+        """Return a view of all files of a state."""
         own = [each for each in state.spec.mounts if not (each.file or each.image)]
         places = self._real_paths(state, (each.path for each in own))
         keys = [(join(MOUNTS, own_directory(each.path).encode()), each.no_copy) for each in own]
         return self._view(state, Layout(_DEFAULTS, dict(zip(places, keys, strict=True))))
 
     def compare(self, old: FileState, new: FileState) -> Comparison:
-        """Return what compares two states."""
+        """Return a comparison of two states."""
         ignored, prepared = {*_OF_PRISM}, set[bytes]()
         for state in (old, new):
             spec, config = state.spec, state.image.config

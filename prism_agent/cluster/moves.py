@@ -1,10 +1,10 @@
 """Copies volumes and stopped sandboxes from and to this node (docs/adr/0140).
 
-A disk moves as its files, which the target writes to a new disk. Only that of a virtual machine,
-which no node mounts, moves as its blocks.
+A disk is copied file by file, and the target writes the files to a new disk. Only the disk of a
+virtual machine, which no node may mount, is copied block by block.
 
-What has arrived is in its usual place at once, but belongs to this node only when the leader has
-committed that. Otherwise the agent removes it like all else that the leader does not list.
+Received data goes to its final path at once, but belongs to this node only when the leader has
+committed the move. Otherwise the agent removes it, like all data that the leader does not list.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.files import sync_directory
 from prism_daemon_base.notifier import Notifier
 
-#: Time in which the session names a move whose call has arrived first.
+#: A call for a move can arrive before the session announces that move. It waits for this time.
 _NAMED_S: Final = 10.0
 #: A move can take hours, so moves have threads of their own.
 _threads: Final = ThreadPoolExecutor(4, "move")
@@ -65,17 +65,17 @@ _Result = TypeVar("_Result")
 
 @dataclass(slots=True)
 class _Move:
-    """A move from or to this node that the leader has named."""
+    """A move from or to this node that the leader has announced."""
 
     #: Set when the move has ended, or one of its calls was cancelled.
     stop: threading.Event = field(default_factory=threading.Event)
-    #: The disks and layers that its target may read, by the ids of their blobs.
+    #: The disks and layers that the target node may read, by blob id.
     offered: dict[str, Blob] = field(default_factory=dict)
-    #: Ids of the sandboxes that it has brought.
+    #: Ids of the sandboxes that have arrived on this node with the move.
     brought: list[str] = field(default_factory=list)
 
     async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
-        """Run a function in a thread. It has ended when this call ends."""
+        """Run a function in a thread. Even a cancelled call waits until the function has ended."""
         running = asyncio.get_running_loop().run_in_executor(_threads, work, *arguments)
         return await join_thread(running, self.stop.set)
 
@@ -86,11 +86,11 @@ class Moves:
     Args:
         data: The agent's data directory.
         sandboxes: The sandboxes of this node.
-        volumes: Its volumes.
-        store: Its container images.
-        layers: The layers of its snapshots.
-        cluster: All of its images, and the connections to other nodes.
-        connections: The logs of connections of its sandboxes.
+        volumes: The volumes of this node.
+        store: The container images of this node.
+        layers: The snapshot layers of this node.
+        cluster: Finds images of all kinds, and connects to other nodes.
+        connections: The connection logs of the sandboxes.
     """
 
     def __init__(
@@ -136,7 +136,10 @@ class Moves:
 
     @contextlib.asynccontextmanager
     async def _working(self, move_id: str, ids: Iterable[str]) -> AsyncIterator[_Move]:
-        """Return a move when the leader has named it, and explain an OSError of the block."""
+        """Wait until the leader has announced a move, and yield it.
+
+        An OSError in the block becomes a WrongStateError.
+        """
         if not all(map(is_safe_id, (move_id, *ids))):
             raise InvalidArgumentError("the move has an invalid id")
         try:
@@ -165,7 +168,7 @@ class Moves:
             await self._complete_layers(request.sandbox_ids)
             disks = {key: self._volumes.path(key) for key in request.volume_ids}
             for key in request.sandbox_ids:
-                # A call that reads its files would mount the disks, and thus change them.
+                # The lock keeps file calls out: they would mount the disks, and thus change them.
                 record, disks[key] = await held.enter_async_context(
                     self._sandboxes.hold_stopped(key)
                 )
@@ -203,14 +206,14 @@ class Moves:
         return offer
 
     async def _complete_layers(self, sandbox_ids: Iterable[str]) -> None:
-        """Get the layers of some sandboxes. Not under their locks, since sources can be slow."""
+        """Fetch the layers of sandboxes, outside their locks, because sources can be slow."""
         for key in sandbox_ids:
             async with self._sandboxes.hold_stopped(key) as (record, _):
                 blobs, project = record.layers, record.wanted.project
             await self._layers.complete(blobs, project)
 
     def _index(self, key: str, path: Path, layers: Sequence[str] | None, move: _Move) -> Blob:
-        """Return the disk of a sandbox as a blob, or without `layers` that of a volume."""
+        """Return a disk as a blob. `layers` is None for a volume, and a list for a sandbox."""
         if layers is None:
             # A sandbox that cancels the move mounts the volume at once.
             blob = index_files(path, None, move.stop, partial(self._volumes.mount, key, 0))
@@ -227,7 +230,7 @@ class Moves:
     # ── the target ──
 
     async def receive(self, request: agent_pb2.ReceiveMoveRequest) -> None:
-        """Get the disks and the images of a move, and return when they would survive a crash.
+        """Fetch the disks and images of a move, and return when they are durable.
 
         Raises:
             PrismError: The data cannot be read, stored or used here, or the move has ended.
@@ -255,8 +258,8 @@ class Moves:
                 if blob_id := request.offer.disks[key].connections_blob:
                     log, log_limit = _log_of(draft, key), connection_log.FILE_BYTES_MAX
                     await move.run(self._get_disk, blob_id, log, sources, move.stop, log_limit)
-            # Without an `await` from here to the last record: the leader's next list must find
-            # either all of it, or a move that brings nothing any more.
+            # No `await` from here to the last record. The leader's next list must see either all of
+            # the move's data, or a move that will add nothing more.
             if move.stop.is_set():
                 raise WrongStateError("the move was cancelled")
             self._check_unknown(records, request.volume_bytes)
@@ -277,7 +280,7 @@ class Moves:
     async def _get_image(
         self, request: agent_pb2.ReceiveMoveRequest, record: Record, held: contextlib.AsyncExitStack
     ) -> None:
-        """Get all of the image that belongs to the disk of a sandbox, and keep it for now."""
+        """Fetch the whole image of a sandbox, and pin it until `held` is closed."""
         reference, offer = parse_spec(record.wanted.spec).image, request.offer
         if record.image in ("", HOST_IMAGE):
             host = self._cluster.find(HOST_IMAGE)
@@ -313,7 +316,7 @@ class Moves:
     async def _get_layers(
         self, request: agent_pb2.ReceiveMoveRequest, record: Record, held: contextlib.AsyncExitStack
     ) -> None:
-        """Get the layers on which the disk of a sandbox lies, and keep them for now."""
+        """Fetch the layers below a sandbox's disk, and pin them until `held` is closed."""
         if not (blobs := record.layers):
             return
         if len(blobs) > SNAPSHOT_LAYERS_MAX or not all(map(ID.fullmatch, blobs)):
@@ -335,7 +338,7 @@ class Moves:
         size_bytes: int,
         record: Record | None,
     ) -> None:
-        """Get the disk of a sandbox, or without a record that of a volume."""
+        """Fetch the disk of a sandbox, or of a volume if `record` is None."""
         fetcher = self._store.fetcher
         index = fetcher.read_index(blob_id, sources)
         if record is None or lists_files(index):
@@ -373,7 +376,7 @@ class Moves:
         volume_ids: Iterable[str],
         offer: agent_pb2.OfferMoveResponse,
     ) -> set[Path]:
-        """Give the disks their places, and return the directories that have changed."""
+        """Move the received disks to their final paths, and return the changed directories."""
         paths = []
         for key in volume_ids:
             if (draft / key).exists():
@@ -393,12 +396,12 @@ class Moves:
 
 
 def _log_of(draft: Path, sandbox_id: str) -> Path:
-    """Return where the log of connections of a sandbox arrives. No id has a dot."""
+    """Return the temporary path of a connection log. Ids have no dot, so it is unique."""
     return draft / f"{sandbox_id}.{connection_log.FILE}"
 
 
 def _map_of(draft: Path, sandbox_id: str) -> Path:
-    """Return where the map of a machine's blocks arrives."""
+    """Return the temporary path of a virtual machine's block map."""
     return draft / f"{sandbox_id}.map"
 
 
@@ -413,7 +416,10 @@ def _saved_bytes_max(record: Record) -> int:
 
 
 def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse) -> Record:
-    """Return the record of a sandbox on its new node. Only its files are the source's word."""
+    """Return the record of a sandbox on its new node.
+
+    The assignment comes from the leader; the source node is trusted only to describe the files.
+    """
     # The deadline can change during the move. The first assignment after it brings the right one.
     wanted = replace(to_wanted(sandbox.assignment), expire_time_s=0.0)
     image = offer.disks[wanted.sandbox_id].image

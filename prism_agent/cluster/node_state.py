@@ -1,4 +1,4 @@
-"""Stores what a session changes in the state of this node, or ends the session."""
+"""Persists changes of the node's state for a session. If that fails, the session ends."""
 
 from typing import Any
 
@@ -9,7 +9,7 @@ from prism_contract.errors import PrismError
 
 
 class SessionRefusedError(PrismError):
-    """The session must end: because of the control node, or to register again."""
+    """The session must end: the control node is not acceptable, or the node must register again."""
 
     reason = "SESSION_REFUSED"
 

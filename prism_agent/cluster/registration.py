@@ -26,8 +26,8 @@ class NodeData(NamedTuple):
 
     Attributes:
         images: As in prism.agent.v1.NodeImages, sorted.
-        objects: Whether each is partial, by its reference.
-        unlisted: The number of further whole ones.
+        objects: For each object's reference: whether this node has only a part of the object.
+        unlisted: The number of further complete objects that are not listed.
     """
 
     images: Sequence[str] = ()
@@ -36,10 +36,10 @@ class NodeData(NamedTuple):
 
 
 class ReportedImages:
-    """Finds out when the leader must learn that the images of the node have changed.
+    """Tracks which changes of the node's images must be reported to the leader.
 
     Args:
-        images: Returns them as the leader is to know them.
+        images: Returns the current images and objects of the node.
     """
 
     def __init__(self, images: Callable[[], NodeData]) -> None:
@@ -90,7 +90,7 @@ class ReportedImages:
 
 
 class ReportedUsage:
-    """Finds out which sums of the ledger the leader must learn.
+    """Tracks which totals of the usage ledger must be reported to the leader.
 
     Args:
         ledger: What the sandboxes of each project have used.
@@ -103,7 +103,7 @@ class ReportedUsage:
         self._reported_s = float("-inf")
 
     def restart(self) -> None:
-        """Report all sums next, because a new session begins."""
+        """Report all totals in the next heartbeat, because a new session begins."""
         self._reported, self._reported_s = {}, float("-inf")
 
     def changes(self) -> agent_pb2.NodeUsage | None:

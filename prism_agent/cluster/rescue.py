@@ -1,4 +1,4 @@
-"""Keeps the volumes and disks that a control plane has forgotten, after it has lost writes."""
+"""Rescues volumes and disks that the control plane no longer knows because it has lost writes."""
 
 import asyncio
 import contextlib
@@ -38,7 +38,7 @@ class Rescue:
         self._remove_unlisted(listed)
 
     def _remove_unlisted(self, listed: agent_pb2.VolumeList) -> None:
-        """Remove the volumes that the leader does not list, in threads that nothing waits for.
+        """Remove the volumes that the leader does not list, in background threads.
 
         Large files take long, and a file server that hangs must not end the session.
         """
@@ -61,7 +61,10 @@ class Rescue:
                 save_state(self._data, must_rescue_shared=False)
 
     def _set_aside(self, key: str, path: Path, blobs: Sequence[str] = ()) -> None:
-        """Set a disk aside, or end the session, because its list would delete the disk."""
+        """Set a disk aside.
+
+        If that fails, end the session, because the leader's list would otherwise delete the disk.
+        """
         try:
             if blobs and path.exists() and map_of(path).exists():
                 blob = self._data.layers / "chunks" / "blobs" / blobs[0]
@@ -71,7 +74,7 @@ class Rescue:
             raise SessionRefusedError(f"cannot keep the disk of {key}: {error}") from None
 
     def finish(self, assigned: Collection[str]) -> None:
-        """Set the disks of unassigned sandboxes aside. The list of volumes has come before."""
+        """Set the disks of unassigned sandboxes aside. Call this after `apply_volume_list`."""
         for key, sandbox in self._sandboxes.reconciler.sandboxes.items():
             if key not in assigned and sandbox.phase is not Phase.DELETING:
                 blobs = self._sandboxes.layers_below(key)

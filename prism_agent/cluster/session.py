@@ -69,7 +69,7 @@ class Session:
     """Keeps one session with the leader, and reconnects for as long as the agent runs.
 
     Args:
-        control: Addresses of control nodes, as host:port. The leader tells the others.
+        control: Addresses of control nodes, as host:port. The leader sends the remaining ones.
         data: The data directory, which stores the term, the cluster ID, the lease and the members.
         sandboxes: Applies the assignments.
         reports: The reports to send.
@@ -94,7 +94,7 @@ class Session:
         moves: Moves,
     ) -> None:
         self._configured = list(control)
-        #: The addresses of all control nodes, as a leader has told them last.
+        #: The addresses of all control nodes, as last received from a leader.
         self._members = [each for each in data.read_members() if _is_address(each)]
         self._node = agent_pb2.Register()
         self._images = ReportedImages(NodeData)
@@ -314,14 +314,15 @@ class Session:
                 "or higher"
             )
         if term != (known := self._data.state.term):
-            # The lost members may have held some elections that the survivor does not know.
+            # A large jump of the term means `prismd recover`. Only half of the jump is required,
+            # because the lost members may have held elections that the survivor does not know.
             is_recovered = known > 0 and term - known > common_limits.RECOVERY_TERMS // 2
             save_state(self._data, term=term, **(_RESCUE if is_recovered else {}))
 
     def _accept_leadership(self, welcome: agent_pb2.Welcome) -> None:
-        """Notice a control plane that was put back to an older copy, without `prismd recover`.
+        """Detect a control plane that was rolled back to an older copy without `prismd recover`.
 
-        Any other leader begins with all entries that the leaders before it have applied.
+        Normally, a new leader begins with all log entries that earlier leaders have applied.
         """
         state = self._data.state
         if welcome.leadership_id == state.leadership_id:
@@ -387,12 +388,13 @@ class Session:
         self._sandboxes.assign(batch.term, assignments, batch.complete)
 
     async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
-        """Send heartbeats until the node has other devices, or another certificate."""
+        """Send heartbeats until the node's devices or its certificate change."""
         sequence = 0
         while True:
             if self._node.capacity.devices != devices:
                 raise SessionRefusedError("the devices of this node have changed")
-            # For a machine of a node group, this registration ends its first certificate.
+            # On a machine of a node group, registering with the new certificate invalidates the
+            # first one.
             if tls.current_certificate() is not self._certificate:
                 raise SessionRefusedError("this node has a new certificate")
             sequence += 1

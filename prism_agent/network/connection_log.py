@@ -1,4 +1,4 @@
-"""The logs of connections: what each sandbox has reached, and what the node has refused.
+"""The connection logs: the connections that each sandbox has made, and those that were refused.
 
 A log has two files in the sandbox's directory. The relay counts its connections in a table
 (`relay_table.py`). The other file has what the agent knows: refused names, requests to its proxy,
@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 #: The agent's file: the id of the last table that it includes, and a ListConnectionsResponse.
 FILE: Final = "connections"
-#: No log is as large.
+#: Upper bound for the size of a log.
 FILE_BYTES_MAX: Final = 4 * MIB
 _ID_BYTES: Final = 8
 #: Entries of each kind in the log of a sandbox. Allowed and refused connections are different
@@ -46,15 +46,15 @@ _DROPPED_SUMS: Final = ("allowed_count", "refused_count", "sent_bytes", "receive
 _SUM_MAX: Final = 2**63 - 1
 #: Clients cannot show much later times.
 _SECONDS_MAX: Final = 2**33
-#: A changed log is saved after this time. A large one waits longer, so that a sandbox cannot make
-#: the agent write more than so many bytes in a second.
+#: A changed log is saved after this time. A large log waits longer, so that a sandbox cannot make
+#: the agent write more than `_SAVED_BYTES_PER_S`.
 _SAVE_S: Final = 1.0
 _SAVED_BYTES_PER_S: Final = 20_000
 
 
 @dataclass(frozen=True, slots=True)
 class DnsLog:
-    """What the DNS server of a sandbox tells its log: `name_addresses`, and `add`."""
+    """Callbacks from a sandbox's DNS server to `ConnectionLogs.name_addresses` and `add`."""
 
     answered: Callable[[str, Sequence[Address]], None] = lambda _name, _addresses: None
     add: Callable[[pb.Connection], None] = lambda _: None
@@ -92,7 +92,7 @@ class _Entries:
         if entry is not None:
             _add_numbers(entry, new, _SUMS)
             if new.last_time.ToNanoseconds() >= entry.last_time.ToNanoseconds():
-                # A message never frees the memory of a text or a message that was replaced.
+                # Update in place: protobuf does not free the memory of a replaced field.
                 entry.last_time.FromNanoseconds(new.last_time.ToNanoseconds())
                 if entry.address != new.address and new.protocol not in _OWN_KINDS:
                     entry.address = new.address
@@ -116,7 +116,7 @@ def _add_numbers(total: object, part: object, fields: tuple[str, ...]) -> None:
 
 
 def _printable(text: str) -> str:
-    """Return a short text that cannot control a terminal."""
+    """Return a shortened text without control characters, which is safe to print."""
     text = _NOT_PRINTABLE.sub("?", text[: _TEXT_MAX + 1])
     return text if len(text) <= _TEXT_MAX else f"{text[: _TEXT_MAX - 3]}..."
 
@@ -131,7 +131,8 @@ class _OpenLog:
     is_changed: bool = False
     #: The file is not written again before this time.
     next_save_s: float = 0.0
-    #: Names that the relay certainly knows, and how many answers it has got since the first.
+    #: The names that the relay is known to have, and the DNS answers written since this cache was
+    #: cleared.
     names: dict[Address, str] = field(default_factory=dict)
     answer_count: int = 0
 
@@ -173,7 +174,7 @@ class ConnectionLogs:
                 await self._save(sandbox_id, log)
 
     async def begin_table(self, sandbox_id: str, policy: Policy) -> None:
-        """Keep what the last relay has counted, and prepare the table for the next one.
+        """Merge the counts of the previous relay into the log, and reset the table for the next.
 
         Raises:
             OSError: The table cannot be created.
@@ -190,7 +191,9 @@ class ConnectionLogs:
             await asyncio.to_thread(relay_table.reset, directory, reasons.rules_of(policy))
 
     async def extend_table(self, sandbox_id: str, policy: Policy) -> bool:
-        """Give the table of a running relay a policy, if it only adds rules. Return whether so.
+        """Add a policy's new rules to the table of a running relay.
+
+        Return False if the policy changes more than that.
 
         Raises:
             OSError: The table cannot be written.
@@ -200,7 +203,7 @@ class ConnectionLogs:
             return await asyncio.to_thread(relay_table.extend, directory, rules)
 
     def add(self, sandbox_id: str, connection: pb.Connection) -> None:
-        """Log what has just happened. Does not block, and does nothing if the sandbox has ended.
+        """Log a connection. Does not block, and does nothing if the sandbox has ended.
 
         Args:
             sandbox_id: The sandbox.
@@ -217,7 +220,10 @@ class ConnectionLogs:
             log.is_changed = True
 
     def name_addresses(self, sandbox_id: str, name: str, addresses: Sequence[Address]) -> None:
-        """Log the next connections to some addresses under a name. Call this before the answer."""
+        """Log later connections to these addresses under a name.
+
+        Call this before the sandbox gets the DNS response.
+        """
         log = self._open.get(sandbox_id)
         if log is None:
             return

@@ -11,15 +11,15 @@ from typing import Final, Self
 from prism_agent import limits
 from prism_daemon_base.direct_ports import is_cut_off
 
-#: Value of SO_LINGER that makes `close` reset the connection, so that nobody takes a part of the
-#: data for all of it.
+#: Value of SO_LINGER that makes `close` reset the connection, so that the peer cannot mistake
+#: partial data for a complete transfer.
 _RESET: Final = struct.pack("ii", 1, 0)
 #: Time for a client to receive the last data after the server has ended. It may be slow.
 _LAST_DATA_S: Final = 3600.0
 
 
 class Endpoint(asyncio.Protocol):
-    """One of two connections between which data are copied. It keeps what comes before that."""
+    """One of two connections between which data is copied. It buffers data until `copy` begins."""
 
     def __init__(self, *, is_server: bool = False) -> None:
         self._is_server = is_server
@@ -94,7 +94,7 @@ class Endpoint(asyncio.Protocol):
     # ── What the event loop calls ────────────────────────────────────────────────────────────
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Expect data."""
+        """Store the transport."""
         self.transport = transport  # type: ignore[assignment]
 
     def data_received(self, data: bytes) -> None:
@@ -112,7 +112,7 @@ class Endpoint(asyncio.Protocol):
         """Close the other connection too."""
         if is_cut_off(self.transport):
             return  # `connection_lost` follows
-        # TLS has no connection that is open in one direction, so this ends both.
+        # TLS does not support half-closed connections, so this closes both directions.
         self._has_ended = True
         if self._other is not None:
             self._other.transport.close()
@@ -122,8 +122,8 @@ class Endpoint(asyncio.Protocol):
         self._readable.set()
         if self._is_server and exc is not None and not self._has_ended and self._other is not None:
             rest = _read_rest(self.transport)
-            # The system resets the connection of a program that has answered and ended, but has not
-            # read everything. Its answer counts.
+            # The kernel resets the connection of a program that has responded and exited without
+            # reading all input. The client must still get that response.
             self._has_ended = self._has_data or bool(rest)
             if self._has_ended:
                 self._other.transport.write(rest)
@@ -134,7 +134,7 @@ class Endpoint(asyncio.Protocol):
             self._closed.set_result(None)
 
     def pause_writing(self) -> None:
-        """Receive nothing from the other side, because this one is slow."""
+        """Apply back-pressure: stop reading from the other endpoint, because this one is slow."""
         if self._other is not None:
             self._other.transport.pause_reading()
 
@@ -145,7 +145,7 @@ class Endpoint(asyncio.Protocol):
 
 
 def _read_rest(transport: asyncio.BaseTransport) -> bytes:
-    """Return what has arrived, but was not read because the connection has failed."""
+    """Return data that has arrived, but was not read before the connection failed."""
     found = b""
     with contextlib.suppress(OSError):
         descriptor = transport.get_extra_info("socket").fileno()
@@ -155,5 +155,5 @@ def _read_rest(transport: asyncio.BaseTransport) -> bytes:
 
 
 def _take(connection: socket.socket) -> socket.socket:
-    """Return the same connection as an object of its own, which the event loop closes."""
+    """Detach the descriptor into a new socket object, which the event loop will own."""
     return socket.socket(fileno=connection.detach())

@@ -99,7 +99,7 @@ class DnsResponder:
         resolver: Resolves the names; None if the policy has none.
         with_ipv6: Whether the sandbox has IPv6. If not, it gets only IPv4 addresses.
         find_peer: Returns the address of a sandbox in the same private network, by name.
-        log: Learns the answers and the names that got none.
+        log: Logs the resolved names and the refused or failed lookups.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class DnsResponder:
         self._cache: OrderedDict[_Question, tuple[list[Address], float]] = OrderedDict()
 
     async def resolve(self, host: str) -> list[Address]:
-        """Return the addresses of a host, open for the proxy."""
+        """Return the addresses of a host, and open the firewall for the proxy to reach them."""
         found: list[Address] = []
         for kind in self._types:
             _, addresses, _ = await self._look_up((host, kind), self._policy.groups_of(host))

@@ -66,7 +66,7 @@ class DnsServers:
             policy: The names that the sandbox may look up.
             open_firewall: Opens the firewall for resolved addresses.
             find_peer: Returns the address of a sandbox in the same private network.
-            log: Learns the answers and the names that got none.
+            log: Logs the resolved names and the refused or failed lookups.
 
         Raises:
             OSError: The port cannot be opened in the namespace, or the node has no DNS server.

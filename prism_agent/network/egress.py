@@ -42,7 +42,7 @@ _FILE: Final = "network"
 #: The /etc/resolv.conf of all sandboxes. One without a network can get a network later, and some
 #: programs read the file only once.
 RESOLV_CONF: Final = f"nameserver {DNS_ADDRESS}\n"
-#: What users read if a sandbox needs a network, but no agent offers one.
+#: The message for users if a sandbox needs a network, but no node offers one.
 _NOT_ENABLED: Final = "start prism-agent with --egress (local cluster: PRISM_EGRESS=1 prismctl up)"
 #: Interval at which `watch` checks that all relays run. Without a relay a sandbox reaches nothing.
 _WATCH_S: Final = 5.0
@@ -63,7 +63,7 @@ def namespace_path(directory: Path) -> Path:
 class _ActiveNetwork:
     """The network of a running sandbox."""
 
-    #: Where it may connect to; None: only to its private network, for which it needs no relay.
+    #: Where the sandbox may connect to; None: only to its private network, which needs no relay.
     policy: Policy | None
     #: Whether it has a private network.
     is_private: bool = False
@@ -81,7 +81,7 @@ class _ActiveNetwork:
 
     @property
     def relayed(self) -> Policy | None:
-        """The policy, if the sandbox has a relay. In a replay it has none, and no device."""
+        """The policy if the sandbox has a relay, otherwise None. A replay has no relay."""
         return None if self.policy is None or self.policy.downloads is Mode.REPLAY else self.policy
 
     def rules(self, *, keeps_open: bool = False) -> str:
@@ -121,7 +121,7 @@ class NetworkManager:
             secret_proxy or SecretProxy(SecretStore()), dns_servers, self._open_namespace
         )
         self._active: dict[str, _ActiveNetwork] = {}
-        #: The project and the reserve of ports of each network, also while it is being created.
+        #: The project and its reserved port range for each network, also while it is being created.
         self._reserves: dict[str, tuple[str, int]] = {}
         self.private_networks = PrivateNetworks(self._run_inside, self._open_namespace)
         #: Serializes the firewall changes for resolved names.
@@ -201,7 +201,7 @@ class NetworkManager:
     async def _serve(
         self, sandbox_id: str, network: _ActiveNetwork, spec: sandbox_pb2.SandboxSpec
     ) -> None:
-        """Start what the agent itself does for a network: DNS, and the proxy."""
+        """Start the agent's services for a network: DNS and the proxy."""
         await self._start_dns(sandbox_id, network)
         if download_mode(spec) is not Mode.DIRECT:
             divert = partial(namespace.divert, policy.DIVERT_MARK, policy.PROXY_ADDRESS)
@@ -355,7 +355,7 @@ class NetworkManager:
             active.is_applied = True
 
     async def _prepare_first_relay(self, record: Record, process: Process | None) -> None:
-        """Do for a running sandbox what `create` does before it connects a new one."""
+        """Prepare a running sandbox for its first relay, as `create` does for a new sandbox."""
         # Save this first, so that a restarted agent completes the network, or removes it.
         record.device = namespace.DEVICE
         await asyncio.to_thread(self._journal.save, record)
@@ -433,7 +433,7 @@ class NetworkManager:
         self.proxied_hosts.remove(record.sandbox_id)
         if record.device:
             await self._remove(record.sandbox_id)
-            # Only now: `watch` would start the relay again meanwhile.
+            # Only after `_remove`: otherwise `watch` would restart the relay during this wait.
             await self.proxied_hosts.finish(record.sandbox_id)
             await self.connections.close(record.sandbox_id)
             record.device = record.address = ""

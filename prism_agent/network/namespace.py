@@ -53,7 +53,7 @@ def missing_device() -> str:
     try:
         os.close(os.open(_TUN, os.O_RDWR | os.O_CLOEXEC))
     except PermissionError:
-        return f"the agent's user may not open {_TUN}: as root, run 'chmod 666 {_TUN}'"
+        return f"prism-agent may not open {_TUN}: as root, run 'chmod 666 {_TUN}'"
     except OSError as error:
         return f"cannot open {_TUN} ({error.strerror}): run 'modprobe tun'"
     return ""
@@ -88,8 +88,8 @@ def _mount(source: str, path: Path) -> None:
 def mount_existing(path: Path, process: Process | None) -> None:
     """Mount the namespace of a sandbox's first process on a path, unless it is mounted there.
 
-    It is not if the sandbox has started without a network, and after a restart of an agent that has
-    mounts of its own.
+    The mount is missing if the sandbox has started without a network, or after the restart of an
+    agent that has its own mount namespace.
 
     Raises:
         OSError: The process has ended, or it is in the node's own namespace.
@@ -180,7 +180,7 @@ def divert(mark: int, address: IPv4Address) -> None:
 
 
 def _all_groups() -> str:
-    """Return the first and the last group of all sandboxes, as this process sees them."""
+    """Return the range of the group ids of all sandboxes, as this process sees them."""
     if user_namespace.is_inside():
         return f"{user_namespace.FIRST_ID} {user_namespace.IDS}"
     return "0 2147483647"

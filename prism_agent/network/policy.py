@@ -39,8 +39,8 @@ _OPEN_S: Final = 360
 #: The relay gets refused packets from this group of the kernel's log, for the log of connections.
 LOG_GROUP: Final = 1
 _REJECT: Final = f"log group {LOG_GROUP} reject with icmpx admin-prohibited"
-#: The group of QEMU, like NO_GROUP in supervisor/src/launcher/jail.c. It tells its guest of a
-#: reset, but not of other errors: the program would wait for its time limit.
+#: The group id of QEMU, like NO_GROUP in guest/supervisor/src/launcher/jail.c. QEMU passes a TCP
+#: reset on to its guest, but no other errors, so the program would wait for its timeout.
 _NO_GROUP: Final = 65_534
 _RESET: Final = (
     f"meta skgid {_NO_GROUP} meta l4proto tcp log group {LOG_GROUP} reject with tcp reset"
@@ -79,7 +79,7 @@ class Traffic:
 
     protocol: str
     ports: Ports
-    #: Whether only the proxy for secrets may send it.
+    #: Whether only the proxy for secrets may send this traffic.
     is_proxied: bool = False
 
     def has_tcp(self, port: int) -> bool:
@@ -120,7 +120,7 @@ class Policy:
     secret_hosts: frozenset[str] = frozenset()
     #: How the answers to HTTP requests are served. In a replay, the sandbox has no device.
     downloads: Mode = Mode.DIRECT
-    #: Whether it is a replay without rules, which gets the answers of all hosts.
+    #: Whether this is a replay without rules, which may get the recorded responses of all hosts.
     replays_all: bool = False
 
     def may_download(self, name: str, port: int) -> bool:
@@ -128,11 +128,11 @@ class Policy:
         return any(self.groups[group].has_tcp(port) for group in self.groups_of(name))
 
     def needs_rule(self, address: Address) -> bool:
-        """Return whether a rule for a name may not be enough for an address that was reached."""
+        """Return whether an address needs an address rule, even if a rule allows its name."""
         return not is_public(address) or address in self.own_addresses()
 
     def may_reach(self, text: str, port: int) -> bool:
-        """Return whether a sandbox may have an answer from an address that needs a rule."""
+        """Return whether a sandbox may get a cached response from an address that needs a rule."""
         if self.replays_all:
             return True
         try:
@@ -207,7 +207,7 @@ def with_secret_hosts(policy: Policy | None, hosts: Collection[str]) -> Policy |
 
 
 def with_downloads(policy: Policy | None, mode: Mode) -> Policy | None:
-    """Return a policy whose HTTP requests are served in some way."""
+    """Return the policy with a download mode. A replay gets a policy even without a network."""
     if policy is None and mode is Mode.REPLAY:
         return Policy((), (("*", 0),), (Traffic("tcp", ()),), downloads=mode, replays_all=True)
     return policy and replace(policy, downloads=mode)
@@ -218,7 +218,7 @@ def _traffic_of(
 ) -> Traffic:
     if protocol not in _PROTOCOLS:
         raise InvalidArgumentError(
-            f"protocol: this agent does not know the value {protocol}; upgrade the agent",
+            f"protocol: this node does not know the value {protocol}; upgrade prism-agent",
             field="protocol",
         )
     return Traffic(

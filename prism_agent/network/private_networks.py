@@ -52,7 +52,7 @@ class _Member:
     address: IPv4Address
     hostnames: frozenset[str]
     segments: frozenset[str]
-    #: Whether it has devices. Each pair is created by the sandbox that comes later.
+    #: Whether its veth devices exist. The sandbox that joins later creates each pair.
     is_connected: bool = False
 
     def reaches(self, other: "_Member") -> bool:
@@ -72,7 +72,7 @@ class PrivateNetworks:
         self._run_inside = run_inside
         self._open_namespace = open_namespace
         self._members: dict[str, _Member] = {}
-        #: Held while a sandbox is connected, because two would not find each other.
+        #: Held while a sandbox joins. Two sandboxes that join at once would miss each other.
         self._lock = asyncio.Lock()
         #: Why sandboxes cannot have private networks; empty: they can.
         self.problem = "not checked: the fake runtime has no networks"
@@ -152,7 +152,7 @@ class PrivateNetworks:
             await asyncio.to_thread(remove_namespace)
 
     def find(self, sandbox_id: str, name: str) -> IPv4Address | None:
-        """Return the address of the sandbox that has a name in the network of another one."""
+        """Return the address of the sandbox with a hostname, as `sandbox_id` sees it."""
         own = self._members.get(sandbox_id)
         if own is None:
             return None

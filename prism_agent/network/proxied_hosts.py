@@ -51,13 +51,13 @@ def hosts_of(spec: sandbox_pb2.SandboxSpec) -> dict[str, list[str]]:
 
 
 class DownloadStore(Protocol):
-    """Has the answers that sandboxes share."""
+    """The store of the HTTP responses that sandboxes share."""
 
     def add(self, sandbox_id: str, spec: sandbox_pb2.SandboxSpec) -> None:
         """Start serving a sandbox."""
 
     async def remove(self, sandbox_id: str) -> None:
-        """Stop serving a sandbox. Return when its recording has all that it has downloaded."""
+        """Stop serving a sandbox. Return when all of its downloads are saved in its recording."""
 
     async def serve(
         self, sandbox_id: str, policy: Policy, host: str, port: int, end: socket.socket
@@ -65,7 +65,7 @@ class DownloadStore(Protocol):
         """Serve one link of the proxy, for a host that the policy of a sandbox allows."""
 
     def note(self, note: Note) -> None:
-        """Log what the proxy has noticed."""
+        """Log a note of the proxy: a request was not recorded, or a program rejected TLS."""
 
 
 @dataclass(slots=True)
@@ -78,7 +78,8 @@ class _Downloads:
     mode: Mode
     listener: socket.socket
     issue: Callable[[list[str]], bytes] = field(repr=False)
-    #: A sandbox can ask for any number of names. It must not take all threads.
+    #: Serializes the signing of certificates: a sandbox can request any number of names, and must
+    #: not use up all threads.
     _issuing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def admit(self, host: str, port: int) -> bytes | None:
@@ -180,7 +181,7 @@ class ProxiedHosts:
         self._proxy.remove(sandbox_id)
 
     async def finish(self, sandbox_id: str) -> None:
-        """Wait until the recording of a sandbox that has ended has its answers."""
+        """Wait until the downloads of an ended sandbox are saved in its recording."""
         if (downloads := self._downloads.get(sandbox_id)) is not None:
             await downloads.store.remove(sandbox_id)
             self._downloads.pop(sandbox_id, None)
@@ -264,7 +265,7 @@ def _memory_bytes(spec: sandbox_pb2.SandboxSpec) -> int:
 
 
 def _check_leaves(connection: socket.socket) -> None:
-    """Refuse a connection to the sandbox itself, or to its private network. They could answer."""
+    """Refuse a connection to the sandbox or its private network: they could imitate the host."""
     own, other = connection.getsockname()[0], connection.getpeername()[0]
     if own == other or ip_address(own) not in (ADDRESS, ADDRESS6):
         raise OSError(0, "its address belongs to a sandbox")

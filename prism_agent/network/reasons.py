@@ -25,7 +25,7 @@ _TRANSPORTS: Final = {pb.CONNECTION_PROTOCOL_TCP: "tcp", pb.CONNECTION_PROTOCOL_
 
 
 class Verdict(enum.IntEnum):
-    """What has become of a connection, as in `relay/table.h`."""
+    """Why a connection was allowed or refused, as in `relay/table.h`."""
 
     ALLOWED = 0
     NO_RULE = 1
@@ -36,7 +36,7 @@ class Verdict(enum.IntEnum):
 class Rule(msgspec.Struct, frozen=True):
     """A rule of a policy, in a form that can be stored."""
 
-    #: How users write it.
+    #: The rule as a command-line option.
     option: str
     #: A network, or a pattern for names.
     target: str
@@ -44,7 +44,7 @@ class Rule(msgspec.Struct, frozen=True):
     #: "tcp", "udp", or empty for both.
     transport: str
     ports: Ports
-    #: Whether it holds only for a proxy of the node.
+    #: Whether the rule applies only to the node's proxy.
     is_proxied: bool = False
     #: When it was added to the rules of a running relay; 0: the relay has started with it.
     added_ns: int = 0
@@ -69,7 +69,7 @@ def rules_of(policy: Policy) -> list[Rule]:
 
 
 def added_rules(earlier: Sequence[Rule], rules: Sequence[Rule]) -> list[Rule] | None:
-    """Return the rules that follow the earlier ones of their kind; None: more has changed.
+    """Return the rules that were appended to `earlier`; None if there are other changes too.
 
     The earlier rules must keep their order, because it numbers the firewall's sets of addresses.
     """
@@ -134,7 +134,7 @@ class Reasons:
         self._networks = [(ip_network(rule.target), rule) for rule in rules if not rule.is_name]
 
     def explain(self, connection: pb.Connection, address: Address, verdict: Verdict) -> None:
-        """Set the result of a connection, and its rule or what would allow it."""
+        """Set the result of a connection, and its rule or the option that would allow it."""
         reserved = RESERVED if address.version == 4 else RESERVED6
         # A rule opens a special range only if it lies within the range. 0: a public address.
         bits = max((each.prefixlen for each in reserved if address in each), default=0)

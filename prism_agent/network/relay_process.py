@@ -27,11 +27,13 @@ _PORT_RESERVES: Final = 16
 
 
 def choose_port_reserve(project: str, taken: Mapping[str, int]) -> int:
-    """Return the ports that a project gets when sandboxes have used up the common ones.
+    """Return the index of a project's reserved port range.
+
+    The project uses this range when the common ports are used up.
 
     Args:
         project: The project.
-        taken: The results for the projects that have relays now.
+        taken: The index for each project that has relays now.
     """
     return taken.get(project, min(range(_PORT_RESERVES), key=[*taken.values()].count))
 

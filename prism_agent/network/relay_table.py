@@ -65,10 +65,10 @@ def reset(directory: Path, rules: Sequence[Rule]) -> None:
 
 
 def extend(directory: Path, rules: Sequence[Rule]) -> bool:
-    """Give the table of a running relay new rules, if they only add to those that it has.
+    """Append new rules to the table of a running relay, if they only extend its rules.
 
     Returns:
-        Whether they do. If not, nothing has changed.
+        Whether the new rules only extend the old ones. If not, the table is unchanged.
 
     Raises:
         OSError: The disk is full.

@@ -81,13 +81,14 @@ from prism_daemon_base.process import notify_ready
 
 logger = logging.getLogger(__name__)
 
-#: Work that goes on until the agent stops.
+#: A background task that runs until the agent stops.
 Background: TypeAlias = Callable[[], Coroutine[None, None, None]]
 #: Time for calls in progress to end at a shutdown. Their execs keep running afterwards.
 _DRAIN_S: Final = 1.0
 #: Time to delete the sandboxes with --on-exit=delete. The next agent process deletes the rest.
 _DELETE_S: Final = 30.0
-#: For this time after the start, reads of missing data wait for the session. They look this often.
+#: For this time after the start, reads of missing data wait for the session. The second value is
+#: the polling interval.
 _FIRST_SESSION_S, _LOOK_S = 20.0, 0.05
 
 
@@ -185,7 +186,7 @@ class Agent:
     ) -> None:
         """Create all parts, serve until `stop`, and close them."""
         settings, node_id = self._settings, data.state.node_id
-        # What runs sandboxes on this machine.
+        # The parts that run sandboxes on this machine.
         cgroup_status = self._open_cgroups(node_id)
         snapshots = await self._open_snapshots(data)
         machine = await prepare_machine(settings, data, self._cgroups)
@@ -201,7 +202,7 @@ class Agent:
         store.forgeries.stop_users = sandboxes.stop_users_of_forged
         downloads = self._open_downloads(data, machine, store)
 
-        # What the leader and its clients see of it.
+        # The parts that the leader and its clients talk to.
         node = self._describe_node(data, machine, store)
         _offer_devices(node.capacity, machine.devices.counts())
         statuses = machine.runtimes.statuses
@@ -240,7 +241,7 @@ class Agent:
             DownloadService(downloads),
         )
 
-        # The sandboxes of an earlier agent process are there before the first call.
+        # Adopt the sandboxes of an earlier agent process before the first call is served.
         await sandboxes.adopt()
         snapshots.users = sandboxes.layers_in_use
         if not sandboxes.has_processes():
@@ -322,7 +323,7 @@ class Agent:
         reports: ReportQueue,
         metrics: AgentMetrics,
     ) -> SandboxManager:
-        """Return what starts and stops sandboxes as the leader wants."""
+        """Create the manager that starts and stops sandboxes for the leader."""
         is_fenced = data.state.lease_is_over(time.time())
         self._sandboxes = SandboxManager(
             machine.journal,
@@ -364,7 +365,7 @@ class Agent:
         node: agent_pb2.Register,
         shared: SharedVolumes | None,
     ) -> Iterator[Background]:
-        """Yield the work that goes on beside the sandboxes until the agent stops."""
+        """Yield the background tasks, which run until the agent stops."""
         yield machine.networks.watch
         yield machine.networks.connections.run
         yield partial(machine.devices.watch, partial(_offer_devices, node.capacity))
@@ -379,7 +380,7 @@ class Agent:
     def _image_source(
         self, node_id: str, node_images: NodeImages, store: ImageStore, snapshots: SnapshotStore
     ) -> tuple[ImagesAndSnapshots, SnapshotFetcher]:
-        """Return what gets images and snapshots."""
+        """Create the source of images and snapshots, and the fetcher of snapshots."""
         store.on_change = self._report_images
         cluster_images = self._cluster_images = ClusterImages(
             node_images, store, node_id, self._leader_address, self._bucket
@@ -390,7 +391,7 @@ class Agent:
     def _describe_node(
         self, data: DataDirectory, machine: Machine, store: ImageStore
     ) -> agent_pb2.Register:
-        """Return what the control nodes learn about this node when a session begins."""
+        """Return the description of this node for its registration."""
         settings, networks = self._settings, machine.networks
         return agent_pb2.Register(
             name=settings.name,
@@ -446,7 +447,7 @@ class Agent:
             await server.stop(_DRAIN_S)
             if settings.on_exit == "delete" and not await sandboxes.delete_all(_DELETE_S):
                 logger.warning(
-                    "some sandboxes are not deleted; the next agent on this --data-dir deletes them"
+                    "some sandboxes are not deleted; prism-agent deletes them at its next start"
                 )
             sandboxes.close()
             networks.dns_servers.stop()
@@ -481,7 +482,7 @@ class Agent:
         return "" if self.session is None else self.session.connected_to
 
     def _wait_for_session(self) -> None:
-        """Let a read that has waited for this process wait until it knows other nodes. Blocking."""
+        """After a restart, block a read of missing data until there is a session, or a timeout."""
         while self._settings.control and not self._leader_address() and not self._stop.is_set():
             if time.monotonic() > self._began_s + _FIRST_SESSION_S:
                 return
@@ -510,7 +511,7 @@ def _listen_address(settings: Settings) -> Address:
         logger.warning("--insecure: anyone who reaches %s can run code in sandboxes", listen)
     elif not listen.is_loopback:
         raise StartupError(
-            f"other machines could connect to {listen}, and this agent has no certificate: add the "
+            f"other machines could connect to {listen}, and this node has no certificate: add the "
             "PRISM_JOIN_TOKEN that `prismctl invite agent` prints, or listen on 127.0.0.1, or give "
             "--insecure if you trust the network"
         )
@@ -550,6 +551,6 @@ def _pass_on_failed_reads(
 
 
 def _offer_devices(offered: node_pb2.ResourceAmounts, counts: Mapping[str, int]) -> None:
-    """Offer other devices to sandboxes. The session then begins again, with a new registration."""
+    """Update the devices that the node offers. The session then registers again."""
     offered.devices.clear()
     offered.devices.update(counts)

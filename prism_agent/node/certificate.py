@@ -38,7 +38,7 @@ _REFUSALS: Final = ("UNAUTHENTICATED", "ALREADY_EXISTS", "WRONG_STATE", "INVALID
 
 
 class AgentCertificate:
-    """The certificate in the files of the flags, or else in the directory `tls` of the agent.
+    """The agent's certificate: in the files that the flags name, or else in `tls` of --data-dir.
 
     Args:
         settings: The settings, with the name of the node.
@@ -95,7 +95,7 @@ class AgentCertificate:
             raise StartupError(f"--join-token-file: {error}") from None
 
     def _fits(self, token: str) -> bool:
-        """Return whether the certificate is one for this node in the cluster of a token."""
+        """Return whether the current certificate is for this node and for the token's cluster."""
         own, name = tls.current_certificate(), self._settings.name
         return (
             own is not None
@@ -169,7 +169,8 @@ class AgentCertificate:
             if token and token != spent and self._settings.tls_files is None:
                 if session.is_locked_out or not self._fits(token):
                     try:
-                        # Its cluster may be gone, and the file may get another token.
+                        # With a timeout: the token's cluster may be gone, and the file may get a
+                        # new token.
                         async with asyncio.timeout(2 * _TIMEOUT_S):
                             await self._join(token)
                     except TimeoutError:
@@ -194,11 +195,11 @@ class AgentCertificate:
             days = left_s / 86400
             logger.warning("the certificate expires in %.1f days: cannot renew it: %s", days, why)
         else:
-            logger.info("the certificate of this agent was renewed")
+            logger.info("the certificate of this node was renewed")
 
 
 async def _ask(address: str, request: join_pb2.JoinAgentRequest) -> join_pb2.JoinAgentResponse:
-    """Send a token to a control node, after it has shown the authority that the token names."""
+    """Send a join token to a control node, after verifying it against the token's fingerprint."""
     async with asyncio.timeout(_CONNECT_TIMEOUT_S):
         authority = await trust.fetch_authority(address, split_token(request.token)[1])
     async with open_without_certificate(address, authority) as channel:

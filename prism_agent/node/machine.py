@@ -1,4 +1,4 @@
-"""What an agent uses of its machine to run sandboxes: the journal, networks and runtimes."""
+"""The parts of the agent that depend on its machine: the journal, networks and runtimes."""
 
 import asyncio
 import json

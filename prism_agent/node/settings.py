@@ -1,4 +1,4 @@
-"""The settings of an agent, and parsers for the flags of which `main.py` makes them."""
+"""The settings of an agent, and the parsers with which `main.py` reads them from flags."""
 
 import re
 from dataclasses import dataclass, field
@@ -48,7 +48,7 @@ class Settings:
     #: Disk space for the downloads of sandboxes; None: a tenth of the disk.
     download_disk_bytes: int | None = None
     vm: VmSettings = field(default_factory=VmSettings)
-    #: Gets copies of snapshots and saved images; None: there is none.
+    #: The object store for replicas of snapshots and saved images; None: there is none.
     object_store: Location | None = None
     #: Directory with the volumes that all nodes can use; None: there is none.
     shared_volumes: Path | None = None

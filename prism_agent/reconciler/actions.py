@@ -66,7 +66,7 @@ class Resume(_SandboxAction):
 class Save(_SandboxAction):
     """Save the programs with the files, and end them without a signal."""
 
-    #: Whether they are frozen, and stay so if it fails.
+    #: Whether the processes are frozen. They stay frozen if the save fails.
     is_paused: bool = False
 
 

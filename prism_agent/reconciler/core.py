@@ -85,7 +85,7 @@ class Reconciler(Transitions):
                 return self._enqueue(sandbox)
             case _ if sandbox.phase in UP and not alive:
                 return self._fail(
-                    sandbox, "PROCESS_LOST", "its processes ended while no agent was running"
+                    sandbox, "PROCESS_LOST", "its processes ended while prism-agent was down"
                 )
             case Phase.PAUSING:
                 return [Pause(sandbox.sandbox_id)]
@@ -321,7 +321,7 @@ class Reconciler(Transitions):
         return self._start_next() + actions
 
     def start_is_slow(self, sandbox_id: str) -> list[Action]:
-        """Handle a `Start` that may go on for minutes. It gives its place to another start."""
+        """Handle a `Start` that may take minutes. It no longer counts for `starts_max`."""
         self._starting.discard(sandbox_id)
         self._slow.add(sandbox_id)
         return self._start_next()
@@ -329,7 +329,7 @@ class Reconciler(Transitions):
     def image_missing(self, sandbox_id: str) -> list[Action]:
         """Handle a `Start` that must wait until the node has the image.
 
-        The sandbox gives its place to another start, because a pull can take minutes.
+        The sandbox no longer counts for `starts_max`, because a pull can take minutes.
         """
         sandbox = self.sandboxes[sandbox_id]
         self._end_start(sandbox_id)

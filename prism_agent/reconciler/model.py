@@ -71,7 +71,7 @@ class WantedRestore(msgspec.Struct, frozen=True):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """As prism.agent.v1.Recovery."""
+    """How a sandbox was restored from its history; see prism.agent.v1.Recovery."""
 
     step: int
     cause: str
@@ -85,10 +85,10 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
 
     `spec` is a serialized SandboxSpec, which the reconciler only compares. `expire_time_s` is wall
     clock time; 0 means never. `reschedules`: if this node is lost, the leader starts the sandbox on
-    another one. `project` only decides in which order sandboxes start. `resumes`: the start goes on
-    with saved programs; otherwise they are dropped. `pin`: the object from which it starts, if any.
-    `restore`: the start of `start_count` is a restore, which has not taken effect. `next_step` and
-    `recovery` are for its history, as in prism.agent.v1.Assignment; so is `mounted`.
+    another one. `project` only decides in which order sandboxes start. `resumes`: the start resumes
+    the saved memory; otherwise that is discarded. `pin`: the object from which the sandbox starts,
+    if any. `restore`: the start with `start_count` is a restore that has not taken effect yet.
+    `next_step`, `recovery` and `mounted` are described in prism.agent.v1.Assignment.
     """
 
     sandbox_id: str
@@ -149,13 +149,14 @@ class RecordedState(msgspec.Struct):
     start_count: int = -1
     reason: str = ""
     message: str = ""
-    #: What a node needs to go on with its programs; empty: they cannot be saved.
+    #: The format of its saved memory, which a node must support to resume it; empty: it cannot be
+    #: saved.
     memory_format: str = ""
     #: Its disk has saved programs.
     has_memory: bool = False
     #: The `start_count` of the last restore that has taken effect; 0: none has.
     restored_start: int = 0
-    #: Why the restore of `wanted` has not; empty: it has not failed.
+    #: Why the restore in `wanted` has failed; empty: it has not failed.
     restore_failure: str = ""
 
     @property

@@ -36,14 +36,14 @@ UNINTERRUPTIBLE = frozenset(
 class StartQueue:
     """The sandboxes that wait for their start: projects take turns, each with its oldest first.
 
-    So a burst of one project delays a single sandbox of another by one start. The leader sends the
-    starts according to the weights of the projects, so these need not be known here.
+    So a burst of one project delays a sandbox of another project by only one start. The leader
+    already applies the weights of the projects when it sends the starts.
     """
 
     def __init__(self) -> None:
         #: Sandbox ID → project, for all waiting sandboxes.
         self._projects: dict[str, str] = {}
-        #: Project → its waiting sandboxes, which are never none. The first project is the next.
+        #: Project → its waiting sandboxes; no deque is empty. The first project has the next turn.
         self._turns: OrderedDict[str, deque[str]] = OrderedDict()
 
     def __len__(self) -> int:
@@ -87,8 +87,8 @@ class Transitions:
     sandboxes: dict[str, Sandbox] = field(default_factory=dict, init=False)
     #: Invariant: holds exactly the IDs of the sandboxes that are QUEUED.
     _queue: StartQueue = field(default_factory=StartQueue, init=False)
-    #: Invariant: together they hold exactly the IDs of the sandboxes that are STARTING. Only the
-    #: first ones count for `starts_max`.
+    #: Invariant: together, these two sets hold exactly the IDs of the sandboxes that are STARTING.
+    #: Only `_starting` counts for `starts_max`.
     _starting: set[str] = field(default_factory=set, init=False)
     _slow: set[str] = field(default_factory=set, init=False)
 
@@ -129,7 +129,10 @@ class Transitions:
         return Save(sandbox.sandbox_id, is_paused)
 
     def _rest(self, sandbox: Sandbox) -> Stop | Report:
-        """Report a sandbox without processes, or first drop saved ones that nobody wants."""
+        """Report a sandbox without processes.
+
+        If it must be STOPPED but has saved memory, discard that first.
+        """
         if sandbox.has_memory and sandbox.wanted.desired is Desired.STOPPED:
             if sandbox.reason != LEASE_EXPIRED:
                 sandbox.reason = sandbox.message = ""

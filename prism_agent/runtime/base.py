@@ -27,16 +27,16 @@ MOUNT_POINTS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class SandboxDisks:
-    """Where the files of a sandbox come from.
+    """The sources of a sandbox's files: its image, disk, volumes and mounts.
 
     Attributes:
-        image: Its image, which it never changes.
-        own: The disk with all that it writes. The runtime creates it if it is missing.
+        image: The sandbox's image, which is read-only.
+        own: The sandbox's writable disk. The runtime creates it if it is missing.
         volumes: Its volumes.
         secrets: Paths and contents of files in `SECRETS_DIRECTORY`. They must stay in memory.
         mounts: Other images, directories on its own disk, and read-only files.
-        mounted: By the path of each mount that has an image: that image.
-        may_resume: If `own` has a saved machine, let it go on. Otherwise the start then fails.
+        mounted: The image of each image mount, by the path of the mount.
+        may_resume: Whether to resume a saved machine in `own`. If False, such a start fails.
     """
 
     image: Image
@@ -76,9 +76,9 @@ class VmSettings:
     """The operator's settings for virtual machines.
 
     Attributes:
-        kernel: Their kernel; None: look for one.
-        accelerators: What may run them. The first one with which a machine boots is used.
-        is_wanted: Whether --runtime=auto includes them.
+        kernel: The kernel of the virtual machines; None: search for one.
+        accelerators: The accelerators to try. The first one with which a machine boots is used.
+        is_wanted: Whether --runtime=auto includes the runtime `vm`.
     """
 
     kernel: Path | None = None
@@ -94,16 +94,20 @@ class Runtime(Protocol):
     """
 
     name: str
-    #: What it can do. An instance has fewer than its class if the node lacks something.
+    #: The features of the runtime. An instance has fewer than its class if the node lacks
+    #: something.
     capabilities: frozenset[Capability]
-    #: What users should know about a capability: why it is missing, or where it ends.
+    #: Notes for users about capabilities: why one is missing, or what its limits are.
     notes: Mapping[Capability, str]
     #: Time for `probe`.
     probe_timeout_s: float = 30.0
 
     @property
     def machine(self) -> str:
-        """With `MEMORY`, after `probe`: the kind of its machines, for `can_resume`."""
+        """The format of saved machines, for `can_resume`.
+
+        Set by `probe` if the runtime has `MEMORY`.
+        """
         return ""
 
     async def probe(self, image: Image) -> Probe:
@@ -114,8 +118,9 @@ class Runtime(Protocol):
     ) -> Guest:
         """Start a sandbox that needs only declared capabilities. Raises StartError.
 
-        A saved machine in its disk goes on, and is used up before it runs. A start that fails
-        earlier leaves it there.
+        If the disk has a saved machine, the start resumes it. The saved state is marked as used
+        before the machine runs, so it never runs twice. A start that fails before that keeps the
+        saved state.
         """
 
     async def adopt(self, record: Record) -> Guest | None:
@@ -144,7 +149,8 @@ class Runtime(Protocol):
     async def mark_disk(self, record: Record) -> bool:
         """Return whether the node must never mount the disk of a sandbox. Call it before a copy.
 
-        If so and the sandbox does not run, the disk has the header that says that. Raises OSError.
+        If so, and the sandbox does not run, this call ensures that the disk's header marks it as a
+        guest's disk. Raises OSError.
         """
         del record
         return False
@@ -153,13 +159,13 @@ class Runtime(Protocol):
         """Note that a running sandbox will be deleted: its new files need not reach the disk."""
 
     async def discard(self, record: Record) -> None:
-        """Kill a sandbox, and give up its disk without writing it. Raises OSError.
+        """Kill a sandbox, and drop the unwritten data of its disk. Raises OSError.
 
         The caller then calls `kill`, and removes the disk.
         """
 
     async def delete(self, record: Record) -> None:
-        """Kill a sandbox, and remove all that it has on the node, but not its record."""
+        """Kill a sandbox, and remove its files and resources from the node, but not its record."""
 
     async def sweep(self, keep: set[str]) -> list[str]:
         """Remove everything that belongs to no sandbox in `keep`, and describe each thing."""

@@ -47,7 +47,7 @@ from prism_daemon_base.capabilities import Capability
 #: File in a sandbox's directory with the output of the program that starts the sandbox.
 START_LOG: Final = "start.log"
 _LOG_BYTES_MAX: Final = 2000
-#: What sandboxes cannot do on a node without cgroups.
+#: The capabilities that a node without cgroups lacks.
 NEED_CGROUPS: Final = frozenset(
     {
         Capability.LIMITS,
@@ -86,7 +86,7 @@ class CgroupRuntime(Runtime):
         self._ids = ids
         if cgroups is None:
             self.capabilities -= NEED_CGROUPS
-        #: A runtime that wraps this one tests it too.
+        #: Serializes probes, because a runtime that wraps this one probes it too.
         self._probing = asyncio.Lock()
         self._node_id = data.state.node_id
         #: The supervisor program, and the directory below all layers of an image.
@@ -114,7 +114,7 @@ class CgroupRuntime(Runtime):
         return Probe(ready=True, message=self._missing_features(), version=version)
 
     async def _test(self, image: Image) -> None:
-        """Do what `run_smoke_test` does."""
+        """Run the smoke test. Subclasses can override this."""
         await run_smoke_test(self, self._journal, image)
 
     def _prepare(self) -> str:
@@ -137,7 +137,7 @@ class CgroupRuntime(Runtime):
         return ""
 
     def _missing_features(self) -> str:
-        """Return what sandboxes of this agent lack, in words; empty if they lack nothing."""
+        """Describe the features that sandboxes lack on this node; empty if they lack none."""
         return ""
 
     # ── start ──
@@ -219,7 +219,7 @@ class CgroupRuntime(Runtime):
                 self._cgroups.reserve_cpu(RuntimeState(record).cgroup, min(share, 1.0))
 
     def _place(self, record: Record) -> SandboxLocation:
-        """Return where a running sandbox is on the node."""
+        """Return the user id, disk and cgroup of a running sandbox."""
         runtime_state, disk = (
             RuntimeState(record),
             self._journal.directory(record.sandbox_id) / DISK,

@@ -36,7 +36,7 @@ MESSAGE: Final = "runs nothing: for benchmarks of the control plane only"
 
 @dataclass(frozen=True, slots=True)
 class FakeMemory:
-    """Saves a machine without memory: a disk that has only a header."""
+    """Pretends to save a machine: writes a disk that has only a header."""
 
     disk: Path
     machine: str
@@ -49,7 +49,7 @@ class FakeMemory:
         raise NotServedError("a snapshot of a sandbox that runs nothing")
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
-        """Give the sandbox such a disk."""
+        """Write the sandbox's disk, with the header of a saved machine."""
         on_part()
         self.disk.parent.mkdir(mode=0o700, exist_ok=True)
         with self.disk.open("wb") as file:
@@ -143,7 +143,7 @@ class FakeRuntime:
         is_new = record.start_count == 1 and not spec.image.startswith(SNAPSHOT)
         if saved := (None if is_new and not record.wanted.resumes else find_saved(disks.own)):
             if not disks.may_resume or not can_resume(self.machine, saved.machine):
-                raise StartError(f"the saved machine ({saved.machine}) cannot go on here")
+                raise StartError(f"the saved machine ({saved.machine}) cannot resume here")
             forget_memory(disks.own)
         record.runtime_state["disk"] = str(disks.own)
         guest = FakeGuest()

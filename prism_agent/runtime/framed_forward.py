@@ -1,7 +1,7 @@
 """Forwards a TCP connection to a port in a sandbox that has its own kernel.
 
 The agent cannot open a socket on the loopback device of another kernel. So the sandbox's supervisor
-(`supervisor/src/forward.c`) connects to the port, and forwards the data over a Unix socket.
+(`guest/supervisor/src/forward.c`) connects to the port, and forwards the data over a Unix socket.
 
 The other end of this socket is not trusted: it may be code that has taken over the sandbox's
 kernel. Such code can only send data for this one connection. The size of each frame is checked, and

@@ -1,7 +1,7 @@
-"""A guest: a running sandbox, as the agent uses it. It hides what the sandbox is made of.
+"""A guest: the agent's interface to a running sandbox. It hides how the sandbox is isolated.
 
-A runtime (`base.py`) returns a guest for each sandbox that it starts or finds. The first process
-of each guest is Prism's supervisor. All that a guest says is hostile input.
+A runtime (`base.py`) returns a guest for each sandbox that it starts or adopts. The first process
+of each guest is Prism's supervisor. All data from a guest is untrusted input.
 """
 
 from collections.abc import Sequence
@@ -18,45 +18,54 @@ from prism_agent.guest.supervisor.link import SupervisorLink
 
 
 class Guest(DiskUser, Protocol):
-    """A running sandbox. A call raises `SandboxGoneError` if it needs one that has ended."""
+    """A running sandbox. Calls that need it to run raise `SandboxGoneError` after it has ended."""
 
     @property
     def execs(self) -> "ExecChannel | None":
-        """How commands reach its supervisor; None if the runtime runs no programs."""
+        """The channel for execs to the supervisor; None if the runtime runs no programs."""
 
     @property
     def footprint(self) -> "Footprint | None":
-        """What it takes of the node; None if nothing measures that."""
+        """Measures the guest's use of the node's resources; None if that is not possible."""
 
     async def find_user(self, text: str) -> "User":
-        """Return NAME, UID, NAME:GROUP or UID:GID as Docker finds it; empty: root."""
+        """Resolve NAME, UID, NAME:GROUP or UID:GID to a user, as Docker does; empty: root."""
 
     def open_files(self, access: FileAccess) -> Files:
         """Begin a file call. With `PAUSED_FILES`, it also works while the guest is frozen."""
 
     def connect(self, link: SupervisorLink) -> PortForward:
-        """Return a forward to one of its TCP ports. `link` leads to its supervisor."""
+        """Return a forward to a TCP port of the guest.
+
+        `link` is the connection to its supervisor.
+        """
 
     def usage(self) -> "Usage":
-        """Return what it uses now. Blocking."""
+        """Return the guest's current resource usage. Blocking."""
 
     def oom_kills(self) -> int:
         """Return how many processes were killed for lack of memory. Each exec calls this."""
 
     async def freeze(self) -> None:
-        """Stop all its processes where they are. After an OSError they still run."""
+        """Freeze all processes of the guest. After an OSError they still run."""
 
     async def thaw(self) -> None:
-        """Let its processes run, if they are frozen. After an OSError they still are."""
+        """Thaw the guest's processes, if they are frozen.
+
+        After an OSError they are still frozen.
+        """
 
     async def kill_programs(self) -> None:
-        """Kill all but the supervisor, without its help. OSError: EOPNOTSUPP if nothing can."""
+        """Kill all processes except the supervisor, without its help.
+
+        Raises OSError with EOPNOTSUPP if the runtime cannot do that.
+        """
 
     async def wait(self) -> None:
-        """Wait until it has ended."""
+        """Wait until the guest has ended."""
 
     def close(self) -> None:
-        """Free what the agent holds for it. It continues to run."""
+        """Release the agent's descriptors and threads for the guest, which continues to run."""
 
 
 class ExecChannel(Protocol):
@@ -87,45 +96,45 @@ class ExecChannel(Protocol):
 
 
 class Footprint(Protocol):
-    """What a guest takes of its node, for the guards and the meter of execs. All methods block."""
+    """Measures a guest's use of the node, for the pressure guards and execs. All methods block."""
 
     def cpu_ns(self) -> int | None:
-        """Return its CPU time; None if nothing counts it."""
+        """Return the guest's CPU time; None if it is not measured."""
 
     def memory_bytes(self) -> int:
-        """Return the memory that it has, with caches."""
+        """Return the guest's memory usage, including caches."""
 
     def needed_memory_bytes(self) -> int:
-        """Return the memory that the node cannot take back from it."""
+        """Return the guest's memory that the kernel cannot reclaim."""
 
     def take_peak_memory_bytes(self) -> int:
-        """Return the most memory that it had since the last reset, and reset that."""
+        """Return the peak memory usage since the last reset, and reset it."""
 
     def reset_peak_memory(self) -> None:
-        """Do the same without a result, which is faster."""
+        """Reset the peak memory usage. Faster than `take_peak_memory_bytes`."""
 
     def swap_out(self) -> None:
-        """Move its memory to the swap space. Raises OSError."""
+        """Move the guest's memory to swap space. Raises OSError."""
 
     def files_bytes(self) -> int:
-        """Return the space of the files on its disk. Raises OSError while it ends."""
+        """Return the used space of the guest's disk. Raises OSError while the guest ends."""
 
     def output_bytes(self) -> int:
-        """Return the space on the node's disk of output that can still grow."""
+        """Return the disk space of the exec output that can still grow."""
 
     def unwritten_bytes(self) -> int:
-        """Return the data that it has written, but that is not on the node's disk yet."""
+        """Return the size of the guest's dirty data, which is not on the node's disk yet."""
 
     def written_bytes(self) -> int:
         """Return how much its programs have written to files so far."""
 
     def kill(self) -> None:
-        """Kill it as fast as possible, to free what it takes. Raises OSError."""
+        """Kill the guest as fast as possible, to free its resources. Raises OSError."""
 
 
 @dataclass(frozen=True, slots=True)
 class ExecFiles:
-    """What a supervisor needs for one exec.
+    """The files and settings that a supervisor needs for one exec.
 
     Attributes:
         number: The number of the exec.
@@ -146,7 +155,7 @@ class ExecFiles:
 class Usage:
     """Resource usage of a sandbox."""
 
-    #: Whether anything counts its memory, processes and CPU time.
+    #: Whether the sandbox's memory, processes and CPU time are measured.
     is_counted: bool = False
     memory_bytes: int = 0
     processes: int = 0
@@ -158,11 +167,12 @@ class Usage:
     memory_limit_bytes: int = 0
     #: Used space of the sandbox's own disk; None if it has none.
     disk_bytes: int | None = None
-    #: The space of that disk on the node, if only the sandbox itself knows `disk_bytes`.
+    #: The space that the disk takes on the node. Set only if `disk_bytes` is reported by the
+    #: sandbox itself.
     stored_bytes: int | None = None
     #: Open files that each of its processes can have; 0: not known.
     open_files_max: int = 0
-    #: The most memory that it had; see `CgroupCounters`. Only a guest knows it.
+    #: The peak memory usage; see `CgroupCounters`. Only `Guest.usage` sets it.
     peak_memory_bytes: int = 0
 
 

@@ -16,10 +16,10 @@ from prism_agent.errors import StartError
 from prism_agent.linux import user_namespace
 
 #: Ids that each sandbox has for itself, from 0 on. Like `IDS_PER_SANDBOX` in
-#: supervisor/src/launcher/user_namespace.h.
+#: guest/supervisor/src/launcher/user_namespace.h.
 IDS_PER_SANDBOX: Final = 1 << 16
 #: Ids that all sandboxes have, only for files: the first one inside, the first one on the host, and
-#: their number. Like `SHARED_IDS` in supervisor/src/launcher/user_namespace.c.
+#: their number. Like `SHARED_IDS` in guest/supervisor/src/launcher/user_namespace.c.
 _SHARED: Final = (
     (IDS_PER_SANDBOX, 0x8000_0000, 0x7FFF_0000),
     (0xFFFF_0000, 0xFFFF_0000, 0xFFFF),  # also -2, which is `nobody` on some systems
@@ -129,6 +129,6 @@ class IdRanges:
             os.close(lock)
         raise StartError(
             f"all user ids for sandboxes are in use on this machine; each file in {self._claims} "
-            "keeps some for the agent whose data directory it names: delete such a file if that "
-            "agent has ended and none of its sandboxes runs"
+            "keeps some for the node whose data directory it names: delete such a file if that "
+            "node has ended and none of its sandboxes runs"
         )

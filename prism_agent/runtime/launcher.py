@@ -1,4 +1,4 @@
-"""Launchers: waiting processes that start a sandbox (`supervisor/src/launcher/wait.c`).
+"""Launchers: waiting processes that start a sandbox (`guest/supervisor/src/launcher/wait.c`).
 
 A launcher starts before it is known which sandbox it will start, and creates some of its
 namespaces. These steps take a millisecond each and are the same for all sandboxes, so

@@ -1,6 +1,6 @@
 """The overlays of a sandbox's root directory, and the file system with its secrets.
 
-`supervisor/src/launcher/create.h` mounts them.
+`guest/supervisor/src/launcher/create.h` mounts them.
 """
 
 import os
@@ -34,7 +34,7 @@ def create_mount_points(base: Path) -> None:
     owner = owner_in_sandboxes(0)
     for path in (base, *(base / name for name in MOUNT_POINTS)):
         os.chown(path, owner, owner)
-    # By this time, a build knows that the directory is not one of the image.
+    # The time 0 tells an image build that this directory is not from the image.
     os.utime(base / "workspace", (0, 0))
 
 
@@ -60,12 +60,12 @@ def tree_settings(image: Image, base: Path, add: Callable[[int], int]) -> Iterat
 def image_settings(
     image: Image, subpath: str, add_layer: Callable[[MountedLayer], object]
 ) -> Iterator[str]:
-    """Yield the launcher's settings for a mounted image. Errors: as `tree_settings`.
+    """Yield the launcher's settings for a mounted image. Raises the errors of `tree_settings`.
 
     Args:
         image: The image or the snapshot.
         subpath: The part of it to mount.
-        add_layer: Passes a layer to the launcher, and returns how that finds it.
+        add_layer: Passes a layer to the launcher, and returns the value of its setting.
     """
     yield f"image=/{subpath.strip('/')}"
     yield from (f"image-snapshot={add_layer(layer)}" for layer in image.saved)

@@ -1,7 +1,8 @@
 """The guest of a sandbox that consists of processes and mounts of the node.
 
-The agent reaches into such a sandbox through the node's kernel, which is the fastest way: files by
-the root directory of a process, ports by its network namespace, and all else by its cgroup.
+The agent accesses such a sandbox through the node's kernel, which is the fastest way: files through
+the root directory of a process, ports through its network namespace, and everything else through
+its cgroup.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from prism_contract.errors import NotServedError, SandboxGoneError
 
 @dataclass(frozen=True, slots=True)
 class SandboxLocation:
-    """Where a sandbox is on the node.
+    """The user id, disk and cgroup by which the node knows a sandbox.
 
     Attributes:
         uid: The host's id of its root.
@@ -51,7 +52,7 @@ class ProcessGuest:
     """A `Guest` whose files, and by default whose ports, are those of the node's kernel.
 
     Args:
-        place: Where it is on the node.
+        place: The user id, disk and cgroup of the sandbox.
         execs: How commands reach its supervisor.
         process: Its first process. The guest closes it.
         file_server: The process whose root directory has its files; None: the first one.
@@ -68,14 +69,15 @@ class ProcessGuest:
         self._place = place
         self._process = process
         self._file_server = file_server or process
-        #: Finds users other than root. Programs can delay that, so no other sandbox may need it.
+        #: The thread that looks up users other than root. Programs can block a lookup, so each
+        #: sandbox has its own thread.
         self._user_thread: ThreadPoolExecutor | None = None
         self._is_closed = False
         self._counters = None if place.cgroups is None else place.cgroups.counters(place.cgroup)
 
     @property
     def footprint(self) -> Footprint | None:
-        """What it takes of the node, by its cgroup."""
+        """Measures the sandbox through its cgroup; None if it has no cgroup."""
         cgroups, name = self._place.cgroups, self._place.cgroup
         if cgroups is None or self._counters is None:
             return None
@@ -127,7 +129,7 @@ class ProcessGuest:
             return NamespaceForward(self._process.open_network_namespace())
 
     def usage(self) -> Usage:
-        """Return what it uses now."""
+        """Return the sandbox's current resource usage."""
         peak_bytes = 0 if self._counters is None else self._counters.highest_peak()
         return replace(self._place.measure(), peak_memory_bytes=peak_bytes)
 
@@ -147,7 +149,7 @@ class ProcessGuest:
             await asyncio.to_thread(self._place.cgroups.thaw, self._place.cgroup)
 
     def share_disk(self, target: Path) -> bool:
-        """Copy its mounted disk, if the file system of the node can share blocks."""
+        """Copy the mounted disk with a reflink. Return False if the node's file system cannot."""
         return freeze.share_mounted(self._place.disk, target)
 
     def freeze_disk(self) -> contextlib.AbstractContextManager[None]:
@@ -162,7 +164,7 @@ class ProcessGuest:
         raise NotServedError("reading a disk through this sandbox")
 
     async def kill_programs(self) -> None:
-        """Fail: by default, the node cannot tell its programs from the rest of it."""
+        """Fail: by default, the node cannot distinguish the programs from the sandbox's kernel."""
         raise OSError(errno.EOPNOTSUPP, "the node does not see the programs of this sandbox")
 
     async def wait(self) -> None:
@@ -221,15 +223,15 @@ class _CgroupFootprint:
         return sum(read_field(f"/proc/{pid}/io", "write_bytes:") for pid in pids)
 
     def kill(self) -> None:
-        # What they use is free when they have ended, which needs CPU time. Beside twenty busy
-        # sandboxes it took 0.5 s, and the others had used up the rest by then.
+        # The memory is freed only when the processes have exited, which needs CPU time. Next to
+        # twenty busy sandboxes that took 0.5 s, in which they used up the remaining memory.
         self.cgroups.reserve_cpu(self.name, 1.0)
         self.cgroups.kill(self.name)
 
 
 @contextlib.contextmanager
 def _reaching(feature: str) -> Iterator[None]:
-    """Translate the errors of a step that reaches into a process of the sandbox."""
+    """Translate the errors of an access to a process of the sandbox into API errors."""
     try:
         yield
     except ProcessLookupError:

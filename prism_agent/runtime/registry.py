@@ -32,7 +32,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class RuntimeDependencies:
-    """What runtimes are made of.
+    """The arguments from which runtimes are constructed.
 
     Attributes:
         data: The agent's data directory.
@@ -80,7 +80,7 @@ RUNTIMES: Final[dict[type[Runtime], Callable[[RuntimeDependencies], Runtime]]] =
     VmRuntime: _vm,
     FakeRuntime: lambda _: FakeRuntime(),
 }
-#: What the documentation shows beside them, by title.
+#: Variants of runtimes that the documentation also shows, by title.
 VARIANTS: Final[dict[str, type[Runtime]]] = {"agent without root": RootlessRuntime}
 #: The value of --runtime for all runtimes that isolate programs.
 AUTO: Final = "auto"
@@ -103,7 +103,7 @@ def candidates(requested: str, vm: VmSettings = _NO_VM) -> list[str]:
     """Return the names of the runtimes to test for a value of --runtime, best first."""
     if requested != AUTO:
         return [requested]
-    # Its test takes seconds, so a node offers machines only if one of their flags is set.
+    # The probe of `vm` takes seconds, so a node offers it only if one of the --vm flags is set.
     return [name for name in names_with_programs() if name != VmRuntime.name or vm.is_wanted]
 
 

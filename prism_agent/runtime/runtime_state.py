@@ -1,4 +1,4 @@
-"""What a sandbox has on the node, as the runtimes with processes note it in the journal."""
+"""The state of a sandbox that runtimes store in the journal: its ids, process and cgroup."""
 
 from typing import Generic, TypeVar, cast
 
@@ -26,7 +26,7 @@ class _Field(Generic[_Value]):
 
 
 class RuntimeState:
-    """Reads and changes the runtime's part of a record."""
+    """Typed access to `Record.runtime_state`."""
 
     #: The host's id of the sandbox's root; 0: none was assigned.
     uid = _Field(0)
@@ -36,16 +36,18 @@ class RuntimeState:
     start_ticks = _Field(0)
     #: Name of its cgroup below the agent's cgroup; empty: it has none.
     cgroup = _Field("")
-    #: Only of a virtual machine: its memory, its other limits that cannot change while it runs, and
-    #: whether it is paused (0 or 1).
+    #: Only for a virtual machine: its memory, its other limits that are fixed while it runs
+    #: (`sizes.shape`), and whether it is paused (0 or 1).
     memory_bytes = _Field(0)
     shape = _Field("")
     is_frozen = _Field(0)
-    #: 1: its disk has had the header of a guest's disk, and QEMU may have written it since.
+    #: 1: the disk was marked with the header of a guest's disk, and QEMU may have written to it
+    #: since.
     has_guest_disk = _Field(0)
-    #: The header that it gets when it is saved, without sizes; empty: it cannot be saved.
+    #: The header for a save of this machine, as JSON without sizes; empty: it cannot be saved.
     machine = _Field("")
-    #: The file in its directory with which it has gone on: its disk, or a ticket. Empty: a boot.
+    #: The file in the sandbox's directory from which the machine has resumed: its disk, or a
+    #: ticket. Empty: it has booted.
     base = _Field("")
 
     def __init__(self, record: Record) -> None:

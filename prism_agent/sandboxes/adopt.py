@@ -70,7 +70,7 @@ class AdoptHandler:
     async def _adopt(self, record: Record) -> None:
         if record.has_memory or record.phase is Phase.SAVING:
             note_memory(record, self._state.journal.directory(record.sandbox_id) / DISK)
-        if record.has_memory and record.phase is Phase.SAVING:  # only the end was left to do
+        if record.has_memory and record.phase is Phase.SAVING:  # the save was complete
             record.phase, record.phase_time_s = Phase.STOPPED, time.time()
         self._check_boot(record)
         handle = self._state.add_handle(record)
@@ -147,9 +147,10 @@ class AdoptHandler:
     def _check_boot(self, record: Record) -> None:
         """Decide how a sandbox continues after a reboot. Its processes are gone, its disk is not.
 
-        A sandbox that ran is STOPPED, so that its owner learns of it. If the owner wants it to run
-        whatever happens to its node, it starts again. The leader does that for one that goes back
-        to a step: its disk can lack acknowledged files, and its clients must learn of that.
+        A sandbox that ran becomes STOPPED, so that its owner learns of the reboot. A sandbox that
+        is rescheduled after the loss of its node starts again. If it is restored from its history,
+        the leader restarts it instead: its disk can lack acknowledged files, and its clients must
+        be notified.
         """
         if record.boot_id in ("", boot_id()):
             return
@@ -164,7 +165,7 @@ class AdoptHandler:
 
 
 def note_memory(record: Record, disk: Path) -> None:
-    """Let a record say whether the disk has saved programs. Only the disk knows it for sure."""
+    """Set `has_memory` in a record from the disk's header, which is the source of truth."""
     saved = find_saved(disk)
     record.has_memory = saved is not None
     record.memory_format = record.memory_format if saved is None else saved.machine
@@ -175,4 +176,4 @@ def _stop_dead(record: Record) -> None:
     if record.phase in UP:
         record.phase, record.phase_time_s = Phase.STOPPED, time.time()
         record.reason = "PROCESS_LOST"
-        record.message = "its processes ended while no agent was running; you can start it again"
+        record.message = "its processes ended while prism-agent was down; you can start it again"

@@ -25,7 +25,7 @@ class JournalBatch:
         #: The scheduled `_flush`; None: nothing has changed since the last one.
         self._scheduled_flush: asyncio.Handle | None = None
         self._operations: list[Coroutine[None, None, None]] = []
-        #: What to call with the ID of a sandbox, in order: after the write, and after the sync.
+        #: Callbacks by sandbox ID, in order: those to call after the write, and after the sync.
         self._after_write: dict[str, Callable[[str], None]] = {}
         self._after_sync: dict[str, Callable[[str], None]] = {}
         self._syncing = False
@@ -73,7 +73,7 @@ class JournalBatch:
         self._schedule_flush()
 
     def call_after_sync(self, sandbox_id: str, call: Callable[[str], None]) -> None:
-        """Do the same when all that was written until now survives a crash of the machine."""
+        """Call a function with the ID when everything written so far is durable."""
         self._after_sync[sandbox_id] = call
         self._start_sync()
 

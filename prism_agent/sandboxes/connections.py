@@ -12,7 +12,7 @@ _Opened = TypeVar("_Opened", Files, PortForward)
 
 
 class Connections:
-    """What clients have open in a sandbox."""
+    """The file calls, watches and port forwards that clients have open in a sandbox."""
 
     __slots__ = ("file_calls", "file_watches", "forwards")
 
@@ -28,7 +28,7 @@ class Connections:
         """End all file calls and port forwards, and wait until the file calls have ended.
 
         Args:
-            why: What callers learn; by default that the sandbox ended.
+            why: The error message for the callers; by default, that the sandbox ended.
         """
         for forward in list(self.forwards):
             forward.end()
@@ -38,7 +38,7 @@ class Connections:
 
 
 def track(opened: _Opened, members: set[_Opened], in_use: AbstractContextManager[None]) -> _Opened:
-    """Keep a file call or a forward in a set, and the sandbox in use, until it ends."""
+    """Track a file call or a forward in `members`, and count the sandbox as used until it ends."""
     members.add(opened)
     opened.at_end.callback(members.discard, opened)
     opened.at_end.enter_context(in_use)

@@ -62,7 +62,8 @@ class DiskGuard:
                     continue
                 measured = await asyncio.to_thread(self._measure, self._state.footprints())
                 if found := self._history.add(disk.total, disk.free, *measured):
-                    # Its programs end only when all that they have written is on the disk.
+                    # In a task, because the programs end only when all their dirty data is on the
+                    # disk.
                     group.create_task(self._stop(*found))
 
     async def _stop(self, victim: DiskUser, grown_bytes: int) -> None:

@@ -13,16 +13,17 @@ NODE_DISK_PRESSURE: Final = "NODE_DISK_PRESSURE"
 #: Free disk space below which sandboxes can be stopped: a fiftieth, but at most this much. New
 #: sandboxes need more than twice as much.
 _RESERVE_BYTES: Final = 2 * GIB
-#: Earlier measurements that count: 10 s.
+#: Measurements in the sliding window: 10 s.
 _MEASUREMENTS_MAX: Final = 40
-#: Part of the rest that those who cause a shortage can take in this time before one is stopped.
+#: A sandbox is stopped only if the projects that cause the shortage have grown by this fraction of
+#: the remaining space within the window.
 _GROWTH_SHARE: Final = 0.25
-#: A sandbox that has taken less than this, or than a tenth of what another one has taken, is never
-#: stopped: it would not help.
+#: A sandbox is never stopped if it has grown by less than this size, or by less than this fraction
+#: of the largest growth: stopping it would not help.
 _GROWTH_BYTES_MIN: Final = MIB
 _GROWTH_SHARE_MIN: Final = 0.1
-#: A project is a cause of the shortage when it has taken this part of the reserve. Others are never
-#: stopped, however little is left.
+#: A project causes the shortage when it has taken this fraction of the reserve. Sandboxes of other
+#: projects are never stopped, however little space is left.
 _CAUSE_SHARE: Final = 0.1
 
 
@@ -34,7 +35,7 @@ class DiskUser:
         sandbox_id: Its id.
         priority: Its priority.
         used_bytes: Space that its own disk and the output of its execs take.
-        unwritten_bytes: The part of it that is still in memory, and not on the disk of the node.
+        unwritten_bytes: The part of `used_bytes` that is dirty data in memory.
         project: Its project.
         written_bytes: A counter of what its programs write to any file. It is needed only to tell
             who fills a volume of several sandboxes.
@@ -58,7 +59,7 @@ class VolumeUse:
         volume_id: Its id.
         writers: The ids of the sandboxes that can write to it.
         used_bytes: Space that it takes.
-        unwritten_bytes: The part of it that is still in memory.
+        unwritten_bytes: The part of `used_bytes` that is dirty data in memory.
     """
 
     volume_id: str
@@ -82,7 +83,7 @@ class DiskHistory:
         self._taken: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
         #: For each measurement, by sandbox: `DiskUser.written_bytes`.
         self._written: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
-        #: By project: the space taken since less than the reserve is free.
+        #: By project: the space that it has taken since the free space fell below the reserve.
         self._of_reserve: Counter[str] = Counter()
 
     def add(
@@ -94,8 +95,9 @@ class DiskHistory:
     ) -> tuple[DiskUser, int] | None:
         """Add a measurement, and find the sandbox to stop.
 
-        It is the one that has grown most, of those with the lowest priority. Only one: the others
-        may need little.
+        The victim belongs to the project that has grown most. Among its sandboxes with the lowest
+        priority, it is the one that has grown most. Only one is stopped, because that may be
+        enough.
 
         Returns:
             The sandbox, and how many bytes it has written lately. None: the rest of the disk is
@@ -115,7 +117,8 @@ class DiskHistory:
         )
         found = _choose_victim({each: self._growth(each) for each in causes}, left_bytes)
         if found is not None:
-            self._taken.clear()  # what others have written until now is no reason to stop them, too
+            # Reset the window, so that earlier writes do not stop more sandboxes.
+            self._taken.clear()
         return found
 
     def _record(self, users: Sequence[DiskUser], volumes: Sequence[VolumeUse]) -> Mapping[str, int]:
@@ -159,7 +162,7 @@ def _choose_victim(grown: Mapping[DiskUser, int], left_bytes: int) -> tuple[Disk
         return None
     enough = max(_GROWTH_BYTES_MIN, _GROWTH_SHARE_MIN * max(grown.values(), default=0))
     writers = [(user, size) for user, size in grown.items() if size >= enough]
-    projects: Counter[str] = Counter()  # everybody can choose a high priority
+    projects: Counter[str] = Counter()  # by project, since anyone can set a high priority
     for user, size in writers:
         projects[user.project] += size
     return min(

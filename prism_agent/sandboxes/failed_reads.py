@@ -1,4 +1,4 @@
-"""Tells sandboxes and their commands that reads of their image have failed.
+"""Reports failed reads of a sandbox's image in its status and in the results of its commands.
 
 No sandbox is stopped for that: most of them never need the data that is missing.
 """
@@ -15,7 +15,7 @@ from prism_agent.storage.record import Record
 from prism_contract.causes import unread
 from prism_contract.errors import PrismError
 
-#: Does what `ImageStore.failed_read` does, for the image and the layers of a sandbox.
+#: Like `ImageStore.failed_read`, but for all images and layers of a sandbox.
 FindFailure: TypeAlias = Callable[[Record, float | None], str]
 
 
@@ -41,7 +41,7 @@ class FailedReads:
 
     @contextlib.contextmanager
     def explaining(self, handle: SandboxHandle) -> Iterator[None]:
-        """Say why, if a file call in the block fails because data of the image is missing."""
+        """Turn an I/O error of a file call into a DataUnavailableError if image data is missing."""
         began_s = time.time()
         try:
             yield
@@ -51,7 +51,7 @@ class FailedReads:
             raise unread(DataUnavailableError(message)) from None
 
     def update(self, handle: SandboxHandle) -> None:
-        """Report a sandbox if its reads have begun to fail, or cannot fail any more."""
+        """Report a sandbox when reads of its image begin to fail, or have recovered."""
         record = handle.record
         is_running = (record.image or record.mounted) and record.phase is Phase.READY
         reason = self.find(record, None) if is_running else ""

@@ -25,7 +25,7 @@ def parse_spec(data: bytes) -> sandbox_pb2.SandboxSpec:
 
 @dataclass(slots=True)
 class GracePeriod:
-    """The time in which the programs of a sandbox can end in order."""
+    """The time in which the programs of a sandbox can shut down gracefully."""
 
     #: Loop time at which the remaining processes are killed.
     kill_at_s: float
@@ -34,11 +34,11 @@ class GracePeriod:
 
 
 class DiskLock(asyncio.Lock):
-    """Held by whoever needs a sandbox's disk for itself.
+    """Gives exclusive access to a sandbox's disk.
 
-    That is who starts a guest on it or cleans up after one, who copies it, and who reads it while
-    the sandbox is stopped. A copy can freeze the disk. Then programs that write to it can neither
-    be paused nor end, and the supervisor may not answer. So a pause holds this lock too.
+    It is held to start a guest on the disk or clean up after one, to copy the disk, and to read it
+    while the sandbox is stopped. A copy can freeze the disk. Programs that write to it can then
+    neither be paused nor end, and the supervisor may not answer. So a pause holds this lock too.
     """
 
     #: Ends the copy that is in progress; None: there is none.
@@ -51,7 +51,10 @@ class DiskLock(asyncio.Lock):
 
     @contextlib.contextmanager
     def copying(self) -> Iterator[threading.Event]:
-        """Mark a copy by the holder of the lock. It must end early when the event is set."""
+        """Register a copy by the lock's holder.
+
+        The copy must stop when the yielded event is set.
+        """
         self._stop_copy = threading.Event()
         try:
             yield self._stop_copy
@@ -66,7 +69,7 @@ class DiskLock(asyncio.Lock):
 
 @dataclass(slots=True)
 class SandboxHandle:
-    """What the agent holds for one sandbox, in addition to the reconciler's `Sandbox`."""
+    """The agent's runtime state of one sandbox, in addition to the reconciler's `Sandbox`."""
 
     record: Record
     spec: sandbox_pb2.SandboxSpec
@@ -87,7 +90,7 @@ class SandboxHandle:
     monitor_task: asyncio.Task[None] | None = None
     #: Why the agent kills all its processes, as a reason code and a message; None: it does not.
     end_reason: tuple[str, str] | None = None
-    #: What the leader is told about reads of its image that have failed; empty: nothing.
+    #: The message for the leader about failed reads of the image; empty: none has failed.
     failed_read: str = ""
     #: The grace period of the stop in progress; None: there is none.
     grace: GracePeriod | None = None
@@ -109,7 +112,7 @@ class SandboxHandle:
 
     @property
     def footprint(self) -> Footprint | None:
-        """What the sandbox takes of the node; None if it does not run, or nothing measures that."""
+        """Measures the sandbox's use of the node; None if it does not run, or is not measured."""
         return None if self.running is None else self.running.guest.footprint
 
     def lose_execs(self) -> None:

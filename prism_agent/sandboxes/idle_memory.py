@@ -43,7 +43,7 @@ class IdleMemory:
             cpu_times = await asyncio.to_thread(self._cpu_times, self._state.footprints())
             observed_s = time.monotonic()
             self._idle.observe(observed_s, cpu_times)
-            # Later, others may wait. The pause also limits the CPU time for this.
+            # Stop when the observation is stale. This also limits the CPU time for compression.
             while self._measure().is_scarce and time.monotonic() < observed_s + _OBSERVE_S:
                 handle = self._state.handles.get(self._idle.pop() or "")
                 if handle is None:

@@ -95,12 +95,12 @@ from prism_daemon_base.capabilities import Capability, explain_lack
 #: Phases in which a sandbox has a disk that can be copied.
 _WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
 _ENDING: Final = frozenset({Phase.STOPPING, Phase.STOPPED, Phase.FAILED})
-#: Metadata of an error for which the control node must find the cause.
+#: Metadata that tells the control node to look up why the sandbox has ended.
 _ENDED: Final = {"ended": "true"}
 
-#: Time between two looks at the sandboxes whose reads may have failed.
+#: Polling interval for the sandboxes whose reads may have failed.
 _READS_LOOK_S = 1.0
-#: Time between two looks at a sandbox that must be stopped as soon as it has started.
+#: Polling interval for a sandbox that must be stopped as soon as it has started.
 _STARTS_LOOK_S: Final = 0.05
 
 
@@ -124,9 +124,9 @@ class SandboxManager:
         images: The images of this node. By default it only has `host`, without files.
         secrets: The secrets of the sandboxes.
         devices: The devices that sandboxes can have.
-        shared_memory: Returns the limit of the memory of all sandboxes, and how much of it they
-            need; None: nothing keeps memory and disk space free.
-        layers: The layers of snapshots; None: no sandbox has any, or a history.
+        shared_memory: Returns the memory limit of all sandboxes together, and how much of it they
+            need; None: run no memory guard and no disk guard.
+        layers: The layers of snapshots; None: no sandbox has layers or a history.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class SandboxManager:
             working, images, self.secrets, devices or DevicePool(), self.mounted, stack
         )
         self._state = state = AgentState(journal, known, reconciler, self.perform, self._make_execs)
-        #: What the sandboxes have used, for bills.
+        #: The resource usage of the sandboxes, for billing.
         self.ledger = state.ledger
         self.expiry = state.expiry
         self.histories = Histories(
@@ -410,7 +410,7 @@ class SandboxManager:
         return handle
 
     def _refuse_saved(self, sandbox_id: str) -> None:
-        """Let a client repeat a call that needs programs, if they are saved. That wakes them."""
+        """Raise SandboxSavedError if the sandbox is saved. The client's retry wakes it."""
         sandbox = self.reconciler.sandboxes.get(sandbox_id)
         if sandbox is not None and (sandbox.has_memory or sandbox.phase is Phase.SAVING):
             raise SandboxSavedError(f"sandbox {sandbox_id} was saved a moment ago")
@@ -449,19 +449,20 @@ class SandboxManager:
         *,
         for_files: bool = False,
     ) -> AsyncIterator[tuple[Record, SourceDisk]]:
-        """Return the record and the disk of a sandbox that does not start or pause meanwhile.
+        """Lock a sandbox's disk, and yield its record and disk. It cannot start or pause meanwhile.
 
         If the agent does not run as root, a directory takes the place of the disk.
 
         Args:
             sandbox_id: The sandbox.
-            for_files: The caller reads its files. If only its own kernel can, that is started.
+            for_files: Whether the caller reads the disk's files. If only the sandbox's own kernel
+                may mount the disk, a stopped sandbox is started for that.
 
         Raises:
             NotFoundError: The sandbox is not on this node.
             WrongStateError: It is neither READY nor PAUSED nor STOPPED.
             NotServedError: It has no disk of its own.
-            SandboxRestoredError: This is the first call since it has gone back to a step.
+            SandboxRestoredError: This is the first call since the sandbox was restored to a step.
         """
         handle = self._find(sandbox_id, _WITH_DISK)
         if (history := self.histories.find(sandbox_id)) is not None:
@@ -486,7 +487,10 @@ class SandboxManager:
                 )
 
     async def _mark_disk(self, handle: SandboxHandle) -> bool:
-        """Return whether a guest has written a disk. If so, its copies say that too."""
+        """Return whether a disk belongs to a guest kernel.
+
+        If so, mark it, so that copies are too.
+        """
         runtime = self._state.runtimes.get(handle.record.runtime)
         try:
             return runtime is not None and await runtime.mark_disk(handle.record)
@@ -608,7 +612,7 @@ class SandboxManager:
             await asyncio.sleep(_READS_LOOK_S if is_new else 0)
 
     def layers_of(self, owner: str) -> list[str]:
-        """Return the layers on which the disks of the sandboxes with some owner's snapshots lie."""
+        """Return the layers below the disks of the sandboxes that use an owner's snapshots."""
         return [
             blob_id
             for handle in self._state.handles.values()
@@ -673,7 +677,7 @@ class SandboxManager:
         self._state.journal.sync()
 
     def give_up(self, sandbox_ids: Iterable[str]) -> None:
-        """Delete sandboxes of `add_stopped` that stay on their old node."""
+        """Delete sandboxes that `add_stopped` has added, because their move was cancelled."""
         self.perform(self.reconciler.give_up(sandbox_ids))
 
     # ── actions ──

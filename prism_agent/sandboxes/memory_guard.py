@@ -40,7 +40,8 @@ class MemoryGuard:
 
     Args:
         state: The sandboxes on this node.
-        shared_memory: Returns the limit of their memory or 0, and how much they need of it.
+        shared_memory: Returns the memory limit of all sandboxes together (0: none), and how much of
+            it they need.
         metrics: The agent's metrics.
     """
 
@@ -64,7 +65,8 @@ class MemoryGuard:
             memory = self._measure()
             if memory.is_short:
                 await self._stop_one(memory)
-                # It may have been enough, or others may have taken the memory meanwhile.
+                # Measure again: one victim may have been enough, or others may have taken the freed
+                # memory.
                 self._stall = _StallMeter()
                 memory = self._measure()
             await asyncio.sleep(memory.check_after_s)
@@ -79,7 +81,8 @@ class MemoryGuard:
     async def _stop_one(self, memory: SharedMemory) -> None:
         users = await asyncio.to_thread(self._users, self._state.footprints())
         processes = {}
-        # Their end does not help if only the common limit of the sandboxes is reached.
+        # Killing proxies and workers does not help if only the common limit of the sandboxes is
+        # reached.
         if replace(memory, free_bytes=psutil.virtual_memory().available).is_short:
             processes = await asyncio.to_thread(_measure_processes)
         victim = choose_victim([*users, *processes], memory.total_bytes - memory.free_bytes)

@@ -14,19 +14,19 @@ NODE_MEMORY_PRESSURE: Final = "NODE_MEMORY_PRESSURE"
 #: Every sandbox is guaranteed this much, also if it reserves less. The node has a slot for each
 #: 16 MiB, so it always has this much for all of them.
 _GUARANTEED_BYTES_MIN: Final = 16 * MIB
-#: The same for a proxy or a worker. An idle one needs less.
+#: The guarantee for a proxy or a worker process. An idle one needs less.
 PROCESS_GUARANTEED_BYTES: Final = 32 * MIB
 #: Free share of the memory below which that of idle sandboxes is compressed.
 _SCARCE_SHARE: Final = 0.25
 #: Share of a core that an idle sandbox may use. A web server that waits needs less.
 _IDLE_CORES: Final = 0.01
-#: Free share of the memory below which sandboxes are stopped, and the share at which this already
-#: happens if the programs of the machine mostly wait for memory.
+#: Sandboxes are stopped when the free share of the memory is below `_SHORT_SHARE`. The threshold is
+#: `_STALLED_SHARE` if programs wait for memory during more than `_STALLED` of the time.
 _SHORT_SHARE: Final = 0.05
 _STALLED_SHARE: Final = 0.1
 _STALLED: Final = 0.5
-#: Sandboxes cause a shortage if they use this part of what other programs have taken from them,
-#: above their guarantees.
+#: Sandboxes cause a shortage only if their memory above their guarantees is at least this fraction
+#: of the memory that other programs of the machine use.
 _CAUSE_SHARE: Final = 0.25
 #: How fast programs can take memory: two cores need about 0.3 s for each GiB.
 _FILL_BYTES_PER_S: Final = 8 * GIB
@@ -83,7 +83,7 @@ class MemoryUser:
 
     @property
     def excess_bytes(self) -> int:
-        """Memory in use above the guaranteed one."""
+        """Memory in use above the guarantee."""
         return self.used_bytes - self.guaranteed_bytes
 
 
@@ -96,9 +96,9 @@ def guaranteed_bytes(spec: sandbox_pb2.SandboxSpec) -> int:
 def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser | None:
     """Return the sandbox to stop: of the lowest priority, the one furthest above its guarantee.
 
-    It is one of the project that is furthest above its guarantees, because everybody can choose a
-    high priority. Only one: its end may be enough. A process of this project is returned instead if
-    it is further above its guarantee than that sandbox.
+    The victim belongs to the project that is furthest above its guarantees, because anyone can
+    choose a high priority. Only one is chosen, because that may be enough. A process of this
+    project is returned instead if it is further above its guarantee than that sandbox.
 
     Args:
         users: The sandboxes and processes.
@@ -146,13 +146,12 @@ class _IdlePeriod:
 class IdleSandboxes:
     """Finds the sandboxes that wait, by their CPU time.
 
-    Running commands and open connections do not matter: the program of an agent mostly waits for a
-    model.
+    Running commands and open connections do not count: an AI agent mostly waits for its model.
     """
 
     def __init__(self) -> None:
         self._idle_periods: dict[str, _IdlePeriod] = {}
-        #: Those that `pop` has returned since they last worked.
+        #: The sandboxes that `pop` has returned since they last used CPU time.
         self._popped: set[str] = set()
 
     def observe(self, now_s: float, cpu_ns: Mapping[str, int]) -> None:

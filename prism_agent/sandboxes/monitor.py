@@ -77,7 +77,8 @@ class SandboxMonitor:
     async def _check_supervisor(self, handle: SandboxHandle, running: RunningSandbox) -> None:
         """Kill all programs of a sandbox whose supervisor does not end an overdue exec.
 
-        They have used up the memory that it needs, and nobody else knows which belong to the exec.
+        The programs have used up the memory that the supervisor needs, and only the supervisor
+        knows which of them belong to the exec.
         """
         link = handle.execs.link
         link.disconnected.clear()
@@ -120,9 +121,10 @@ async def kill(runtime: Runtime, handle: SandboxHandle) -> None:
 
 
 async def kill_immediately(handle: SandboxHandle, reason: str, message: str) -> None:
-    """Kill all processes of a sandbox at once, such as when its node is short of something.
+    """Kill all processes of a sandbox without a grace period, such as under memory pressure.
 
-    `SandboxMonitor` does the rest, as after any other end; or `StopHandler`, if it waits for them.
+    `SandboxMonitor` then cleans up, as after any other end. If a stop is in progress, `StopHandler`
+    does.
     """
     footprint = handle.footprint
     if footprint is None:

@@ -1,7 +1,7 @@
 """The images and snapshots that sandboxes mount (docs/adr/0212).
 
-A sandbox mounts only objects, which it pins for life. So each start finds them by their references,
-or fetches them: also on another node, and after a restore.
+A sandbox mounts only objects, which it pins for its whole life. So each start finds them by their
+references, or fetches them: also on another node, and after a restore.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -18,7 +18,7 @@ from prism_agent.sandboxes.handle import SandboxHandle
 from prism_contract.image_names import SNAPSHOT
 from prism_daemon_base.objects import files_in_disk, is_object, known_as
 
-#: Does what `ClusterImages.wait_for_pin` does.
+#: The signature of `ClusterImages.wait_for_pin`.
 WaitForPin: TypeAlias = Callable[[str, str, OnProgress], Awaitable[None]]
 
 
@@ -27,7 +27,7 @@ async def _without_cluster(name: str, _digest: str, _on_progress: OnProgress) ->
 
 
 class MountedImages:
-    """Finds and fetches what sandboxes mount.
+    """Finds and fetches the images that sandboxes mount.
 
     Args:
         images: The images and snapshots of this node.
@@ -38,10 +38,10 @@ class MountedImages:
         self.wait_for_pin: WaitForPin = _without_cluster
 
     def find(self, handle: SandboxHandle) -> dict[str, Image] | None:
-        """Return the images by their paths, and note them in the record; None: `pull` them.
+        """Return the mounted images by path, and store them in the record. None: call `pull` first.
 
         Raises:
-            PrismError: One cannot be mounted.
+            PrismError: An image cannot be mounted.
         """
         found = {}
         for mount, reference in _mounts_of(handle):
@@ -57,10 +57,12 @@ class MountedImages:
         return found
 
     async def pull(self, handle: SandboxHandle, on_progress: OnProgress) -> None:
-        """Get what a start needs. For a name, this waits until a new assignment cancels it.
+        """Fetch the mounted images.
+
+        If one is not pinned yet, wait until a new assignment cancels this call.
 
         Raises:
-            PrismError: One cannot be fetched.
+            PrismError: An image cannot be fetched.
         """
         for mount, reference in _mounts_of(handle):
             with known_as(mount.image):

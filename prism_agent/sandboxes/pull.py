@@ -24,7 +24,8 @@ logger = logging.getLogger(__name__)
 
 #: Time between two reports about a pull. Each is an entry in the log of the control plane.
 _REPORT_INTERVAL_S: Final = 2.0
-#: After this time a node is back, or the leader has declared it lost and chooses an earlier step.
+#: How long a pull retries for a source node, and the retry interval. By then the node is back, or
+#: the leader has declared it lost and chooses an earlier step.
 _SOURCE_WAIT_S, _RETRY_S = 30.0, 1.0
 _SOURCE_IS_AWAY: Final = frozenset({"SNAPSHOT_UNKNOWN", "SNAPSHOT_FAILED", DATA_UNAVAILABLE})
 
@@ -96,7 +97,7 @@ class PullHandler:
     async def _get(
         self, sandbox_id: str, reference: str, record: Callable[[PullProgress], None]
     ) -> Image:
-        """Pull an image. A sandbox that goes back to a step waits for the node that has it."""
+        """Pull an image. If the sandbox is restored to a step, retry while the source is away."""
         wanted, loop = self._state.handles[sandbox_id].record.wanted, asyncio.get_running_loop()
         is_recovering = wanted.recovery is not None and wanted.start_count == 1
         end_s = loop.time() + _SOURCE_WAIT_S * is_recovering
@@ -109,7 +110,11 @@ class PullHandler:
             await asyncio.sleep(_RETRY_S)
 
     def _waits_only_for_mounts(self, sandbox_id: str) -> bool:
-        """Return whether a sandbox has its own image, which its name may not mean any more."""
+        """Return whether only mounts are missing.
+
+        The sandbox's own image must then not be pulled again, because its name may now refer to
+        another image.
+        """
         handle = self._state.handles[sandbox_id]
         image, disk = handle.spec.image, self._state.journal.directory(sandbox_id) / DISK
         if not handle.record.wanted.mounted or (image.startswith(SNAPSHOT) and not disk.exists()):

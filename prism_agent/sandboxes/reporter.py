@@ -22,7 +22,7 @@ _OBSERVED_STATES = {
     Phase.PAUSING: agent_pb2.OBSERVED_STATE_READY,
     Phase.PAUSED: agent_pb2.OBSERVED_STATE_PAUSED,
     Phase.RESUMING: agent_pb2.OBSERVED_STATE_PAUSED,
-    # The leader has asked for it, and needs only the outcome.
+    # The leader has requested the save, and needs only its outcome.
     Phase.SAVING: agent_pb2.OBSERVED_STATE_READY,
     Phase.STOPPING: agent_pb2.OBSERVED_STATE_STOPPING,
     Phase.STOPPED: agent_pb2.OBSERVED_STATE_STOPPED,

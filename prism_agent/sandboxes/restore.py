@@ -36,9 +36,9 @@ from prism_daemon_base.objects import known_as
 
 logger = logging.getLogger(__name__)
 
-#: Time between two looks at a sandbox whose pause or resume must end before its restore.
+#: Polling interval for a sandbox whose pause or resume must end before its restore.
 _LOOK_S: Final = 0.02
-#: The old disk stays open for so long. Freeing its blocks would delay the start.
+#: The old disk is kept open for this time, because freeing its blocks would delay the start.
 _FREE_AFTER_S: Final = 1.0
 _WHY: Final = "it was restored from a snapshot"
 
@@ -142,7 +142,7 @@ class RestoreHandler:
         state.perform(state.reconciler.discarded(record.sandbox_id))
 
     async def _end_history(self, handle: SandboxHandle) -> None:
-        """End the part of a history, if the sandbox gets another image. An object has only one."""
+        """End the current part of a history if the image changes: a part has only one image."""
         record, history = handle.record, self._histories.find(handle.record.sandbox_id)
         if history is None:
             return
@@ -155,7 +155,7 @@ class RestoreHandler:
         history.end_part()
 
     async def _disconnect(self, handle: SandboxHandle) -> None:
-        """End the calls and the commands that clients have in a sandbox."""
+        """End the file calls, forwards and execs of a sandbox."""
         monitor_task = handle.monitor_task
         handle.stop_monitoring()
         if monitor_task is not None:
@@ -192,7 +192,7 @@ def _forget_files(record: Record) -> None:
 
 
 def _remove_for_good(disk: Path) -> None:
-    """Remove a disk, so that it does not come back after a crash of the machine."""
+    """Remove a disk durably, so that it does not reappear after a crash of the machine."""
     with contextlib.suppress(FileNotFoundError):  # a sandbox that has never run has no directory
         ticket_of(disk).unlink(missing_ok=True)
         remove_disk(disk)

@@ -17,8 +17,8 @@ from prism_agent.sandboxes.monitor import SandboxMonitor, kill
 from prism_agent.sandboxes.state import AgentState
 from prism_contract.limits import MIB
 
-#: A save may take this long, and a second more for each `_BYTES_PER_S` of memory, also of other
-#: sandboxes that are saved at the same time. Others may wait for the sandbox's place.
+#: The timeout of a save: this time, plus a second for each `_BYTES_PER_S` of memory of all
+#: sandboxes that are saved at the same time. Other sandboxes may be waiting for the capacity.
 SAVE_S: Final = 30.0
 _BYTES_PER_S: Final = 64 * MIB
 
@@ -29,7 +29,7 @@ class SaveHandler:
     def __init__(self, state: AgentState, monitor: SandboxMonitor) -> None:
         self._state = state
         self._monitor = monitor
-        #: For the saves that are under way: the memory of the sandbox, and the time limit.
+        #: For each save in progress: the memory of the sandbox, and the timeout.
         self._memory_bytes: dict[str, int] = {}
         self._limits_s: dict[str, float] = {}
 
@@ -65,7 +65,10 @@ class SaveHandler:
 
     @contextlib.contextmanager
     def _sharing_the_disk(self, sandbox_id: str, memory_bytes: int) -> Iterator[None]:
-        """Give a save its time limit, and more time to the others. A drain begins many at once."""
+        """Set the timeout of a save, and extend those of the others.
+
+        A drain starts many at once.
+        """
         for other in self._limits_s:
             self._limits_s[other] += memory_bytes / _BYTES_PER_S
         self._memory_bytes[sandbox_id] = memory_bytes
@@ -76,7 +79,7 @@ class SaveHandler:
             del self._memory_bytes[sandbox_id], self._limits_s[sandbox_id]
 
     async def _write(self, handle: SandboxHandle, began_s: float) -> None:
-        """Save and end the guest. After an OSError, it is as before."""
+        """Save and end the guest. After an OSError, the guest continues unchanged."""
         memory = None if handle.running is None else handle.running.guest.memory
         if memory is None or memory.obstacle:
             obstacle = "its runtime cannot do that" if memory is None else memory.obstacle

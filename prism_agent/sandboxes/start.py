@@ -54,7 +54,7 @@ class StartHandler:
     Args:
         state: The sandboxes on this node.
         monitor: Watches the started sandboxes.
-        dependencies: What sandboxes are started with.
+        dependencies: The runtimes, images, secrets and devices of this node.
         failed_reads: Explains starts that fail for lack of data.
         metrics: The agent's metrics.
         histories: Records the starts.
@@ -124,14 +124,14 @@ class StartHandler:
         mounted = self._dependencies.mounted.find(handle) if record.wanted.mounted else {}
         if mounted is None:
             return False
-        # Calls that read its files while it was stopped.
+        # End the file calls that began while the sandbox was stopped.
         await handle.connections.close("the sandbox was started during the call; repeat it")
         writing = self._writers.admit(handle) if handle.spec.volumes else nullcontext()
         async with writing, handle.disk:
             if is_copy and not await self._copy_disk(handle, image, disk):
                 return False
             if await _check_memory(handle, disk):
-                # The runtime writes the record before it uses the programs up.
+                # The runtime writes the record before it marks the saved memory as used.
                 record.resuming_start = record.start_count
                 at_end.callback(self._give_way_later(record.sandbox_id).cancel)
             running = handle.running = await self._launch(handle, runtime, image, disk, mounted)
@@ -178,7 +178,8 @@ class StartHandler:
                 raise StartError(f"image {name} is a data set: use --mount {name}:/data")
             record.layers = tuple(each.blob for each in reversed(image.saved))
             has_own_files = image.disk or (image.make_disk and not image.saved)
-            # The blob of a machine has its guest's bytes, which nothing may read as a layer.
+            # The blob of a virtual machine has untrusted bytes of its guest, and must never be read
+            # as a layer.
             record.began_with_disk = bool(has_own_files or image.is_machine)
         # The disk can also be a copy from another node, which came like an image.
         is_of_snapshot = reference.startswith(SNAPSHOT)
@@ -233,7 +234,7 @@ class StartHandler:
 
     @asynccontextmanager
     async def _filling(self, handle: SandboxHandle, runtime: Runtime) -> AsyncIterator[None]:
-        """Keep a launch that copies many files from delaying other starts, and its own deletion."""
+        """If a launch fills volumes slowly, free its start slot. Abort it on a delete."""
         state, sandbox_id = self._state, handle.record.sandbox_id
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
@@ -258,7 +259,7 @@ class StartHandler:
             timer.cancel()
 
     def _choose_runtime(self, handle: SandboxHandle) -> Runtime:
-        """Return the first runtime that the sandbox may have, and that has all that it needs."""
+        """Return the first allowed runtime that has all capabilities that the sandbox needs."""
         working = self._dependencies.runtimes
         requested = handle.record.runtime or handle.spec.runtime
         if requested and requested not in working:
@@ -271,7 +272,7 @@ class StartHandler:
         raise StartError("; ".join(lacks) or "no runtime works on this node")
 
     def _choose_devices(self, handle: SandboxHandle) -> tuple[str, ...]:
-        """Return devices that no other sandbox has. The journal gets them before the launch."""
+        """Choose devices that no other sandbox has. The journal stores them before the launch."""
         if not handle.spec.devices:
             return ()
         others = (each for each in self._state.handles.values() if each is not handle)
@@ -320,10 +321,13 @@ class StartHandler:
 
 
 async def _check_memory(handle: SandboxHandle, disk: Path) -> bool:
-    """Return whether saved programs go on. A sandbox's own do so exactly if the leader says so."""
+    """Return whether this start resumes saved memory, and discard saved memory that is not wanted.
+
+    A sandbox resumes its own memory only if the leader says so.
+    """
     record, is_copy = handle.record, handle.spec.image.startswith(SNAPSHOT)
     if record.wanted.resumes:
-        # After the loss of its node, they are in a snapshot.
+        # After the loss of its node, the saved memory is in a snapshot.
         if find_saved(disk) is None and not ticket_of(disk).exists():
             raise StartError("its saved programs are gone; its files are kept: start it again")
         return True
@@ -336,13 +340,13 @@ async def _check_memory(handle: SandboxHandle, disk: Path) -> bool:
         return True
     if 0 < record.resuming_start == record.start_count or (is_copy and remove_old_tickets(disk)):
         raise StartError(
-            "its start was interrupted, and its saved programs cannot go on: create it again"
+            "its start was interrupted, and its saved programs cannot resume: create it again"
         )
     return False
 
 
 def _lack(runtime: Runtime, spec: sandbox_pb2.SandboxSpec) -> str:
-    """Return what a sandbox needs that a runtime does not declare, in words; empty: nothing."""
+    """Describe a capability that a sandbox needs and a runtime lacks; empty if there is none."""
     needs = needed_capabilities(
         volumes=bool(spec.volumes),
         secret_files=any(use.path for use in spec.secrets),

@@ -77,7 +77,7 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
 
 
 async def resume(handle: SandboxHandle, directory: Path) -> None:
-    """Do what is left of `start` for a saved sandbox, whose command still runs."""
+    """Set up a resumed sandbox. Its command still runs, so only the certificates are written."""
     await _write_certificates(handle, directory)
 
 
@@ -154,8 +154,8 @@ async def _write_certificates(handle: SandboxHandle, directory: Path) -> None:
     """Let programs in the sandbox trust the proxy for secrets and downloads.
 
     Raises:
-        StartError: The file cannot be written at the first start. Later, that of the last start is
-            there, and its owner may have filled the disk.
+        StartError: The file cannot be written at the first start. At later starts this is only
+            logged: the old file exists, and the owner may have filled the disk.
     """
     running = handle.running
     if running is None or not has_proxy(handle.spec):

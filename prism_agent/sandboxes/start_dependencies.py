@@ -1,4 +1,4 @@
-"""What the sandboxes of a node are started with."""
+"""The services of a node that are needed to start sandboxes."""
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -18,14 +18,14 @@ StackLayers: TypeAlias = Callable[[Sequence[str]], tuple[MountedLayer, ...]]
 
 @dataclass(frozen=True, slots=True)
 class StartDependencies:
-    """What a start needs beside the spec of its sandbox.
+    """The runtimes, images, secrets and devices from which sandboxes are started.
 
     Attributes:
         runtimes: The runtimes that work on this node, by name, best first.
         images: The images and snapshots of this node.
         secrets: The secrets of the sandboxes.
         devices: The devices that sandboxes can have.
-        mounted: What sandboxes mount.
+        mounted: Finds and fetches the images that sandboxes mount.
     """
 
     runtimes: Mapping[str, Runtime]

@@ -1,6 +1,6 @@
-"""The sandboxes on this node, which the handlers that start, stop, pause and resize them share.
+"""The state that the start, stop, pause and resize handlers share: the sandboxes on this node.
 
-A handler gets all else that it needs as arguments; `SandboxManager` puts them together.
+Each handler gets its other dependencies as arguments from `SandboxManager`.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ def log_warning(message: str, record: Record, error: OSError) -> None:
 
 
 class AgentState:
-    """The sandboxes on this node: what the reconciler knows, their handles, and their records.
+    """The sandboxes on this node: the reconciler, their handles, and their journal records.
 
     Args:
         journal: Stores the sandbox records.
@@ -56,7 +56,7 @@ class AgentState:
         self.perform = perform
         self.handles: dict[str, SandboxHandle] = {}
         self.expiry = ExpiryTimer(self.handles, self._expire)
-        #: What the sandboxes of each project have used, for bills.
+        #: The resource usage of each project's sandboxes, for billing.
         self.ledger = UsageLedger(journal.path.with_name(LEDGER), boot_id())
         self._make_execs = make_execs
         #: Called with each new handle, and with the ID of a sandbox whose handle is removed.

@@ -59,7 +59,10 @@ class StopHandler:
             grace.shortened.set()
 
     async def _stop(self, handle: SandboxHandle, grace: GracePeriod, delete: bool) -> None:
-        """Stop or delete a sandbox. Retry until nothing of it runs, or is left."""
+        """Stop or delete a sandbox.
+
+        Retry until no process runs, and for a delete no file is left.
+        """
         state = self._state
         if handle.running is None:
             await handle.connections.close()  # calls that read its files while it was stopped
@@ -137,8 +140,8 @@ class StopHandler:
     async def _terminate(self, handle: SandboxHandle, grace: GracePeriod) -> None:
         """Send SIGTERM to all processes, and wait until they end or the grace period is over.
 
-        The command of the image is asked first. So a database can end in order, with all its
-        processes.
+        The command of the image gets its stop signal first. So a database can shut down gracefully,
+        with all its processes.
         """
         running = handle.running
         if running is None:

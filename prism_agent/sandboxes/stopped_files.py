@@ -1,8 +1,8 @@
 """Gives access to the files of stopped sandboxes.
 
-The agent never reads the disk of a sandbox itself: it starts the sandbox without its command,
-secrets and network, so that the disk and the volumes are mounted with the same care as always. Only
-the supervisor runs then, and nothing of the sandbox does.
+The agent never reads the disk of a sandbox itself. It starts the sandbox without its command,
+secrets and network, so that the disk and the volumes are mounted with the usual isolation. Only the
+supervisor runs then, and no program of the sandbox.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ class StoppedFiles:
 
     Args:
         state: The sandboxes on this node.
-        dependencies: What sandboxes are started with.
+        dependencies: The runtimes, images, secrets and devices of this node.
     """
 
     def __init__(self, state: AgentState, dependencies: StartDependencies) -> None:
@@ -60,11 +60,11 @@ class StoppedFiles:
     ) -> AsyncIterator[tuple[RunningSandbox, Callable[[], None]]]:
         """Mount the files of a stopped sandbox. Calls at the same time share the mount.
 
-        Until the last of them has ended, the sandbox neither starts nor ends. Whoever wants that
-        ends the calls with `Connections.close`.
+        Until the last call has ended, the sandbox can neither start nor be deleted. Code that needs
+        to do so first ends the calls with `Connections.close`.
 
         Yields:
-            The sandbox, and a function that gives up the mount before the end of the block. A call
+            The sandbox, and a function that releases the mount before the end of the block. A call
             whose client does not read cannot leave the block.
 
         Raises:
@@ -75,7 +75,7 @@ class StoppedFiles:
         opened = self._opened.get(sandbox_id)
         if opened is None:
             if self._state.batch.group is None:
-                raise SandboxGoneError("the agent ends")
+                raise SandboxGoneError("prism-agent is stopping")
             opened = _Opened(asyncio.get_running_loop().create_future())
             self._opened[sandbox_id] = opened
             self._state.batch.group.create_task(self._hold(handle, opened))

@@ -1,4 +1,4 @@
-"""Measures the resource usage of sandboxes: now for the API, and over time for bills."""
+"""Measures the resource usage of sandboxes: now for the API, and over time for billing."""
 
 import asyncio
 import logging
@@ -21,8 +21,8 @@ _COUNT_INTERVAL_S: Final = 30.0
 #: Earlier usage that is kept for each sandbox: an hour.
 _HISTORY_SAMPLES_MAX: Final = 120
 _SAMPLE_LENGTH: Final = 4
-#: How often the ledger is written, if it has changed. If the agent is killed, it loses what
-#: sandboxes used that ended in this time.
+#: How often the ledger is written, if it has changed. If the agent is killed, the usage of
+#: sandboxes that ended within this time is lost.
 _SAVE_INTERVAL_S: Final = 1.0
 
 
@@ -85,7 +85,7 @@ def _to_proto(
     return measured
 
 
-# ── for bills ──
+# ── for billing ──
 
 
 def count_start(state: AgentState, handle: SandboxHandle) -> None:

@@ -1,4 +1,4 @@
-"""Lets only one sandbox write to a volume if its file locks reach no other (docs/adr/0060)."""
+"""Allows only one writer of a volume if file locks are not shared between them (docs/adr/0060)."""
 
 import asyncio
 import contextlib
@@ -59,7 +59,7 @@ class VolumeWriters:
             self._launching.discard(handle.record.sandbox_id)
 
     def _conflict(self, handle: SandboxHandle) -> tuple[SandboxHandle, str] | None:
-        """Return a writer beside which a sandbox must not run, and the name of the volume."""
+        """Return a running writer that conflicts with a sandbox, and the name of the volume."""
         own = _written(handle)
         if not own:
             return None
@@ -75,7 +75,8 @@ class VolumeWriters:
     def _must_wait(self, handle: SandboxHandle) -> bool:
         """Return whether the launch of a sandbox and another one could fill a volume at once.
 
-        The node takes a lock when it fills one. A guest that does it itself cannot.
+        The node takes a lock while it fills a volume. A guest that fills it itself cannot take that
+        lock.
         """
         own = _filled(handle)
         if not own:
@@ -119,7 +120,10 @@ class VolumeWriters:
 
 
 def _filled(handle: SandboxHandle) -> dict[str, bool]:
-    """Return the ids of the volumes that get a sandbox's image if empty, and whether it writes."""
+    """Return the volumes that a sandbox fills from its image if they are empty.
+
+    The result maps each id to whether the sandbox can write to the volume.
+    """
     mounts = sorted(handle.spec.volumes, key=lambda each: not each.read_only)
     return {each.volume_id: not each.read_only for each in mounts if not each.no_copy}
 

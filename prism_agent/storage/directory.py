@@ -30,13 +30,14 @@ class NodeState(msgspec.Struct, kw_only=True):
     cluster_id: str = ""
     #: Wall clock time until which the leader counts this node as alive; 0: never registered.
     lease_until_s: float = 0.0
-    #: The `leadership_id` of the last welcome, and the index of the latest list that has followed.
+    #: The `leadership_id` of the last welcome, and the log index of the latest list from that
+    #: leader.
     leadership_id: str = ""
     index: int = 0
     #: The control plane has lost writes, and its first lists were not applied yet: see
-    #: `disks.rescue`.
+    #: `cluster/rescue.py`.
     must_rescue: bool = False
-    #: The same for shared volumes, whose file server may answer much later.
+    #: Like `must_rescue`, for shared volumes, whose file server may respond much later.
     must_rescue_shared: bool = False
 
     def lease_is_over(self, now_s: float) -> bool:
@@ -45,11 +46,12 @@ class NodeState(msgspec.Struct, kw_only=True):
 
 
 class SharedDirectory(NamedTuple):
-    """A directory that several nodes have.
+    """A directory on a file system that several nodes mount.
 
     Attributes:
-        path: Where this node has it.
-        id: Tells it from others, such as the empty one below it if it is not mounted.
+        path: The path on this node.
+        id: Distinguishes it from other directories, such as the empty mount point if it is not
+            mounted.
         node_name: The name of this node, for messages of other nodes.
     """
 
@@ -70,9 +72,9 @@ class DataDirectory:
         self.sandboxes = path / "sandboxes"
         self.snapshots = path / "snapshots"
         self.layers = path / "layers"
-        #: Has the names of the disks that may be frozen.
+        #: Lists the disks that may be frozen, so that a restarted agent can thaw them.
         self.frozen = path / "frozen"
-        #: Where the volumes are that other nodes can use too; None: there are none.
+        #: The directory of the volumes that other nodes can use too; None: there is none.
         self.shared_volumes: SharedDirectory | None = None
         self._lock = self._open(path)
         self.state = self._load()
@@ -107,7 +109,7 @@ class DataDirectory:
             raise StartupError(f"--data-dir: {file} cannot be read: {error}") from None
         if state.version != VERSION:
             raise StartupError(
-                f"--data-dir: {file} has version {state.version}; this agent only reads {VERSION}"
+                f"--data-dir: {file} has version {state.version}; this release only reads {VERSION}"
             )
         return state
 

@@ -212,7 +212,7 @@ class Journal:
             self.synced = position
 
     def _copy_transactions(self) -> None:
-        """Copy the transactions from `journal-wal` into the database, and sync it.
+        """Checkpoint: copy the transactions from `journal-wal` into the database, and sync it.
 
         The next transaction then overwrites the file from its beginning. If a write comes meanwhile
         or the disk is full, this happens after a later call.
@@ -221,7 +221,7 @@ class Journal:
             OSError: An earlier sync has failed, and not all transactions were copied.
         """
         position = self._copied = self.position
-        # With a connection of its own, it does not delay writes.
+        # A separate connection, so that the checkpoint does not delay writes.
         with contextlib.closing(sqlite3.connect(self._file)) as connection:
             try:
                 _, written, copied = connection.execute("PRAGMA wal_checkpoint").fetchone()
@@ -316,12 +316,12 @@ class Journal:
     def _report_damage(self, what: str) -> None:
         logger.error("the journal is damaged", extra={"path": str(self._file), "error": what})
         self.problem = (
-            f"the journal was damaged when the agent started ({what}); sandboxes without a "
+            f"the journal was damaged when prism-agent started ({what}); sandboxes without a "
             "readable record were removed; check the disk"
         )
 
 
-# The life of a sandbox asks a dozen times, and `pathlib` is slow.
+# Cached, because it is called a dozen times for each sandbox, and `pathlib` is slow.
 @functools.lru_cache(maxsize=256)
 def _directory(parent: Path, sandbox_id: str) -> Path:
     if not is_safe_id(sandbox_id):

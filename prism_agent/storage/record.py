@@ -13,35 +13,35 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     # ── the running sandbox ──
     #: Boot ID of the machine when the sandbox was started. A reboot ends all its processes.
     boot_id: str = ""
-    #: What its runtime needs to find it again. Nothing else reads this.
+    #: The state that the runtime needs to find the sandbox again. Only runtimes read it.
     runtime_state: dict[str, int | str] = {}  # noqa: RUF012  # msgspec copies it
     #: Its network device; empty: it has no network.
     device: str = ""
     #: Its address in its private network; empty: it has none.
     address: str = ""
-    #: The reserve of ports that its relay has.
+    #: The index of the reserved port range of its relay.
     port_reserve: int = 0
     #: Digest of its image; empty: the image `host`. A stopped sandbox needs the same image again,
     #: even if the reference in its spec now stands for another one.
     image: str = ""
     #: Ids of the layers of a snapshot that lie between that image and its disk, the lowest first.
     layers: tuple[str, ...] = ()
-    #: For each image or snapshot that it mounts: the same as `image` and `layers`.
+    #: For each mounted image or snapshot: its digest and its layers, like `image` and `layers`.
     mounted: tuple[tuple[str, tuple[str, ...]], ...] = ()
-    #: Whether its new disk had files of the snapshot that these layers lack.
+    #: Whether the sandbox's new disk had files of the snapshot that are not in `layers`.
     began_with_disk: bool = False
     #: Changes whenever it gets a new disk from a snapshot.
     disk_number: int = 0
-    #: Wall clock time at which it has last got the files of that image.
+    #: Wall clock time at which the sandbox last mounted its image.
     mounted_s: float = 0.0
-    #: The `start_count` of an unfinished start that lets saved programs go on; 0: there is none.
+    #: The `start_count` of an unfinished start that resumes saved memory; 0: there is none.
     resuming_start: int = 0
     #: Full names of its devices, such as nvidia.com/gpu=0.
     devices: tuple[str, ...] = ()
 
     @property
     def disk_key(self) -> str:
-        """What stands for its present disk on this node."""
+        """A key that identifies the sandbox's current disk on this node."""
         return f"{self.sandbox_id}/{self.wanted.generation}/{self.disk_number}"
 
     @property

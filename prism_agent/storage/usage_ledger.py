@@ -1,4 +1,4 @@
-"""The ledger: what the sandboxes of each project have used on this node, for bills.
+"""The ledger: the resource usage of each project's sandboxes on this node, for billing.
 
 It is in the file `usage` of the data directory. The kernel's counters of running sandboxes go on
 while the agent restarts. The ledger remembers how much of them is already counted.
@@ -21,9 +21,9 @@ FILE: Final = "usage"
 
 
 class UsageTotals(msgspec.Struct, omit_defaults=True):
-    """What the sandboxes of a project have used since the ledger has begun. No field ever falls.
+    """The total usage of a project's sandboxes since the ledger began. No field ever decreases.
 
-    Seconds and MiB, also of the products: a core for a second is 1.
+    The units are seconds and MiB-seconds. One core for one second counts as 1.
     """
 
     starts: int = 0
@@ -36,7 +36,7 @@ class UsageTotals(msgspec.Struct, omit_defaults=True):
 
 
 class Reading(msgspec.Struct, frozen=True):
-    """What a sandbox uses now.
+    """One measurement of a sandbox's usage and limits.
 
     Attributes:
         cpu_s: Its CPU time since its start; 0 if nothing counts it.
@@ -51,7 +51,7 @@ class Reading(msgspec.Struct, frozen=True):
 
 
 class CountedUsage(msgspec.Struct, omit_defaults=True):
-    """How much of one sandbox is in the sums.
+    """How much of one sandbox's usage is already in the totals.
 
     Attributes:
         project: Its project.
@@ -80,7 +80,7 @@ class _Content(msgspec.Struct):
 
 
 class UsageLedger:
-    """The sums of all projects on this node.
+    """The usage totals of all projects on this node.
 
     Args:
         path: The file. If it does not exist or is damaged, a new ledger begins.
@@ -105,12 +105,12 @@ class UsageLedger:
 
     @property
     def id(self) -> str:
-        """Tells this ledger from later ones of the same node."""
+        """A random id that distinguishes this ledger from later ones of the same node."""
         return self._content.id
 
     @property
     def projects(self) -> dict[str, UsageTotals]:
-        """The sums by project; empty: the default project."""
+        """The totals by project; the empty name is the default project."""
         return self._content.projects
 
     def start(self, sandbox_id: str, project: str) -> None:
@@ -161,7 +161,7 @@ class UsageLedger:
             known.runs, known.cpu_s, known.memory_mib = False, 0.0, -1.0
 
     def forget_all_but(self, sandbox_ids: set[str]) -> None:
-        """Forget the sandboxes that do not exist any more. Their sums remain."""
+        """Forget the sandboxes that do not exist any more. Their usage stays in the totals."""
         for key in self._content.sandboxes.keys() - sandbox_ids:
             del self._content.sandboxes[key]
 

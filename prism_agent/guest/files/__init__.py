@@ -1,1 +1,1 @@
-"""What a file call is in every runtime: its interface, and the checks of its arguments."""
+"""The interface of file calls, which all runtimes share, and the checks of their arguments."""

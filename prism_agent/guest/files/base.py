@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 @dataclass(frozen=True, slots=True)
 class FileAccess:
-    """Who makes a file call. Users are written as `Guest.find_user` reads them.
+    """The user and directories of a file call. Users have the format of `Guest.find_user`.
 
     Attributes:
         user: The user whose permissions count; empty: root.
@@ -49,8 +49,8 @@ class NewTree(Protocol):
 class Files(Protocol):
     """One call on the files of a sandbox. Its methods run one after the other; call `end` last.
 
-    Paths are hostile, and never lead out of the sandbox. Each method can raise a `PrismError`; it
-    is `SandboxGoneError` after `end`.
+    Paths are untrusted input, and never resolve to a file outside the sandbox. Each method can
+    raise a `PrismError`; after `end`, it is `SandboxGoneError`.
     """
 
     #: Closed when the call ends.
@@ -85,14 +85,14 @@ class Files(Protocol):
     ) -> AsyncIterator[sandbox_pb2.WatchFilesResponse]:
         """Yield an empty response once a directory is watched, and then its changes.
 
-        `count` learns how many more or fewer directories are watched. It raises if that is too
-        many.
+        `count` is called with each change of the number of watched directories. It raises an error
+        at the limit.
         """
 
     def read_archive(
         self, path: bytes, name: bytes
     ) -> AsyncIterator[sandbox_pb2.ReadArchiveResponse]:
-        """Yield an archive of a file or a directory, which has `name` in it."""
+        """Yield an archive of a file or a directory. `name` is its name in the archive."""
 
     async def write_archive(
         self, path: bytes, name: bytes, owner: str, *, keep_owners: bool
@@ -100,4 +100,7 @@ class Files(Protocol):
         """Begin to unpack an archive into a directory. This must be the first step of the call."""
 
     def end(self, why: str = "") -> "asyncio.Future[None]":
-        """End the call, and let its caller learn why. The future is done when no file is open."""
+        """End the call; its caller gets `why` as an error.
+
+        The future is done when all files are closed.
+        """

@@ -1,4 +1,4 @@
-"""The file in a sandbox with the authorities that its programs trust."""
+"""Writes the CA bundle of a sandbox: the certificate authorities that its programs trust."""
 
 import asyncio
 from pathlib import Path
@@ -20,12 +20,12 @@ _BYTES_MAX: Final = 4 * 1024 * 1024
 
 
 async def write_certificates(files: Files, own: bytes, chosen: str, mode: Mode) -> None:
-    """Write the file, with the authorities that programs in the sandbox trust without it.
+    """Write the CA bundle: the proxy's certificate, and those that the image already trusts.
 
     Args:
         files: The files of the sandbox.
-        own: The certificate to add.
-        chosen: The file that the image has chosen; empty: that of its system.
+        own: The certificate of the proxy's authority for this sandbox.
+        chosen: The image's SSL_CERT_FILE; empty: use the bundle of its distribution.
         mode: How the downloads of the sandbox are served.
 
     Raises:
@@ -34,7 +34,7 @@ async def write_certificates(files: Files, own: bytes, chosen: str, mode: Mode) 
     for path in (chosen, *_SOURCES):
         if public := await _read(files, path):
             break
-    else:  # an image without certificates: those of the node are as good
+    else:  # the image has no certificates: use the node's bundle
         public = await asyncio.to_thread(_read_of_node)
     await files.make_directory(TRUST_DIRECTORY, True, 0o755)
     for path, content in trust_files(own + public, mode).items():

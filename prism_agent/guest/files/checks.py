@@ -9,7 +9,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import KIB, PATH_LENGTH_MAX
 from prism_contract.names import shorten
 
-#: What the names of extended attributes begin with, if programs have set them.
+#: Prefix of the extended attributes that programs can set.
 ATTRIBUTE_PREFIX: Final = "user."
 #: The kernel's limit for a name.
 _NAME_BYTES_MAX: Final = 255

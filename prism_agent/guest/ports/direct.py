@@ -1,7 +1,8 @@
 """Accepts connections of gateways to ports of sandboxes, without a control node in between.
 
-A call of `ForwardPort` allows them: it has passed the checks of a control node, which ends it when
-the client's token is revoked. All connections that it has allowed end with it.
+A `ForwardPort` call authorizes these connections. That call has passed the checks of a control
+node, which ends it when the client's token is revoked. All connections that it has authorized end
+with it.
 """
 
 import asyncio
@@ -23,8 +24,8 @@ logger = logging.getLogger(__name__)
 
 #: Time for a client to send its greeting.
 _GREETING_S: Final = 5.0
-#: Connections whose clients have not sent their greeting yet. Further ones replace the oldest, so
-#: that silent clients do not keep gateways out.
+#: Maximum connections that have not sent their greeting yet. A new one evicts the oldest, so that
+#: silent clients cannot lock gateways out.
 _UNKNOWN_MAX: Final = 256
 _BACKLOG: Final = 256
 #: Idle time after which the kernel checks that the gateway still exists.
@@ -61,9 +62,9 @@ class DirectPorts:
     ) -> None:
         self.node = node
         self._open_forward = open_forward
-        #: By the greetings of their clients.
+        #: The permissions, by the greeting that their client must send.
         self._permissions: dict[bytes, _Permission] = {}
-        #: What is left to clients for their greeting, the oldest ones first.
+        #: The timeouts of clients that have not sent their greeting yet, oldest first.
         self._unknown: dict[asyncio.Timeout, None] = {}
         family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
         self._listener = socket.socket(family, socket.SOCK_STREAM)

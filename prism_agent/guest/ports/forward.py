@@ -1,4 +1,4 @@
-"""Forwards one TCP connection to a port inside a sandbox. Each guest says how it is opened."""
+"""Forwards one TCP connection to a port inside a sandbox. Each guest implements the connect."""
 
 import asyncio
 import contextlib
@@ -63,7 +63,7 @@ class PortForward(ABC):
         """
 
     async def copied(self, copying: Coroutine[None, None, None]) -> None:
-        """Wait until the data of a connection are copied; stop this when the sandbox ends.
+        """Run `copying`, which copies the data of a connection. Cancel it when the sandbox ends.
 
         Raises:
             PrismError: The sandbox ended.
@@ -191,7 +191,7 @@ class PortForward(ABC):
 
 
 def reset(writer: asyncio.StreamWriter) -> None:
-    """Interrupt a connection, so that nobody takes a part of the data for all of it."""
+    """Reset a connection, so that the peer cannot mistake partial data for a complete transfer."""
     with contextlib.suppress(OSError):
         writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
     writer.transport.abort()

@@ -1,4 +1,4 @@
-"""Limits what sandboxes have open, so that one sandbox or project leaves some for others."""
+"""Limits open connections, file calls and watches for each sandbox, project and node."""
 
 import threading
 from collections import Counter
@@ -10,10 +10,10 @@ from prism_contract.errors import QueueFullError
 
 
 class OpenLimit(NamedTuple):
-    """A kind of things that sandboxes can have open.
+    """The limits for one kind of open resource, such as connections or file calls.
 
     Attributes:
-        name: What they are, for errors.
+        name: The name of the resource in error messages.
         sandbox_max: How many one sandbox may have.
         node_max: How many all sandboxes of the node may have.
         retry_after_s: When a client should try again.
@@ -26,9 +26,9 @@ class OpenLimit(NamedTuple):
 
     @property
     def project_max(self) -> int:
-        """How many the sandboxes of one project may have.
+        """The limit for all sandboxes of one project.
 
-        The default project may have all, because most clusters have no other one.
+        It does not apply to the default project, because most clusters have no other project.
         """
         return self.node_max * 3 // 4
 
@@ -50,7 +50,7 @@ _NODE: Final = ("on this node", "")
 
 
 class OpenCount(NamedTuple):
-    """What one sandbox has open. An empty `project` is the default one."""
+    """How many resources of one kind a sandbox has open. An empty `project` is the default one."""
 
     sandbox_id: str
     project: str
@@ -58,13 +58,13 @@ class OpenCount(NamedTuple):
 
 
 def check_room(share: OpenLimit, sandbox_id: str, project: str, uses: Iterable[OpenCount]) -> None:
-    """Check that a sandbox may open another one.
+    """Check that a sandbox may open one more resource of a kind.
 
     Args:
-        share: Which kind.
+        share: The kind of resource, with its limits.
         sandbox_id: The sandbox.
         project: Its project.
-        uses: What all sandboxes of the node have open of this kind.
+        uses: The open resources of this kind, for each sandbox of the node.
 
     Raises:
         QueueFullError: Too many are open.
@@ -92,20 +92,20 @@ def check_room(share: OpenLimit, sandbox_id: str, project: str, uses: Iterable[O
 
 
 class DirectoryCounts:
-    """The numbers of watched directories on the node, which are limited. Threads share them."""
+    """Counts and limits the watched directories on the node. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        #: By place, in words, and its name.
+        #: By scope (a phrase for error messages) and the name of the sandbox or project.
         self._counts: Counter[tuple[str, str]] = Counter()
 
     @property
     def total(self) -> int:
-        """The number on the whole node."""
+        """The number of watched directories on the whole node."""
         return self._counts[_NODE]
 
     def add(self, project: str, sandbox_id: str, change: int) -> None:
-        """Change the number of a sandbox. An empty `project` is the default one.
+        """Add `change` to the count of a sandbox. An empty `project` is the default one.
 
         Raises:
             QueueFullError: There would be too many.

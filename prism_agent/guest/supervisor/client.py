@@ -32,8 +32,8 @@ async def _connect(connection: socket.socket, address: str) -> None:
 class SupervisorClient:
     """Sends requests to a supervisor, and receives its events.
 
-    Code that has taken over a sandbox's own kernel (gVisor) can speak for its supervisor. So the
-    client limits how many messages it accepts, and how many unsent requests it stores.
+    Code that has taken over a sandbox's own kernel (gVisor) can impersonate its supervisor. So the
+    client rate-limits received messages, and bounds its queue of unsent requests.
 
     Args:
         on_event: Called with each UPDATE and ERROR.
@@ -50,7 +50,7 @@ class SupervisorClient:
         self._stdin: dict[int, asyncio.Future[int]] = {}
         #: Ports on which programs listen, as the supervisor has last reported them.
         self._ports: list[int] = []
-        #: Set when it answers a question for them; None: it has not been asked.
+        #: Set when the supervisor answers a PORTS request; None: no such request is pending.
         self._ports_answered: asyncio.Event | None = None
         #: Packets that did not fit into the socket, oldest first, with their descriptors. At most
         #: SUPERVISOR_UNSENT_MAX.
@@ -64,7 +64,7 @@ class SupervisorClient:
         self._invalid_logged = False
 
     def follow(self, earlier: "SupervisorClient") -> None:
-        """Take over the rate limit of the last connection, which a supervisor can break at will."""
+        """Inherit the rate limit of the previous connection, so a reconnect does not reset it."""
         self._refilled_s = earlier._refilled_s
         self._tokens = earlier._tokens
         if earlier._hello is not None:  # it has reached the supervisor
@@ -112,7 +112,7 @@ class SupervisorClient:
         if not protocol.VERSION_MIN <= hello.a <= protocol.VERSION:
             self.close()
             text = (
-                f"the sandbox's supervisor needs protocol version {hello.a}, and this agent has "
+                f"the sandbox's supervisor needs protocol version {hello.a}, and this node has "
                 f"{protocol.VERSION_MIN} to {protocol.VERSION}"
             )
             logger.warning("cannot talk to a supervisor", extra={"path": str(path), "error": text})
@@ -134,7 +134,8 @@ class SupervisorClient:
             self._pause.cancel()
             self._pause = None
         loop = asyncio.get_running_loop()
-        # With numbers: for a socket that it does not watch, asyncio builds a costly error message.
+        # Pass descriptor numbers: for a socket object that it does not watch, asyncio builds a
+        # costly error message.
         loop.remove_reader(connection.fileno())
         loop.remove_writer(connection.fileno())
         connection.close()
@@ -295,7 +296,7 @@ class SupervisorClient:
         return self._ports
 
     async def answers(self, timeout_s: float) -> bool:
-        """Return whether the supervisor answers a question within this time.
+        """Return whether the supervisor responds to a request within this time.
 
         Raises:
             SandboxGoneError: The connection is closed.

@@ -18,7 +18,7 @@ class SupervisorLink:
     def __init__(self) -> None:
         #: Set once the supervisor has reported its execs and the manager has processed them.
         self.client: SupervisorClient | None = None
-        #: The new client until then. It can send requests, but must not start execs.
+        #: The new client while it connects. It can send requests, but must not start execs.
         self._pending: SupervisorClient | None = None
         #: Set when the connection breaks, or when the supervisor may not answer any more. The
         #: sandbox may have ended too; check its process.
@@ -90,7 +90,7 @@ class SupervisorLink:
         self.send(Message(Request.LEASE, 0, int(min(left_s, protocol.LEASE_S_MAX) * 1e9)))
 
     async def find_ports(self) -> list[int]:
-        """Return the ports on which programs of the sandbox listen; empty if nobody knows them."""
+        """Return the ports on which programs of the sandbox listen; empty without a connection."""
         try:
             return await self.client.find_ports() if self.client is not None else []
         except SandboxGoneError:

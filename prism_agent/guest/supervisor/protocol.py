@@ -26,7 +26,8 @@ RECORD_BYTES: Final = wire.RECORD_HEADER.size
 HEADER_BYTES: Final = wire.RING_HEADER.size
 
 _PORTS: Final = struct.Struct(f"={wire.PORTS_MAX}H")
-#: The length and the stream of a record. A lookahead, because false ones can overlap true ones.
+#: Matches the length and stream fields of a record. It is a lookahead, because false matches can
+#: overlap true ones.
 _RECORD_BEGIN: Final = re.compile(rb"(?=..[\x00\x01]\x00[\x01\x02]\x00\x00\x00)", re.DOTALL)
 _STREAMS: Final = frozenset(map(int, wire.Stream))
 _REASONS: Final = {int(each): each for each in Reason}

@@ -1,7 +1,7 @@
-"""The layers of a recording's image. They can come from users, by an import.
+"""The layers of a recording's image. They are untrusted, because users can import them.
 
 A layer is a tar archive. Its first file, `answers.json`, lists the keys and the heads of some
-answers. A file with the body of each follows, in this order. So the position of each body follows
+responses. A file with the body of each follows, in this order. So the position of each body follows
 from the list, and a node reads only the chunks that it needs.
 """
 
@@ -16,7 +16,8 @@ from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.network.proxy.store_link import Head
 from prism_contract.errors import WrongStateError
 
-#: Size of the lists of all layers of a recording, which are in memory: about 50,000 answers.
+#: Maximum total size of the `answers.json` lists of a recording, which stay in memory: about 50,000
+#: responses.
 LISTS_BYTES_MAX: Final = 32 * 1024 * 1024
 #: More than the JSON of any head that is stored. Decoded, it takes up to 14 times as much memory.
 _HEAD_BYTES_MAX: Final = 128 * 1024
@@ -28,11 +29,11 @@ _AHEAD_CHUNKS: Final = 32
 
 
 class NoRecordingError(WrongStateError):
-    """An image is no recording."""
+    """The image is not a recording."""
 
 
 class Item(NamedTuple):
-    """An answer for a new layer. `size` is that of its body."""
+    """A response for a new layer. `size` is that of its body."""
 
     key: str
     head_json: bytes
@@ -41,7 +42,7 @@ class Item(NamedTuple):
 
 
 class Recorded(NamedTuple):
-    """An answer in a layer, and the size and the position of its body."""
+    """A response in a layer, and the size and the position of its body."""
 
     head_json: bytes
     size: int
@@ -50,12 +51,12 @@ class Recorded(NamedTuple):
 
     @property
     def head(self) -> Head:
-        """Its head."""
+        """The status and the headers of the response."""
         return msgspec.json.decode(self.head_json, type=Head)
 
 
 class Listing(NamedTuple):
-    """The answers of a layer by their keys, and the size of their list."""
+    """The responses of a layer by their keys, and the size of their list."""
 
     answers: dict[str, Recorded]
     size_bytes: int
@@ -67,7 +68,7 @@ def encode_list(items: Sequence[Item]) -> bytes:
 
 
 def write_layer(items: Sequence[Item]) -> Generator[bytes, None, None]:
-    """Yield the archive with some answers."""
+    """Yield the archive with some responses."""
     listed = encode_list(items)
     yield from _file(_LIST, len(listed), [listed])
     for number, each in enumerate(items):
@@ -87,16 +88,16 @@ def _file(name: str, size: int, parts: Iterable[bytes]) -> Iterator[bytes]:
 def read_list(
     blob_id: str, read: Callable[[int, int], bytes], size_bytes: int, list_bytes_max: int
 ) -> Listing:
-    """Return the answers in a layer.
+    """Return the responses in a layer.
 
     Args:
-        blob_id: Its blob.
-        read: Returns a part of its archive, by the position and the size.
+        blob_id: The id of the layer's blob.
+        read: Returns a part of the layer's archive, given the position and the size.
         size_bytes: Size of the archive.
-        list_bytes_max: The most that its list may have.
+        list_bytes_max: Maximum size of the layer's `answers.json`.
 
     Raises:
-        NoRecordingError: It is no layer of a recording.
+        NoRecordingError: The layer does not belong to a recording.
     """
     try:
         info = tarfile.TarInfo.frombuf(read(0, min(_BLOCK, size_bytes)), "utf-8", "replace")
@@ -128,7 +129,7 @@ def read_part(fetcher: Fetcher, blob: Blob, start: int, size: int) -> Iterator[b
     """Yield a part of a layer, and get missing chunks from other nodes. Blocking.
 
     Raises:
-        DataUnavailableError: No node has one of them.
+        DataUnavailableError: No node has one of the missing chunks.
     """
     places = list(blob.index.in_stream(start, size))
     for i, (number, offset, taken) in enumerate(places):

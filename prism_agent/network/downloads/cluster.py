@@ -15,13 +15,13 @@ from prism_contract.rpc.channels import open_channel
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
 
-#: A program waits for this call. Without an answer, the node downloads the file itself.
+#: Timeout of FindAnswer, for which a program waits. After it, the node downloads the file itself.
 _FIND_S: Final = 3.0
-#: Longer than the leader waits.
+#: Timeout of FindAnswer with `settle`: longer than the leader's own timeout.
 _SETTLE_S: Final = 25.0
-#: Other nodes may be saving the same recording first.
+#: Timeout of SaveRecording. Other nodes may be saving the same recording first.
 _SAVE_S: Final = 900.0
-#: Channels that are kept. A call on one that is closed fails, and is made again.
+#: Maximum cached channels. A call on an evicted channel fails, and is retried.
 _CHANNELS_MAX: Final = 256
 
 
@@ -36,7 +36,7 @@ class Cluster:
     def __init__(self, node_id: str, control: Callable[[], str]) -> None:
         self._node_id = node_id
         self._control = control
-        #: The most recently used last.
+        #: An LRU cache: the most recently used channel is last.
         self._channels: dict[tuple[object, ...], grpc.aio.Channel] = {}
 
     async def find(
@@ -97,7 +97,7 @@ class Cluster:
     async def _channel(self, address: str, role: PeerRole, node: str) -> grpc.aio.Channel:
         key = (address, role, node, id(tls.current_certificate()))
         known = self._channels.pop(key, None)
-        # It would wait before it connects again, although the other side may be back.
+        # A failed channel would back off before it reconnects, although the peer may be back.
         is_broken = known and known.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
         channel = known if known and not is_broken else open_channel(address, role, node=node)
         self._channels[key] = channel

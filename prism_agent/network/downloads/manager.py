@@ -44,7 +44,7 @@ _SAVE_EVERY_S: Final = 30.0
 _RETRY_S: Final = 1.0
 #: The end of a sandbox waits this long for the save of its recording.
 _END_S: Final = 120.0
-#: After these errors, a save will fail again until somebody makes room.
+#: After these errors, retrying a save is useless until somebody frees space.
 _NO_ROOM: Final = frozenset({"QUOTA_EXCEEDED", "IMAGE_DISK_FULL"})
 _DISTRUST: Final = (
     "a program has ended TLS without a request: if it does not trust the node's proxy, let "
@@ -54,7 +54,7 @@ _DISTRUST: Final = (
 
 @dataclass(slots=True)
 class _Saving:
-    """When to save a recording."""
+    """The state of the background task that saves one recording."""
 
     #: The id of the last sandbox that has recorded.
     sandbox_id: str
@@ -65,10 +65,10 @@ class _Saving:
 
 
 class DownloadManager:
-    """Serves the proxy and other nodes from the store of answers, and saves recordings.
+    """Serves the proxy and other nodes from the store of responses, and saves recordings.
 
     Args:
-        answers: The answers of this node.
+        answers: The responses of this node.
         images: Stores the versions of recordings.
         fetch: Gets versions from other nodes.
         cluster: Calls the leader and other nodes.
@@ -92,7 +92,7 @@ class DownloadManager:
             answers, cluster, secrets, logs, self._start, self._keep, self._add_gap
         )
         self._users: dict[str, DownloadingSandbox] = {}
-        #: By their scopes: those that sandboxes have, or that have unsaved answers.
+        #: The recordings that sandboxes use, or that have unsaved responses, by scope.
         self._recordings: dict[str, Recording] = {}
         self._saving: dict[str, _Saving] = {}
         self._work = asyncio.Queue[Callable[[], Coroutine[None, None, None]]]()
@@ -102,7 +102,7 @@ class DownloadManager:
         self.on_unsaved: Callable[[], None] = lambda: None
 
     async def run(self) -> None:
-        """Do the work that outlasts a request, until cancelled."""
+        """Run the background tasks that outlive a request, until cancelled."""
         try:
             self._is_running = True
             async with asyncio.TaskGroup() as group:
@@ -120,11 +120,11 @@ class DownloadManager:
         self._work.put_nowait(work)
 
     def images_in_use(self) -> set[str]:
-        """Return the digests of the versions that must stay."""
+        """Return the digests of the recording versions that must not be garbage collected."""
         return {it.digest for each in self._recordings.values() for it in each.versions or ()}
 
     def describe_unsaved(self) -> list[str]:
-        """Return the answers that are not saved yet and whose sandboxes have ended, in words."""
+        """Describe the recordings that have unsaved responses from sandboxes that have ended."""
         return [
             f"the last answers of recording {scope.rpartition(':')[2]}"
             for scope, each in self._recordings.items()
@@ -142,7 +142,7 @@ class DownloadManager:
             self._save_soon(downloads.scope, sandbox_id)
 
     async def remove(self, sandbox_id: str) -> None:
-        """Stop serving a sandbox. Return when its recording has all that it has downloaded."""
+        """Stop serving a sandbox. Return when all of its downloads are saved in its recording."""
         if (user := self._users.get(sandbox_id)) is None:
             return
         scope, recording = user.downloads.scope, user.recording
@@ -199,7 +199,7 @@ class DownloadManager:
                     await _guarded(Request(self._shared, user, policy, host, port, proxy).serve)
 
     def note(self, note: Note) -> None:
-        """Log what the proxy has noticed."""
+        """Log a note of the proxy: a request was not recorded, or a program rejected TLS."""
         if (user := self._users.get(note.sandbox_id)) is None:
             return
         if note.target:
@@ -216,10 +216,10 @@ class DownloadManager:
     # ── other nodes ──
 
     async def read_answer(self, ticket: str) -> AsyncGenerator[bytes, None]:
-        """Yield the head of an answer, and then its body.
+        """Yield the head of a response, and then its body.
 
         Raises:
-            NotFoundError: This node does not have the answer, or cannot complete it.
+            NotFoundError: This node does not have the response, or cannot complete it.
         """
         if (answer := self._answers.by_ticket(ticket)) is not None:
             with contextlib.suppress(AnswerFailedError), self._answers.holding(answer):
@@ -233,7 +233,7 @@ class DownloadManager:
     # ── recordings ──
 
     async def extend(self, request: pb.ExtendRecordingRequest) -> image_pb2.Image | None:
-        """Do what `Recording.extend` does.
+        """Store a new version of a recording; see `Recording.extend`.
 
         Raises:
             NotFoundError: No sandbox of this node has the recording.
@@ -254,14 +254,14 @@ class DownloadManager:
         return [each for it, each in self._recordings.items() if split_owner(it)[0] == owner]
 
     def _keep(self, answer: Answer) -> None:
-        """Add a complete answer to its recording, if it is for one."""
+        """Add a complete response to its recording, if it is for one."""
         scope = answer.label.scope
         if scope != Downloads(Mode.CACHE, owner=answer.owner).scope:
             self._recording(scope).add(answer)
             self._save_soon(scope, answer.label.sandbox_id)
 
     def _add_gap(self, user: DownloadingSandbox, gap: Gap) -> None:
-        """Let the recording of a sandbox say what it did not keep."""
+        """Add a gap to the recording of a sandbox: a note about a request that it lacks."""
         if user.recording is None or user.downloads.mode is not Mode.RECORD:
             return
         if self._users.get(user.sandbox_id) is not user:  # a request has outlived its sandbox
@@ -272,7 +272,7 @@ class DownloadManager:
             gap = Gap("a host: the request has a secret")
         if (added := user.recording.add_gap(gap)) is not None:
             self._save_soon(user.downloads.scope, user.sandbox_id)
-            # With a key, the program's next attempt may fill it.
+            # A gap with a key is not urgent, because a retry of the program may fill it.
             if not added.key:
                 self._saving[user.downloads.scope].is_urgent.set()
 
@@ -282,7 +282,7 @@ class DownloadManager:
             self._start(lambda: self._save(scope))
 
     async def _save(self, scope: str) -> None:
-        """Save a recording again and again, until it has all answers of this node."""
+        """Save a recording repeatedly, until it has all responses of this node."""
         recording, saving = self._recordings[scope], self._saving[scope]
         try:
             while recording.unsaved or recording.unsaved_gaps or not recording.versions:
@@ -300,7 +300,7 @@ class DownloadManager:
             self._tidy(scope)
 
     async def _try_to_save(self, scope: str, recording: Recording, saving: _Saving) -> bool:
-        """Return whether another attempt can follow."""
+        """Try to save a recording once. Return False if a retry would be useless."""
         user = self._recorder(recording)
         saving.sandbox_id = user.sandbox_id if user else saving.sandbox_id
         try:
@@ -327,7 +327,7 @@ class DownloadManager:
         return next((it for it in users if it.downloads.mode is Mode.RECORD), None)
 
     def _tidy(self, scope: str) -> None:
-        """Forget a recording that nobody needs. Its name may soon mean another one."""
+        """Forget a recording that nobody uses, because its name may be reused for another one."""
         recording = self._recordings.get(scope)
         if scope not in self._saving and all(
             each.recording is not recording for each in self._users.values()

@@ -1,4 +1,4 @@
-"""A recording on this node: its versions, and the answers that no version has yet."""
+"""A recording on this node: its saved versions, and the responses that are not saved yet."""
 
 import asyncio
 import json
@@ -24,20 +24,23 @@ from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
 #: Gets the image of a version from other nodes. Its data may come later.
 FetchVersion: TypeAlias = Callable[[pb.RecordingVersion], Awaitable[Image]]
 
-#: From this number of layers on, a new layer also takes the answers of the small ones below it.
+#: From this number of layers on, a new layer also merges the small layers below it.
 _LAYERS_MAX: Final = 16
-#: The lists of a project's other recordings on this node, from which on no further one is read.
+#: If the lists of a project's other recordings take this much memory on this node, no further list
+#: is loaded.
 _OTHERS_BYTES_MAX: Final = 4 * archive.LISTS_BYTES_MAX
 #: Data that a thread reads at a time.
 _STEP_BYTES: Final = 1024 * 1024
 
 
 class Recording:
-    """The answers of one recording. Of two with the same key, the one that was saved first counts.
+    """The responses of one recording.
+
+    Of two with the same key, the one that was saved first counts.
 
     Args:
         images: Stores the versions.
-        answers: Stores the answers until they are saved.
+        answers: Stores the responses until they are saved.
         fetch: Gets versions from other nodes.
         of_project: Returns the recordings of its project on this node.
     """
@@ -55,16 +58,16 @@ class Recording:
         self._fetch = fetch
         #: The images of the versions; None: the leader has not named them yet.
         self.versions: list[Image] | None = None
-        #: Whether it has more answers, on nodes that are lost.
+        #: Whether some responses of the recording are only on lost nodes.
         self.is_incomplete = False
-        #: By the ids of the blobs of their layers, the oldest first.
+        #: The lists of the layers by blob id, oldest first.
         self._listings: dict[str, Listing] = {}
-        #: The size of their lists, or of those that are being read.
+        #: The total size of these lists, including those that are being read.
         self.listed_bytes = 0
-        #: The last versions that were no recording. Each request would let the node read them
-        #: again.
+        #: The digests of the last versions that were not a valid recording, and the error. Without
+        #: this cache, each request would read them again.
         self._damaged: tuple[list[str], str] | None = None
-        #: By their keys. This object holds them.
+        #: The responses that are not saved yet, by key. This object pins them.
         self.unsaved: dict[str, Answer] = {}
         #: The gaps that the versions list, and those that they do not list yet.
         self._gaps: set[Gap] = set()
@@ -73,12 +76,12 @@ class Recording:
         self._lock = asyncio.Lock()
 
     def find(self, key: str) -> Recorded | None:
-        """Return an answer that a version has."""
+        """Return a response that a version has."""
         found = (listing.answers.get(key) for listing in self._listings.values())
         return next(filter(None, found), None)
 
     def add(self, answer: Answer) -> None:
-        """Keep a complete answer until a version has it."""
+        """Keep a complete response until a version has it."""
         if answer.label.key in self.unsaved or self.find(answer.label.key):
             self._answers.drop(answer)
         else:
@@ -96,12 +99,12 @@ class Recording:
         return gap
 
     def _still_open(self, gaps: set[Gap]) -> set[Gap]:
-        """Return the gaps for which no answer has come since, as many as a version can list."""
+        """Return the gaps for which no response has arrived, as many as a version can list."""
         found = (it for it in gaps if it.key not in self.unsaved and not self.find(it.key))
         return set(sorted(found, key=lambda it: (it.key, it.text))[:GAPS_MAX])
 
     def give_up(self, keys: Sequence[str]) -> None:
-        """Remove some unsaved answers."""
+        """Remove some unsaved responses."""
         for answer in map(self.unsaved.pop, keys):
             self._answers.drop(answer)
             self._answers.release(answer)
@@ -126,7 +129,7 @@ class Recording:
         """Use the versions that the leader has named.
 
         Raises:
-            PrismError: One cannot be fetched or read.
+            PrismError: A version cannot be fetched or read.
         """
         if not self._has(versions):
             async with self._lock:
@@ -190,10 +193,12 @@ class Recording:
         return archive.read_list(blob_id, read, blob.index.content_bytes, bytes_max)
 
     async def extend(self, request: pb.ExtendRecordingRequest) -> image_pb2.Image | None:
-        """Store a version with all answers and gaps; return None if the only base has them.
+        """Store a version with all responses and gaps.
+
+        Return None if the request has a single base that already contains them.
 
         Raises:
-            PrismError: It cannot be stored.
+            PrismError: The version cannot be stored.
         """
         async with self._lock:
             await self._load(request.bases)
@@ -230,7 +235,7 @@ class Recording:
         )
 
     def _take_items(self, layers: list[Layer]) -> list[Item]:
-        """Return the answers for a layer above some others, and remove those that it replaces."""
+        """Return the responses for a new layer, and remove the layers that it merges."""
         items = {
             key: Item(
                 key,
@@ -242,7 +247,7 @@ class Recording:
             if each.head is not None
         }
         if len(layers) >= _LAYERS_MAX:
-            # Each answer is written again only when the size of its layer grows by half.
+            # Each response is written again only when the size of its layer grows by half.
             size_bytes = layers.pop().size_bytes
             while layers and (len(layers) >= _LAYERS_MAX or layers[-1].size_bytes < 2 * size_bytes):
                 size_bytes += layers.pop().size_bytes

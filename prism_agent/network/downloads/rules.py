@@ -1,4 +1,4 @@
-"""Decides which answers are stored, and for how long they are used. hishel knows RFC 9111."""
+"""Decides which responses are cached, and for how long. The library hishel implements RFC 9111."""
 
 import base64
 import re
@@ -16,35 +16,38 @@ from prism_agent.network.proxy.headers import Headers
 from prism_agent.network.proxy.store_link import Head, Lookup
 
 _OPTIONS: Final[hishel.CacheOptions] = {"shared": True}
-#: The store has found the answer by its key, so hishel need not compare URLs.
+#: The store has found the response by its key, so hishel need not compare URLs.
 _URL: Final = "/"
-#: Size of the headers of an answer, at most. They stay in memory.
+#: Size of the headers of a response, at most. They stay in memory.
 _HEAD_BYTES_MAX: Final = 16 * 1024
 #: Length of an IP address as a text, at most.
 _ADDRESS_MAX: Final = 45
-#: An answer with none of these could never be used again.
+#: A response without any of these headers could never be reused.
 _CACHE_HEADERS: Final = ("cache-control", "expires", "etag", "last-modified")
-#: These statuses, and all from 500 on, say "not now" or "not you". A recording would keep them
-#: for ever.
+#: These statuses, like all from 500 on, are temporary or specific to one client. A recording must
+#: not keep them.
 _PASSING: Final = frozenset({206, 304, 401, 403, 407, 408, 425, 429})
 #: Shorter secrets are in most large files by chance.
 _SECRET_BYTES_MIN: Final = 8
 _ESCAPE: Final = re.compile("%..")
-#: The errors with which hishel meets dates and numbers that no server should send.
+#: The exceptions that hishel raises for malformed dates and numbers.
 _MALFORMED: Final = (ValueError, ArithmeticError, LookupError)
 
 
 def key_of(host: str, port: int, lookup: Lookup) -> str:
-    """Return the digest of all that a host gets. Recordings have it, so it must never change."""
+    """Return the cache key: a digest of everything that the host receives.
+
+    Recordings store these keys, so the algorithm must never change.
+    """
     parts = (host, port, lookup.method, lookup.target, lookup.headers, lookup.body)
     return blake3(msgspec.msgpack.encode(parts)).hexdigest()
 
 
 def for_cache(head: Head) -> Head | None:
-    """Return a head as the cache keeps it; None if a shared cache must not."""
+    """Return a head as the cache stores it; None if a shared cache must not store it."""
     if not _is_small(head) or not any(map(head.get, _CACHE_HEADERS)) or head.status >= 500:
         return None
-    # An answer with a cookie is for one client, unless its host says otherwise.
+    # A response with a cookie is for one client, unless its host says otherwise.
     if head.get("set-cookie") and "public" not in head.get("cache-control").lower():
         return None
     try:
@@ -67,12 +70,12 @@ def for_recording(head: Head) -> Head | None:
 
 
 def is_possible(head: Head) -> bool:
-    """Return whether an honest node could have stored a head."""
+    """Return whether a head from another node is plausible."""
     return 200 <= head.status < 500 and len(head.address) <= _ADDRESS_MAX and _is_small(head)
 
 
 def is_fresh(head: Head, age_s_max: int | None) -> bool:
-    """Return whether an answer in the cache may be used without a request to its host."""
+    """Return whether a response in the cache may be used without a request to its host."""
     # From this header hishel would guess a lifetime of up to a week, for each file on its own. A
     # program would then get an index and packages that do not belong together.
     stated = replace(head, headers=[each for each in head.headers if each[0] != "last-modified"])
@@ -80,14 +83,17 @@ def is_fresh(head: Head, age_s_max: int | None) -> bool:
 
 
 def conditions(head: Head) -> Headers:
-    """Return the headers with which a host is asked whether an answer is still right."""
+    """Return the headers of a conditional request that revalidates a cached response."""
     validators = {b"if-none-match": "etag", b"if-modified-since": "last-modified"}
     found = ((name, head.get(source)) for name, source in validators.items())
     return [(name, value.encode("latin-1")) for name, value in found if value]
 
 
 def confirmed(head: Head, confirmation: Head) -> Head | None:
-    """Return a head with the headers of a 304; None if that is about another answer."""
+    """Update a cached head with the headers of a 304.
+
+    Return None if the 304 is about another response.
+    """
     request = _request(None)
     state = hishel.NeedRevalidation(_OPTIONS, request, request, [_entry(head)])
     try:
@@ -111,7 +117,7 @@ def _is_small(head: Head) -> bool:
 
 
 def _request(age_s_max: int | None) -> hishel.Request:
-    """Return a request for hishel. All headers that a host gets are in the key, so none varies."""
+    """Return a request for hishel. All sent headers are in the key, so Vary has no effect."""
     control = {} if age_s_max is None else {"cache-control": f"max-age={age_s_max}"}
     return hishel.Request("GET", _URL, hishel.Headers(control))
 
@@ -136,7 +142,7 @@ def _with_headers(head: Head, headers: hishel.Headers) -> Head:
 
 
 class SecretFinder:
-    """Finds the secrets of a sandbox: as they are, as in URLs, and in Base64."""
+    """Finds the secrets of a sandbox in data: in plain text, URL-encoded, or in Base64."""
 
     def __init__(self, values: Iterable[str]) -> None:
         self._texts: set[bytes] = set()
@@ -150,12 +156,12 @@ class SecretFinder:
             for before, first in enumerate((0, 2, 3)):
                 encoded = base64.b64encode(bytes(before) + value)
                 self._texts.add(encoded[first : (before + len(value)) * 4 // 3])
-        #: So much of a stream can be the beginning of a secret.
+        #: The last bytes of a stream, up to this many, may be the beginning of a secret.
         self.overlap_bytes = max(map(len, self._texts), default=1) - 1
 
     def __bool__(self) -> bool:
         return bool(self._texts)
 
     def is_in(self, *parts: bytes) -> bool:
-        """Return whether one of some texts has a secret."""
+        """Return whether any of the byte strings contains a secret."""
         return any(text in part for part in parts for text in self._texts)

@@ -1,4 +1,4 @@
-"""Finds the answer for one request of the proxy: on this node, on another one, or at its host."""
+"""Finds the response for one request of the proxy: on this node, on another one, or at its host."""
 
 import asyncio
 import contextlib
@@ -37,20 +37,22 @@ from prism_contract.errors import PrismError
 from prism_contract.image_names import without_owner
 from prism_daemon_base.recording_gaps import Gap
 
-#: If the download of another sandbox makes no progress for this time, a sandbox begins its own.
-#: The other one may be paused. pip gives up after 15 seconds.
+#: If the download of another sandbox makes no progress for this time, a sandbox starts its own
+#: download: the first sandbox may be paused. pip gives up after 15 seconds.
 SILENCE_S: Final = 8.0
-#: For this time, requests whose answer could not be stored go straight to their host.
+#: For this time, requests whose response could not be stored go straight to their host.
 _PASS_S, _PASSED_MAX = 60.0, 10_000
 #: Time to wait for the leader, which names the versions of a recording, and between attempts.
 _LEADER_S, _RETRY_S = 30.0, 0.5
-#: Attempts to read from other nodes before this one downloads an answer itself.
+#: Attempts to read from other nodes before this one downloads a response itself.
 _NEIGHBOURS_MAX: Final = 2
-#: Rounds of one request. In each, a download on this node has failed before its head.
+#: Maximum retries of one request. Each follows a download on this node that failed before its
+#: headers arrived.
 _ROUNDS_MAX: Final = 16
-#: For this time, a request that was not recorded fails without a question to the leader.
+#: For this time after a check for new versions, a request that was not recorded fails without
+#: another call to the leader.
 _LOOK_S: Final = 1.0
-#: Links of one sandbox that are served at a time. Each takes up to 2 MB of the agent's memory.
+#: Maximum concurrent links of one sandbox. Each takes up to 2 MB of the agent's memory.
 _LINKS_MAX: Final = 64
 
 _Body = AsyncGenerator[bytes, None]
@@ -64,22 +66,22 @@ class DownloadingSandbox:
     downloads: Downloads
     spec: pb.SandboxSpec
     recording: Recording | None
-    #: When its replay has last asked for later versions; None: never.
+    #: When the replaying sandbox last checked for new versions of its recording; None: never.
     looked_s: float | None = None
     slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LINKS_MAX))
-    #: Its requests whose bodies the proxy is downloading for its recording.
+    #: The requests whose bodies the proxy is still downloading for the recording.
     unfinished: set["Request"] = field(default_factory=set)
     _finder: tuple[list[str], rules.SecretFinder] | None = None
 
     def finder(self, secrets: SecretStore) -> rules.SecretFinder:
-        """Return what finds the present values of its secrets."""
+        """Return a finder for the current values of the sandbox's secrets."""
         values = secrets.values(self.spec)
         if self._finder is None or self._finder[0] != values:
             self._finder = values, rules.SecretFinder(values)
         return self._finder[1]
 
     def entry(self, host: str, port: int) -> pb.Connection:
-        """Return an entry for its log of connections, about requests that were allowed."""
+        """Return an entry for the sandbox's connection log, for an allowed request."""
         return pb.Connection(
             name=host, port=port, protocol=pb.CONNECTION_PROTOCOL_HTTP,
             result=pb.CONNECTION_RESULT_ALLOWED,
@@ -87,7 +89,7 @@ class DownloadingSandbox:
         )  # fmt: skip
 
     def missing(self, secrets: SecretStore, note: Note) -> pb.Connection:
-        """Return the entry for a request that its recording does not have."""
+        """Return the log entry for a request that the recording does not have."""
         entry, (path, has_query, _) = self.entry(note.host, note.port), note.target.partition(b"?")
         # A query often has a token.
         shown = "/..." if self.finder(secrets).is_in(path) else path.decode("latin-1")
@@ -101,14 +103,14 @@ class DownloadingSandbox:
 
 @dataclass(slots=True)
 class RequestContext:
-    """What all requests on this node share.
+    """The services and the state that all requests on this node share.
 
     Attributes:
-        start: Runs work that goes on after its request.
-        on_complete: Called with each answer that was stored.
-        on_gap: Called with each request whose answer was not stored.
-        problems: By the scope: why a recording cannot be saved.
-        passed: By the scope and the key: until when a request is not shared, and why.
+        start: Runs a background task that outlives its request.
+        on_complete: Called with each response that was stored.
+        on_gap: Called with each request whose response was not stored.
+        problems: By scope: why a recording cannot be saved.
+        passed: By scope and key: until when a request bypasses the store, and why.
     """
 
     answers: AnswerStore
@@ -123,18 +125,18 @@ class RequestContext:
 
 
 class _StaleResponse(NamedTuple):
-    """A stale answer, on this node or on another one. Its host may say that it is still right."""
+    """A stale response, on this node or on another one. Its host may still revalidate it."""
 
     head: Head
     body: _Body
 
 
 class _BypassError(Exception):
-    """The request goes to its host, and the answer is not stored. The text says why."""
+    """The request bypasses the store and goes to its host. The text says why."""
 
 
 class Request:
-    """Serves one link of the proxy. `link` describes its messages."""
+    """Serves one link of the proxy. `proxy/store_link.py` describes the messages."""
 
     def __init__(
         self,
@@ -220,23 +222,23 @@ class Request:
         self._log_missing(f"{why}: {error.message}", is_refused=True)
         return RefusedError(503, f"{why}: {error.message}")
 
-    # ── what this node has ──
+    # ── cache hits on this node ──
 
     async def _find_here(self) -> bool:
-        """Send an answer that this node has, or is getting. Return whether it has one."""
+        """Send a response that this node has, or is getting. Return whether it has one."""
         recording = self._user.recording
         if recording is not None and (recorded := recording.find(self._key)):
             try:
                 await self._send(recorded.head, partial(recording.read, recorded))
             except PrismError as error:
-                recording.versions = None  # later ones may have taken their place
+                recording.versions = None  # newer versions may have replaced them
                 raise self._unreadable(error) from None
             return True
         unsaved = None if recording is None else recording.unsaved.get(self._key)
         if unsaved is not None and await self._follow(unsaved):
             return True
         while (answer := self._answers.find(self._scope, self._key)) is not None:
-            # An answer that is still arriving is as new as one can get.
+            # A response that is still arriving is as new as one can get.
             if answer.is_complete and answer.head and not self._is_fresh(answer.head):
                 return False
             if await self._follow(answer):
@@ -250,7 +252,7 @@ class Request:
         return not head.address or self._policy.may_reach(head.address, self._port)
 
     async def _follow(self, answer: Answer, *, is_own: bool = False) -> bool:
-        """Send an answer while it arrives. Return False if it has failed before its head."""
+        """Send a response while it arrives. Return False if it has failed before its head."""
         is_patient = self._lookup.is_patient or answer.label.sandbox_id == self._user.sandbox_id
         silence_s, head = None if is_patient else SILENCE_S, None
         with self._answers.holding(answer):
@@ -300,10 +302,10 @@ class Request:
             self._shared.logs.add(self._user.sandbox_id, entry)
         await self._proxy.send(store_link.End())
 
-    # ── what it does not have ──
+    # ── cache misses ──
 
     async def _get(self) -> bool:
-        """Get the answer from another node or from its host. Return whether the proxy has it."""
+        """Get the response from another node or from its host. Return whether the proxy has it."""
         if self._mode is Mode.REPLAY:
             await self._look_for_later_versions()
             if not (await self._find_here() or await self._find_head_of_get()):
@@ -352,12 +354,12 @@ class Request:
                 user.looked_s = time.monotonic()
 
     async def _copy(self, answer: Answer, failed: str, stack: contextlib.AsyncExitStack) -> bool:
-        """Begin to read an answer from another node. Return False if none has a fresh one.
+        """Begin to read a response from another node. Return False if none has a fresh one.
 
         Args:
-            answer: Gets the head and the body.
-            failed: The ticket of the stale answer that this node has; empty: it has none.
-            stack: Closes the body of a stale answer, which the host may confirm.
+            answer: Receives the head and the body.
+            failed: The ticket of the stale response that this node has; empty: it has none.
+            stack: Closes the body of a stale response, which the host may confirm.
         """
         cluster, recording = self._shared.cluster, self._user.recording
         ticket = answer.label.ticket
@@ -369,13 +371,13 @@ class Request:
             await self._load(found)
             if not found.ticket or (recording is not None and recording.find(self._key)):
                 return False
-            # The other node waits for the head half as long, and says so.
+            # The other node waits for the head half as long, and then reports the failure.
             body, failed = cluster.read(found, 2 * SILENCE_S), found.ticket
             with contextlib.suppress(AnswerFailedError, msgspec.MsgspecError, NoRoomError):
                 head = msgspec.json.decode(await anext(body, b""), type=Head)
                 if not rules.is_possible(head):
                     raise AnswerFailedError
-                # After the first attempt, it was downloaded later than this request was made.
+                # After the first attempt, the response is newer than this request, so it is fresh.
                 if attempt or self._is_fresh(head):
                     self._answers.start(answer, head)
                     self._answers.take(answer)
@@ -406,7 +408,7 @@ class Request:
         self._shared.on_complete(answer)
 
     async def _download(self, answer: Answer) -> None:
-        """Let the proxy download an answer, and store it."""
+        """Let the proxy download a response, and store it."""
         known = self._known if self._known and self._may_have(self._known.head) else None
         await self._proxy.send(
             store_link.Download([] if known is None else rules.conditions(known.head))
@@ -428,7 +430,7 @@ class Request:
             answer.is_declined, is_full = True, isinstance(error, NoRoomError)
             if is_full and self._mode is Mode.RECORD:
                 raise self._not_saved("the node has no room: raise its --download-disk") from None
-            # An error of the host may be over in a moment.
+            # Do not remember other errors of the host: they may be temporary.
             if head.status == 200 or answer.head is not None:
                 passed = self._shared.passed
                 passed[self._scope, self._key] = time.monotonic() + _PASS_S, str(error)

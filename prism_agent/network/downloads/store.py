@@ -1,4 +1,4 @@
-"""The answers on this node's disk. Each is a blob, whose last chunk describes it."""
+"""The cached responses on this node's disk. Each is a blob whose last chunk has its metadata."""
 
 import asyncio
 import contextlib
@@ -21,28 +21,30 @@ from prism_daemon_base.cancellation import join_thread
 
 logger = logging.getLogger(__name__)
 
-#: Each answer counts as this part of the store at least, because it takes memory and files too.
+#: Each response counts as at least the store's size divided by this number, because it also takes
+#: memory and files.
 _ANSWERS_MAX: Final = 50_000
-#: Space that answers leave free on the disk, as images do: at most, and as a part of the disk.
+#: Disk space that the store leaves free, as the image store does: the smaller of a size and a
+#: fraction of the disk.
 _RESERVE_BYTES, _RESERVE_PART = 2 << 30, 0.05
 #: Chunks that a thread reads or writes at a time.
 _STEP_BYTES: Final = 4 * CHUNK_BYTES
 
 
 class NoRoomError(Exception):
-    """The store has no room for more of a project's answers."""
+    """The store has no room for more of a project's responses."""
 
 
 class AnswerFailedError(Exception):
-    """An answer will never be complete, has become silent, or cannot be read."""
+    """A response will never be complete, has stalled, or cannot be read."""
 
 
 class Label(msgspec.Struct, frozen=True):
-    """What an answer belongs to. The field names are part of the file format.
+    """Identifies a stored response. The field names are part of the file format.
 
     Attributes:
-        sandbox_id: The sandbox that has asked for it first on this node.
-        ticket: Random. Who knows it can read the answer.
+        sandbox_id: The sandbox that first requested the response on this node.
+        ticket: A random token. Whoever knows it can read the response.
     """
 
     scope: str
@@ -52,7 +54,7 @@ class Label(msgspec.Struct, frozen=True):
 
 
 class Answer:
-    """An answer that is on this node, or is arriving. Readers can follow it while it grows."""
+    """A response that is on this node, or is arriving. Readers can follow it while it grows."""
 
     def __init__(self, label: Label, chunks: ChunkStore) -> None:
         self.label = label
@@ -65,11 +67,13 @@ class Answer:
         self.is_declined = False
         #: The part of the body that can be read.
         self.size_bytes = 0
-        #: What it counts as, and how many need it. The table of the store is one of them.
+        #: The size that counts against the store's limit, and the reference count. The store's
+        #: table holds one reference.
         self.counted_bytes = self.holds = 0
         self.draft: Draft | None = None
         self.blob_id = ""
-        #: While it grows: the names of its chunks, and the data after them.
+        #: While the body arrives: the names of its stored chunks, and the data that is not stored
+        #: yet.
         self.names: list[str] = []
         self.tail = bytearray()
         self._chunks = chunks
@@ -98,13 +102,15 @@ class Answer:
     async def read(
         self, start: int, end: int, silence_s: float | None
     ) -> AsyncGenerator[bytes, None]:
-        """Yield a part of the body; an `end` of -1 is that of the body. The caller must hold it.
+        """Yield a part of the body; an `end` of -1 means its end.
 
-        The last byte comes only when all of the answer is stored. So no program has an answer that
-        a recording will lack.
+        The caller must hold a reference to the response.
+
+        The last byte is yielded only when the whole response is stored. So no program gets a
+        complete response that a recording will lack.
 
         Raises:
-            AnswerFailedError: The answer has failed, or has not grown for `silence_s`.
+            AnswerFailedError: The response has failed, or has not grown for `silence_s`.
         """
 
         def limit() -> int:
@@ -149,11 +155,11 @@ class Answer:
 
 
 class AnswerStore:
-    """Keeps answers within their disk space. Methods run on the event loop.
+    """An LRU cache of responses with a disk limit. Methods run on the event loop.
 
-    If it is full, the project with the most data loses the answer that it has used least recently.
-    Answers that are in use, or that wait for their recording, stay. One project can have at most
-    half of the store.
+    If the store is full, it evicts the least recently used response of the project with the most
+    data. Responses that are in use, or not yet saved in their recording, are not evicted. One
+    project can use at most half of the store.
 
     Args:
         directory: The directory; created if necessary.
@@ -171,7 +177,7 @@ class AnswerStore:
         self._garbage = asyncio.Queue[Answer]()
 
     async def recover(self) -> list[Answer]:
-        """Load and return the answers of earlier agent processes."""
+        """Load and return the responses of earlier agent processes."""
         answers = await asyncio.to_thread(self._load)
         for answer in answers:
             self._count(answer, self._size_of(answer.size_bytes))
@@ -197,7 +203,7 @@ class AnswerStore:
         return [answer for _, answer in sorted(found, key=lambda each: each[0])]
 
     async def remove_garbage(self) -> None:
-        """Remove the data of answers that nobody needs, until cancelled."""
+        """Remove the data of responses that nobody needs, until cancelled."""
         while True:
             answer = await self._garbage.get()
             try:
@@ -214,7 +220,7 @@ class AnswerStore:
     # ── the table ──
 
     def find(self, scope: str, key: str) -> Answer | None:
-        """Return an answer that is complete or arriving. This counts as a use."""
+        """Return a response that is complete or arriving. This counts as a use."""
         table = self._tables.get(split_owner(scope)[0])
         if table is None or (answer := table.get((scope, key))) is None:
             return None
@@ -224,17 +230,17 @@ class AnswerStore:
         return None if answer.has_failed else answer
 
     def by_ticket(self, ticket: str) -> Answer | None:
-        """Return an answer that somebody holds."""
+        """Return the response with this ticket, if it is still referenced."""
         return self._by_ticket.get(ticket)
 
     def begin(self, label: Label) -> Answer:
-        """Return a new answer, which replaces the one with its key."""
+        """Return a new response, which replaces the one with its key."""
         answer = Answer(label, self._chunks)
         self._enter(answer)
         return answer
 
     def restore(self, answer: Answer, instead_of: Answer) -> None:
-        """Let an answer that the caller holds have its place again, if the new one has failed."""
+        """Put a held response back into the table, if its replacement has failed."""
         if instead_of.has_failed and self.find(answer.label.scope, answer.label.key) is None:
             self._enter(answer)
 
@@ -246,7 +252,7 @@ class AnswerStore:
         self._tables.setdefault(answer.owner, OrderedDict())[label.scope, label.key] = answer
 
     def drop(self, answer: Answer) -> None:
-        """Let nobody find an answer any more. Those who hold it go on."""
+        """Remove a response from the table. Readers that hold a reference can continue."""
         table, place = self._tables.get(answer.owner), (answer.label.scope, answer.label.key)
         if table is not None and table.get(place) is answer:
             del table[place]
@@ -255,12 +261,12 @@ class AnswerStore:
             self.release(answer)
 
     def take(self, answer: Answer) -> None:
-        """Keep the data of an answer until `release`."""
+        """Add a reference to a response, which keeps its data until `release`."""
         answer.holds += 1
         self._by_ticket[answer.label.ticket] = answer
 
     def release(self, answer: Answer) -> None:
-        """Undo `take`."""
+        """Remove a reference that `take` has added."""
         answer.holds -= 1
         if not answer.holds:
             del self._by_ticket[answer.label.ticket]
@@ -270,7 +276,7 @@ class AnswerStore:
 
     @contextlib.contextmanager
     def holding(self, answer: Answer) -> Iterator[None]:
-        """Keep the data of an answer during the block."""
+        """Keep the data of a response during the block."""
         self.take(answer)
         try:
             yield
@@ -280,7 +286,7 @@ class AnswerStore:
     # ── writing ──
 
     def start(self, answer: Answer, head: Head) -> None:
-        """Give an answer its head. Raises a NoRoomError."""
+        """Give a response its head. Raises a NoRoomError."""
         if head.size > self.limit_bytes // 2:
             raise NoRoomError
         self._make_room(answer, 0)
@@ -288,7 +294,7 @@ class AnswerStore:
         answer.notify()
 
     async def write(self, answer: Answer, data: bytes) -> None:
-        """Add to the body of an answer that the caller holds.
+        """Add to the body of a response that the caller holds.
 
         Raises:
             NoRoomError: There is no room, or the disk has failed.
@@ -303,7 +309,7 @@ class AnswerStore:
             del answer.tail[:size]
 
     async def finish(self, answer: Answer) -> None:
-        """Store an answer whose body is complete. The errors are those of `write`."""
+        """Store a response whose body is complete. The errors are those of `write`."""
         head = replace(answer.head or Head(0, []), size=answer.size_bytes)
         description = msgspec.json.encode((answer.label, head))
 
@@ -319,7 +325,7 @@ class AnswerStore:
         answer.notify()
 
     def fail(self, answer: Answer) -> None:
-        """Give up an answer, unless it is complete."""
+        """Mark a response as failed and drop it, unless it is complete."""
         if not answer.is_complete:
             answer.has_failed = True
             answer.notify()
@@ -340,7 +346,7 @@ class AnswerStore:
             answer.names.append(draft.add(data[start : start + CHUNK_BYTES]))
         return draft
 
-    # ── room ──
+    # ── space accounting and eviction ──
 
     def _size_of(self, size_bytes: int) -> int:
         return max(size_bytes, self.limit_bytes // _ANSWERS_MAX, 1)
@@ -352,7 +358,7 @@ class AnswerStore:
             del self._used[answer.owner]
 
     def _make_room(self, answer: Answer, size_bytes: int) -> None:
-        """Count an answer with a new size. Raises a NoRoomError."""
+        """Account for the new size of a response, and evict others. Raises a NoRoomError."""
         more_bytes, owner = self._size_of(size_bytes) - answer.counted_bytes, answer.owner
         if more_bytes <= 0:
             return

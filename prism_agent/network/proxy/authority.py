@@ -1,7 +1,7 @@
 """The certificates with which the proxy answers for hosts.
 
-Each sandbox has an authority of its own, and only this sandbox trusts it. Unless the proxy serves
-its downloads, the authority is valid only for the hosts of its secrets.
+Each sandbox has its own certificate authority, which only this sandbox trusts. Unless the proxy
+serves the sandbox's downloads, the authority is valid only for the hosts of its secrets.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""The messages between the agent and the process of the proxy, with open files."""
+"""The control messages between the agent and the proxy process. They can pass sockets."""
 
 import asyncio
 import socket
@@ -34,8 +34,8 @@ class Serve(Struct, frozen=True, array_like=True, tag=2):
         certificate: Key and certificate for all hosts with secrets.
         hosts: Names of the secrets, by the names of their hosts.
         mode: How the downloads from other hosts are served.
-        port: The port to which programs have connected. That of HTTPS comes first, and ends the
-            connections that the sandbox has.
+        port: The port to which programs have connected. The message for HTTPS comes first, and ends
+            the existing connections of the sandbox.
     """
 
     sandbox_id: str
@@ -94,7 +94,7 @@ class Note(Struct, frozen=True, array_like=True, tag=8):
 
     Attributes:
         target: The path of the request; empty: there was none.
-        is_refused: Whether the handshake of TLS has failed. Otherwise the program may just not have
+        is_refused: Whether the TLS handshake has failed. Otherwise the program may just not have
             needed the connection.
     """
 
@@ -174,7 +174,10 @@ class Channel:
 async def wait_until_ready(
     end: socket.socket, add: Callable[..., Any], remove: Callable[[socket.socket], Any]
 ) -> None:
-    """Wait until a socket can be read or written, with two methods of the event loop."""
+    """Wait until a socket is ready.
+
+    `add` and `remove` are the event loop's methods for readers or for writers.
+    """
     ready = asyncio.get_running_loop().create_future()
 
     def set_ready() -> None:

@@ -18,11 +18,13 @@ from prism_agent.network.proxy.headers import NOT_RECORDED, Headers, RefusedErro
 from prism_agent.network.proxy.store_link import Head, Link, Lookup
 from prism_contract.downloads import Mode
 
-#: Attempts to get an answer. The download of another sandbox ends when that sandbox does.
+#: Attempts to get a response. A download that another sandbox has started ends when that sandbox
+#: ends.
 _ATTEMPTS: Final = 5
-#: After so many, the proxy waits for a slow download: probably its host is slow.
+#: After this many attempts, the proxy waits for a slow download: probably its host is slow.
 _IMPATIENT_ATTEMPTS: Final = 2
-#: The agent sees this much of a body, or what comes in this time, before it takes an answer.
+#: The agent inspects this much of a body, or as much as arrives in this time, before it accepts a
+#: response.
 _START_BYTES, _START_S = 256 * 1024, 0.2
 _REASONS: Final = {each.value: each.phrase for each in http.HTTPStatus}
 
@@ -47,15 +49,15 @@ class Site(NamedTuple):
 
 
 class _SourceFailedError(Exception):
-    """An answer has not come completely. The program's connection is still good."""
+    """A response has arrived only in part. The program's connection is still usable."""
 
 
 @dataclass(slots=True)
 class _Delivery:
-    """What a program has got of the answer to a request."""
+    """How much of a response the program has received so far."""
 
     request_conditions: sharing.RequestConditions
-    #: The head that it has got; None: none yet.
+    #: The head that the program has received; None: none yet.
     fitted: sharing.FittedResponse | None = None
     sent_bytes: int = 0
     digest: Any = field(default_factory=blake3)
@@ -67,8 +69,8 @@ class DownloadExchange(Exchange):
     def __init__(self, program: HttpStream, site: Site) -> None:
         super().__init__(program, site.host, list, site.connect, site.port)
         self._site = site
-        #: For shared requests only. On the other connection a program chooses what the host reads,
-        #: and could leave an answer behind for the next request.
+        #: A separate connection for shared requests. On the normal connection, a program controls
+        #: what the host reads, and could poison the response to the next request.
         self._shared: HttpStream | None = None
 
     async def run(self) -> None:
@@ -111,7 +113,7 @@ class DownloadExchange(Exchange):
         return bytes(body)
 
     async def _share(self, lookup: Lookup, delivery: _Delivery) -> bool:
-        """Give a program its answer. Return False if its own request must go to the host."""
+        """Give a program its response. Return False if its own request must go to the host."""
         for attempt in range(_ATTEMPTS):
             lookup = replace(lookup, is_patient=attempt >= _IMPATIENT_ATTEMPTS)
             with contextlib.suppress(_SourceFailedError), await self._site.open_link() as store:
@@ -145,7 +147,7 @@ class DownloadExchange(Exchange):
     async def _download_and_store(
         self, store: Link, lookup: Lookup, conditions: Headers, delivery: _Delivery
     ) -> None:
-        """Download an answer as fast as the host sends it. The program reads it like any other."""
+        """Download a response into the store at the host's speed, and serve it from there."""
         head, is_checked, body = await self._download(lookup, conditions)
         start = await self._read_start() if is_checked else b""
         verdict: store_link.Message = store_link.Bypass()
@@ -156,7 +158,7 @@ class DownloadExchange(Exchange):
         elif self._site.mode is Mode.RECORD:
             await self._site.note(lookup.target, "the host does not say how long its answer is")
         if not isinstance(verdict, store_link.Accepted):
-            store.close()  # those who wait for it go on
+            store.close()  # other requests that wait for this download continue
             if conditions and head.status == 304:
                 raise _SourceFailedError
             await self._deliver_own(head, _chain(start, body), lookup, delivery)
@@ -205,8 +207,9 @@ class DownloadExchange(Exchange):
         head, is_checked = sharing.make_head(
             lookup.method, event.status_code, event.headers, server.address
         )
-        # A host that has not read a body would take it for the next request. And one that answers
-        # HEAD with a body would let that be the next answer.
+        # Reuse the connection only after GET. A host that has not read a request body would parse
+        # it as the next request. If a host sends a body after HEAD, we would parse that as the next
+        # response.
         return head, is_checked, self._body(server, may_go_on=lookup.method == b"GET")
 
     async def _read_start(self) -> bytes:
@@ -234,7 +237,7 @@ class DownloadExchange(Exchange):
     async def _deliver_own(
         self, head: Head, body: _Body, lookup: Lookup, delivery: _Delivery
     ) -> None:
-        """Give a program an answer that is not stored."""
+        """Give a program a response that is not stored."""
         fitted = sharing.fit(head, lookup.method, delivery.request_conditions)
 
         async def parts() -> _Body:
@@ -253,10 +256,12 @@ class DownloadExchange(Exchange):
     async def _deliver(
         self, fitted: sharing.FittedResponse, parts: _Body, delivery: _Delivery
     ) -> None:
-        """Send an answer. If the program has the beginning of an earlier one, send only the rest.
+        """Send a response.
+
+        If the program has the beginning from an earlier attempt, send only the rest.
 
         Raises:
-            EOFError: The beginning differs. The program must not get parts of two answers.
+            EOFError: The beginning differs. The program must not get parts of two responses.
         """
         known, again = delivery.fitted, blake3()
         left_bytes = delivery.sent_bytes
@@ -295,7 +300,7 @@ async def _ask(store: Link, message: store_link.Message | None) -> store_link.Me
     """Send a message, if there is one, and return the agent's next one.
 
     Raises:
-        RefusedError: That is the agent's answer.
+        RefusedError: The agent has refused the request.
     """
     try:
         if message is not None:

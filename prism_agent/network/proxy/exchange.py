@@ -19,17 +19,17 @@ from prism_agent.network.proxy.headers import (
     request_headers,
 )
 
-#: Maximum size of all headers of a request or an answer.
+#: Maximum size of all headers of a request or a response.
 _HEADERS_BYTES_MAX: Final = 64 * 1024
 _BLOCK_BYTES: Final = 64 * 1024
 #: Time without any data after which a connection is closed: between two requests, and during one.
 #: Language models can think for minutes before they answer.
 _KEEP_ALIVE_S: Final = 60.0
 _SILENCE_S: Final = 900.0
-#: Time without data after which the program gets the end of what the host has sent. A secret in an
-#: answer can be in two packets, which follow each other faster.
+#: After this time without data, the program gets the bytes that `Redaction` holds back. The packets
+#: of one secret follow each other faster than that.
 _PAUSE_S: Final = 0.05
-#: Time for the end of a request whose answer is already complete.
+#: Time for the end of a request whose response is already complete.
 _LATE_S: Final = 1.0
 #: Errors with which a connection ends if the other side or the network does something unexpected.
 CONNECTION_ERRORS: Final = (OSError, EOFError, h11.ProtocolError)
@@ -41,8 +41,9 @@ class Redaction:
     """Replaces texts by asterisks, also if they are spread over several parts of the stream.
 
     The length does not change. The end of each part is held back, because it may be the beginning
-    of a text. How much that is depends only on the length of the texts. If it depended on their
-    characters, a program could find them one by one: it would let a host return its guesses.
+    of a secret. The amount depends only on the length of the secrets. If it depended on their
+    content, a program could guess them character by character, through a host that echoes its
+    guesses.
 
     Args:
         texts: The texts to hide, none of them empty.
@@ -74,14 +75,14 @@ class Redaction:
         return data
 
     def feed(self, data: bytes) -> bytes:
-        """Return what can be passed on after the next part of the stream."""
+        """Add the next part of the stream, and return the data that is safe to pass on."""
         data = self.hide(self._held + data)
         end = max(0, len(data) - self._held_max)
         self._held = data[end:]
         return data[:end]
 
     def end(self) -> bytes:
-        """Return what is held back: the stream has ended, or pauses."""
+        """Return the data that is held back. Call this when the stream ends or pauses."""
         rest, self._held = self._held, b""
         return rest
 
@@ -122,7 +123,7 @@ class HttpStream:
             return await self._reader.read(_BLOCK_BYTES)
 
     async def write(self, data: bytes) -> None:
-        """Write data, and wait until the other side takes more."""
+        """Write data, and wait while the send buffer is full."""
         self._writer.write(data)
         async with asyncio.timeout(_SILENCE_S):
             await self._writer.drain()
@@ -153,7 +154,7 @@ class HttpStream:
 class Exchange:
     """Serves one connection of a program in a sandbox.
 
-    Each of them has at most one connection to the host, so requests of several programs never mix.
+    Each exchange has at most one connection to the host, so requests of several programs never mix.
 
     Args:
         program: The connection of the program.
@@ -188,7 +189,7 @@ class Exchange:
         except* RefusedError as group:
             await self._refuse(_first(group))
         except* CONNECTION_ERRORS:
-            # The program must not take an incomplete answer for a complete one.
+            # The program must not take an incomplete response for a complete one.
             self._program.abort()
         finally:
             self._program.close()
@@ -196,7 +197,7 @@ class Exchange:
                 self._server.abort()
 
     async def _forward(self) -> bool:
-        """Forward one request and its answer. Return whether another one may follow."""
+        """Forward one request and its response. Return whether another one may follow."""
         request = await self._program.receive(_KEEP_ALIVE_S)
         if not isinstance(request, h11.Request):
             return False
@@ -205,7 +206,7 @@ class Exchange:
         return await self._answer(request)
 
     async def _answer(self, request: h11.Request) -> bool:
-        """Do the same as `_forward` for a request that was checked."""
+        """Forward a checked request and its response. Return whether another one may follow."""
         program = self._program
         headers, hidden = request_headers(request.headers.raw_items(), self._secrets())
         if self._server is None or self._server.has_ended:
@@ -236,7 +237,7 @@ class Exchange:
     async def _send_rest(self, server: HttpStream, is_sent: asyncio.Event) -> None:
         """Send the body of the request, then wait until the program closes its connection.
 
-        The host must then not continue an answer that nobody reads, and that may cost money.
+        The host must then not continue a response that nobody reads, and that may cost money.
         """
         await self._send_body(server)
         is_sent.set()
@@ -249,7 +250,7 @@ class Exchange:
         while True:
             event = await self._program.receive()
             if not isinstance(event, h11.Data | h11.EndOfMessage):
-                return  # the program waits for the answer, or has closed its connection
+                return  # the program waits for the response, or has closed its connection
             try:
                 # Without trailers: they could have the headers that `request_headers` removes.
                 await server.send(event if isinstance(event, h11.Data) else h11.EndOfMessage())
@@ -259,7 +260,7 @@ class Exchange:
                 return
 
     async def _return_answer(self, server: HttpStream, redaction: Redaction) -> bool:
-        """Pass the answer of the host on to the program, without the secrets.
+        """Pass the response of the host on to the program, without the secrets.
 
         Returns:
             Whether the connection now has another protocol, such as WebSocket.
@@ -297,7 +298,7 @@ class Exchange:
                 raise EOFError
 
     async def _next_event(self, server: HttpStream, redaction: Redaction) -> Any:
-        """Return the next event of an answer. If the host pauses, the program gets all data."""
+        """Return the next event of a response. If the host pauses, the program gets all data."""
         if redaction.holds:
             try:
                 return await server.receive(_PAUSE_S)
@@ -333,7 +334,7 @@ class Exchange:
                 task.cancel()
 
     async def _refuse(self, refused: RefusedError) -> None:
-        """Answer a request that does not reach the host, if its answer has not begun."""
+        """Answer a request that does not reach the host, if its response has not begun."""
         if self._program.protocol.our_state not in (h11.IDLE, h11.SEND_RESPONSE):
             self._program.abort()
             return

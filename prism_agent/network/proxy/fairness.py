@@ -1,7 +1,8 @@
-"""Divides the time of the proxy among sandboxes, and not among connections.
+"""Fair scheduling: divides the proxy's CPU time among sandboxes, not among connections.
 
-The event loop lets each busy connection take a step in each round. A sandbox with a hundred of them
-would get a hundred times as much as another one. So its connections take turns.
+The event loop runs each busy connection once in each iteration. A sandbox with a hundred
+connections would get a hundred times the CPU time of a sandbox with one. So the connections of a
+sandbox share a limited number of steps in each iteration.
 """
 
 import asyncio
@@ -9,18 +10,19 @@ import contextlib
 from contextvars import ContextVar
 from typing import Final
 
-#: Steps in one round. With fewer, the rounds themselves would take much of the time.
+#: Steps of one sandbox in one iteration of the event loop. With fewer, the loop's own overhead
+#: would dominate.
 _STEPS_MAX: Final = 8
 
 _turns: Final = ContextVar[asyncio.Semaphore | None]("turns", default=None)
 
 
 def share_turns() -> None:
-    """Let the current task take turns with all tasks that it starts."""
+    """Make the current task and all tasks that it starts share one budget of steps."""
     _turns.set(asyncio.Semaphore(_STEPS_MAX))
 
 
 async def wait_for_turn() -> None:
-    """Let other connections go on. Call it before each step that a sandbox can repeat at will."""
+    """Yield to other connections. Call this before each step that a sandbox can repeat freely."""
     async with _turns.get() or contextlib.nullcontext():
         await asyncio.sleep(0)

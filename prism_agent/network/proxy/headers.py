@@ -23,7 +23,7 @@ _CREDENTIALS: Final = frozenset(
         b"x-goog-api-key",
     }
 )
-#: Headers that are for one connection. The proxy has two, and speaks HTTP/1.1 on both.
+#: Hop-by-hop headers. The proxy has two connections, and speaks HTTP/1.1 on both.
 OF_CONNECTION: Final = frozenset(
     {
         b"connection",
@@ -37,16 +37,16 @@ OF_CONNECTION: Final = frozenset(
         b"upgrade",
     }
 )
-#: Also removed from requests: the proxy must be able to read the answer, so that it can hide
+#: Also removed from requests: the proxy must be able to read the response, so that it can hide
 #: secrets.
 _COMPRESSION: Final = frozenset({b"accept-encoding", b"sec-websocket-extensions"})
-#: Also removed from answers: it names servers that do not get the secret.
+#: Also removed from responses: it names servers that do not get the secret.
 _ALTERNATIVES: Final = frozenset({b"alt-svc"})
 _BASIC: Final = b"basic "
 #: Maximum size of a header with secrets. Common servers refuse smaller ones.
 _VALUE_BYTES_MAX: Final = 64 * 1024
-#: The status for what is not in a recording. Programs repeat requests after a 5xx, and some take a
-#: 404 for the true answer.
+#: The status for a request that is not in the recording. Programs retry after a 5xx, and some would
+#: take a 404 for the host's real response.
 NOT_RECORDED: Final = 424
 HTTP_PORT, HTTPS_PORT = 80, 443
 
@@ -65,7 +65,7 @@ class HeaderSecret:
     """A secret for the headers of requests.
 
     Attributes:
-        placeholder: What programs have instead of the value.
+        placeholder: The text that programs see instead of the value.
         header: Header to set, such as "Authorization: Bearer {}"; empty: replace the placeholder.
     """
 
@@ -87,7 +87,7 @@ def check_request(
         port: Its port.
 
     Raises:
-        RefusedError: It could reach another host, or return its own headers.
+        RefusedError: The request could reach another host, or make the host echo its headers.
     """
     if method in (b"CONNECT", b"TRACE"):
         raise RefusedError(405, f"the method {method.decode()} is not allowed through the proxy")
@@ -104,7 +104,7 @@ def check_request(
 def request_headers(
     headers: Headers, secrets: Sequence[HeaderSecret]
 ) -> tuple[Headers, list[bytes]]:
-    """Return the headers to send to the host, and the texts that must not return from there.
+    """Return the headers to send to the host, and the texts to redact from its response.
 
     Raises:
         RefusedError: The headers need too much memory or time with the secrets in them.
@@ -183,10 +183,10 @@ def _replace_all(text: bytes, replaced: dict[bytes, bytes]) -> bytes:
 
 
 def answer_headers(headers: Iterable[tuple[bytes, bytes]], *, has_secrets: bool = True) -> Headers:
-    """Return the headers of an answer for the program.
+    """Return the headers of a response for the program.
 
     Raises:
-        RefusedError: The answer is compressed, so the proxy could not hide secrets in it.
+        RefusedError: The response is compressed, so the proxy could not hide secrets in it.
     """
     kept = [
         (name, value)
@@ -202,7 +202,7 @@ def answer_headers(headers: Iterable[tuple[bytes, bytes]], *, has_secrets: bool 
 
 
 def closes(headers: Collection[tuple[bytes, bytes]], version: bytes) -> bool:
-    """Return whether a host closes its connection after an answer."""
+    """Return whether a host closes its connection after a response."""
     return version < b"1.1" or any(
         name.lower() == b"connection" and b"close" in value.lower() for name, value in headers
     )

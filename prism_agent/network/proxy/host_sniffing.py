@@ -1,4 +1,4 @@
-"""Finds the host in the first bytes of a connection, without taking them from the socket.
+"""Finds the host name (TLS SNI or Host header) by peeking at the first bytes of a connection.
 
 The name only chooses what the proxy does with the connection. TLS and HTTP are then read by their
 libraries, and a request for another host is refused.
@@ -11,7 +11,8 @@ from typing import Final
 
 from prism_agent.network.proxy.control_channel import wait_until_ready
 
-#: A record of TLS with its header. The headers of a request must name the host within as much.
+#: The size of a TLS record with its header. An HTTP request must name its host within as many
+#: bytes.
 _BYTES_MAX: Final = 5 + 16 * 1024
 _HANDSHAKE: Final = b"\x16"
 _SERVER_NAME, _PROTOCOLS = 0, 16
@@ -19,7 +20,7 @@ _NAME: Final = re.compile(rb"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 _NAME_BYTES_MAX: Final = 253
 _LINE_START: Final = re.compile(rb"[A-Z]{0,20}|[A-Z]{1,20} (/[ -~\x80-\xff]*\r?)?")
 _LINE: Final = re.compile(rb"[A-Z]{1,20} /[^ ]* HTTP/1\.[01]\r?")
-#: "*+" never gives spaces back. Otherwise a line full of them would take seconds.
+#: The possessive "*+" prevents backtracking. Otherwise a line full of spaces would take seconds.
 _HOST: Final = re.compile(rb"\nhost:[ \t]*+([^ \t\r\n:]*)(:80)?[ \t]*\r?\n")
 
 
@@ -27,7 +28,7 @@ def host_in_tls(data: bytes) -> str | None:
     """Return the host for which a ClientHello asks, if it allows HTTP/1.1.
 
     Returns:
-        None if more data is needed, and an empty text if it is anything else.
+        None if more data is needed; an empty string if the data is not such a ClientHello.
     """
     if not data.startswith(_HANDSHAKE):
         return ""
@@ -49,7 +50,10 @@ def host_in_tls(data: bytes) -> str | None:
 
 
 def host_in_http(data: bytes) -> str | None:
-    """Do the same as `host_in_tls` for a request of HTTP/1."""
+    """Return the Host header of an HTTP/1 request.
+
+    None and "" mean the same as in `host_in_tls`.
+    """
     line, has_ended, _ = data.partition(b"\n")
     if not (_LINE if has_ended else _LINE_START).fullmatch(line):
         return ""
@@ -60,7 +64,7 @@ def host_in_http(data: bytes) -> str | None:
 
 
 def _take(data: bytes, length_bytes: int) -> tuple[bytes, bytes]:
-    """Return a field that begins with its length, and the data after it."""
+    """Split off a length-prefixed field. Return the field and the data after it."""
     end = length_bytes + int.from_bytes(data[:length_bytes])
     return data[length_bytes:end], data[end:]
 

@@ -42,7 +42,8 @@ _RESTART_S: Final = 1.0
 _IDLE_S: Final = 60.0
 #: An estimate of the agent's memory for a request of a proxy, with the buffers of its link.
 _REQUEST_BYTES: Final = 1 * MIB
-#: Each request needs an open file. All together get this part of those that the agent may have.
+#: Each request needs a file descriptor. All requests together may use this fraction of the agent's
+#: limit.
 _FILES_PART: Final = 0.25
 #: Environment variables that the proxy gets. Others could contain secrets of the node.
 _VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR")
@@ -62,7 +63,7 @@ class Downloads(Protocol):
         """Serve a `Link` on a socket, and close it."""
 
     def note(self, note: Note) -> None:
-        """Log what the proxy has noticed."""
+        """Log a note of the proxy: a request was not recorded, or a program rejected TLS."""
 
 
 @dataclass(slots=True)
@@ -132,7 +133,7 @@ class SecretProxy:
             proxy.put_secret(name)
 
     def _has_room(self, own: int) -> bool:
-        """Return whether a proxy with so many requests in progress may have another one."""
+        """Return whether a proxy with `own` requests in progress may start another one."""
         total = int(_FILES_PART * resource.getrlimit(resource.RLIMIT_NOFILE)[0])
         used = sum(len(each.requests) for each in self._by_project.values())
         return own < project_limit(total, used - own)
@@ -163,9 +164,9 @@ class _ProjectProxy:
         self._store = store
         self._has_room = has_room
         self._served: dict[str, ProxiedSandbox] = {}
-        #: What the agent is doing for the process.
+        #: The tasks in which the agent serves requests of the process.
         self.requests: set[asyncio.Task[None]] = set()
-        #: What the process must learn next.
+        #: Changes that were not sent to the process yet.
         self._new_secrets: set[str] = set()
         self._new_limits: set[str] = set()
         self._new_sandboxes: set[str] = set()
@@ -212,7 +213,7 @@ class _ProjectProxy:
             except* (EOFError, ConnectionError):
                 logger.error("a proxy has ended", extra={"project": self._project})
             except* Exception:
-                # The process reads what hostile code sends. Whatever it does, the agent goes on.
+                # The process parses hostile input. No failure of it may end the agent.
                 logger.exception("the connection with a proxy has failed")
             raise_if_cancelled()
             if not is_idle:
@@ -241,7 +242,7 @@ class _ProjectProxy:
         return len(self.requests) * _REQUEST_BYTES
 
     async def _talk(self, channel: Channel) -> None:
-        """Tell a new process about the sandboxes, and serve its requests."""
+        """Send the state of all sandboxes to a new process, and serve its requests."""
         for sandbox_id, served in self._served.items():
             self.add(sandbox_id, served)
         async with asyncio.TaskGroup() as tasks:

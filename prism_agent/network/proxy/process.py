@@ -1,10 +1,10 @@
 """The process that adds secrets to requests, and serves downloads.
 
-It is `python -m prism_agent.network.proxy.process`, and serves the sandboxes of one project.
-It ends the TLS connections of programs in sandboxes, and reads what they send. So it runs as the
-user "nobody", in a network namespace without devices. The agent gives it listening sockets in the
-networks of sandboxes, and connections from there to the hosts. So the rules of each
-sandbox's network hold for its requests too.
+It is `python -m prism_agent.network.proxy.process`, and serves the sandboxes of one project. It
+terminates the TLS connections of programs in sandboxes, and parses their requests. So it runs as
+the user "nobody", in a network namespace without devices. The agent gives it listening sockets in
+the networks of sandboxes, and connections from there to the hosts. So the firewall rules of each
+sandbox also apply to the proxy's requests.
 """
 
 import asyncio
@@ -56,17 +56,17 @@ from prism_daemon_base.process import forbid_core_files, give_up_rights, raise_o
 
 logger = logging.getLogger(__name__)
 
-#: Open connections of one sandbox. Further ones wait.
+#: Maximum open connections of one sandbox. Further connections wait.
 _CONNECTIONS_MAX: Final = 64
-#: The same for each port, if the proxy serves its downloads. uv opens 50 for each host.
+#: The maximum for each port if the proxy serves the sandbox's downloads. uv opens 50 for each host.
 _DOWNLOADS_MAX: Final = 128
-#: A sandbox needs this much of a memory limit for each connection to a port. So the quota of a
-#: project also bounds what its connections take here, in the agent and in the kernel.
+#: A sandbox may open one connection to a port for each such amount of its memory limit. So a
+#: project's quota also bounds the memory of its connections in the proxy, the agent and the kernel.
 _MEMORY_OF_CONNECTION_BYTES: Final = 4 * MIB
 #: Open files for one connection: itself, two connections to its host, and two links to the agent.
 _FILES_OF_CONNECTION: Final = 5
-#: Each port gets this many. It gets no more if connections can need half of the files that the
-#: proxy may open.
+#: Guaranteed connections for each port. This is also the limit once all connections together could
+#: need half of the proxy's file descriptors.
 _CONNECTIONS_ASSURED: Final = 8
 #: Hosts of one sandbox whose certificates are kept.
 _HOSTS_MAX: Final = 32
@@ -127,10 +127,10 @@ def client_context() -> ssl.SSLContext:
 
 
 class _Listener(NamedTuple):
-    """A port of a sandbox.
+    """A listening port of the proxy in one sandbox.
 
     Attributes:
-        contexts: For the hosts that the agent has admitted: their TLS settings; None: it is HTTP.
+        contexts: The TLS settings for each host that the agent has admitted; None for plain HTTP.
     """
 
     sandbox: Serve
@@ -151,7 +151,7 @@ class Proxy:
         self._context = context
         self._secrets: dict[str, HeaderSecret] = {}
         self._listeners: dict[str, list[asyncio.Task[None]]] = {}
-        #: By the sandbox: the connections to a port that its memory limit allows.
+        #: By sandbox: how many connections to a port its memory limit allows.
         self._allowed: dict[str, int] = {}
         #: Requests that the agent has not answered yet.
         self._awaited: dict[int, asyncio.Future[tuple[Connected, socket.socket | None]]] = {}
@@ -283,7 +283,7 @@ class Proxy:
                     exchange = self._make_exchange(sandbox, stream, host)
                     await exchange.run()
                     is_used = exchange.is_used
-                    # It needs memory, and counts, until the program has read the end.
+                    # The connection uses memory, so it counts until the program has read all data.
                     await writer.wait_closed()
             finally:
                 writer.transport.abort()
@@ -401,7 +401,7 @@ async def _accept(
     program: socket.socket, context: ssl.SSLContext | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     loop = asyncio.get_running_loop()
-    # The head and the body of an answer are two writes.
+    # The head and the body of a response are two writes.
     program.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     reader = asyncio.StreamReader(limit=_BUFFER_BYTES)
     protocol = asyncio.StreamReaderProtocol(reader)

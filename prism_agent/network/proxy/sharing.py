@@ -1,7 +1,7 @@
-"""Decides which requests can share an answer, and fits a shared answer to a request. Pure.
+"""Decides which requests can share a response, and adapts that response to each request. Pure.
 
-A host gets nothing of a shared request but what its key consists of. So no sandbox can influence
-the answer that another request gets (docs/adr/0154).
+For a shared request, the host receives only the parts that are in the cache key. So no sandbox can
+poison the response that another sandbox gets (docs/adr/0154).
 """
 
 import re
@@ -34,15 +34,15 @@ _READING: Final = re.compile(rb"[^?]*(/git-upload-pack|/-/npm/v1/security/[a-z/]
 _GIT: Final = re.compile(rb"[^?]*(/git-upload-pack|/info/refs\?service=git-upload-pack)")
 _RANGE: Final = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
 _MAX_AGE: Final = re.compile(r"max-age=([0-9]{1,9})")
-#: A program cannot ask for an answer that is younger than this. pip and apt ask for age 0 with each
-#: index, and a thousand sandboxes must not cause a thousand requests.
+#: A program cannot ask for a response that is younger than this. pip and apt ask for age 0 with
+#: each index, and a thousand sandboxes must not cause a thousand requests.
 _AGE_S_MIN: Final = 30
-#: Headers of an answer that are not passed on.
+#: Headers of a response that are not passed on.
 _UNSHARED: Final = OF_CONNECTION | {b"alt-svc", b"transfer-encoding"}
 
 
 class RequestConditions(NamedTuple):
-    """The headers of a request with which a program asks for a part of an answer, or for none."""
+    """The range and conditional headers of a request."""
 
     range: str
     if_range: str
@@ -51,7 +51,10 @@ class RequestConditions(NamedTuple):
 
 
 class FittedResponse(NamedTuple):
-    """What a program gets of an answer: the body from `start` to `end`; -1: to its end."""
+    """A shared response, adapted to one request.
+
+    The program gets the body from `start` to `end`; an `end` of -1 means the end of the body.
+    """
 
     status: int
     headers: Headers
@@ -60,7 +63,7 @@ class FittedResponse(NamedTuple):
 
 
 def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool) -> str:
-    """Return why a request cannot share an answer; empty if it can.
+    """Return why a request cannot share a response; empty if it can.
 
     Args:
         method: Its method.
@@ -82,7 +85,7 @@ def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool
 def make_lookup(
     method: bytes, target: bytes, headers: Headers, body: bytes
 ) -> tuple[Lookup, RequestConditions]:
-    """Return what the store is asked for a request that `why_private` has passed."""
+    """Return the store lookup and the conditions of a request that `why_private` has allowed."""
     keyed = {b"accept": b"*/*"} | {name: value for name, value in headers if name in _KEYED}
     values = {name.decode(): value.decode("latin-1") for name, value in headers}
     conditions = RequestConditions(
@@ -96,11 +99,11 @@ def make_lookup(
 
 
 def headers_for_host(lookup: Lookup, host: str) -> Headers:
-    """Return the headers with which the proxy downloads a shared answer."""
+    """Return the headers with which the proxy downloads a shared response."""
     # Some servers speak the protocol of git only with programs of this name.
     agent = b"git/2 (prism)" if _GIT.fullmatch(lookup.target) else b"prism"
     length = [(b"content-length", b"%d" % len(lookup.body))] if lookup.method == b"POST" else []
-    # Without compression, the agent can look for secrets in the answer.
+    # Without compression, the agent can look for secrets in the response.
     own = [(b"user-agent", agent), (b"accept-encoding", b"identity")]
     return [(b"host", host.encode()), *lookup.headers, *own, *length]
 
@@ -108,7 +111,7 @@ def headers_for_host(lookup: Lookup, host: str) -> Headers:
 def make_head(
     method: bytes, status: int, headers: Iterable[tuple[bytes, bytes]], address: str
 ) -> tuple[Head, bool]:
-    """Return the head of a host's answer, and whether the proxy would notice if it is cut off."""
+    """Return the head of a host's response, and whether a truncated body would be detected."""
     values = dict(headers := list(headers))
     is_chunked = b"transfer-encoding" in values
     size = -1 if is_chunked else int(values.get(b"content-length", -1))
@@ -122,7 +125,7 @@ def make_head(
 
 
 def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedResponse:
-    """Return what a program gets of an answer."""
+    """Apply the range and conditional headers of a request to a shared response."""
     headers = [(name.encode(), value.encode("latin-1")) for name, value in head.headers]
     tag, modified = head.get("etag"), head.get("last-modified")
     if head.status == 200 and method != b"POST":

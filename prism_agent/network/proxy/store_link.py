@@ -1,4 +1,4 @@
-"""The messages with which the proxy gets one answer from the agent's store, or puts one there.
+"""The protocol with which the proxy reads one response from the agent's store, or adds one.
 
     proxy                agent
     Lookup        ─►
@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from prism_agent.network.proxy.headers import Headers
 
-#: The body of a request that is recorded, at most. It is in memory.
+#: Maximum size of the body of a recorded request. The body is held in memory.
 REQUEST_BYTES_MAX: Final = 1024 * 1024
 _MESSAGE_BYTES_MAX: Final = 2 * REQUEST_BYTES_MAX
 _BUFFER_BYTES: Final = 256 * 1024
@@ -28,12 +28,13 @@ _SIZE: Final = struct.Struct("<I")
 
 
 class Head(Struct, frozen=True, tag=1):
-    """An answer without its body. The field names are part of the format of recordings.
+    """A response without its body. The field names are part of the format of recordings.
 
     Attributes:
-        headers: Their names are in lower case. They include none for one connection.
-        size: Of the body; -1: not known yet.
-        address: Where it has come from. In the store only addresses that need a rule of their own.
+        headers: The headers, with names in lower case, and without hop-by-hop headers.
+        size: The size of the body; -1: not known yet.
+        address: The IP address of the host. The store keeps it only if it needs its own address
+            rule.
     """
 
     status: int
@@ -47,13 +48,13 @@ class Head(Struct, frozen=True, tag=1):
 
 
 class Lookup(Struct, frozen=True, tag=2):
-    """Asks for the answer to a request. The host would get exactly these headers.
+    """Asks for the response to a request. The host would get exactly these headers.
 
     Attributes:
-        age_s_max: How old the program lets an answer be; None: as old as its host does.
+        age_s_max: The maximum age that the program accepts; None: as the host's headers allow.
         is_partial: Whether the program wants only a range.
         is_patient: Whether to wait for another sandbox's download, however slow it is.
-        ticket: Take this answer, which the proxy is sending on another link.
+        ticket: Read the response with this ticket, which the proxy is uploading on another link.
     """
 
     method: bytes
@@ -67,13 +68,13 @@ class Lookup(Struct, frozen=True, tag=2):
 
 
 class Found(Struct, frozen=True, tag=3):
-    """The store has the answer, or is getting it."""
+    """The store has the response, or is getting it."""
 
     head: Head
 
 
 class Bypass(Struct, frozen=True, tag=4):
-    """The program gets the answer of the host, and the store does not."""
+    """The request bypasses the store: the program gets the host's response directly."""
 
 
 class Refuse(Struct, frozen=True, tag=5):
@@ -84,19 +85,19 @@ class Refuse(Struct, frozen=True, tag=5):
 
 
 class Download(Struct, frozen=True, tag=6):
-    """The proxy is to download the answer, with these further headers."""
+    """Cache miss: the proxy must download the response, with these conditional headers."""
 
     conditions: Headers
 
 
 class Accepted(Struct, frozen=True, tag=7):
-    """The store takes the answer."""
+    """The store accepts the response."""
 
     ticket: str
 
 
 class Read(Struct, frozen=True, tag=8):
-    """Asks for a part of the body. An `end` of -1 is that of the body."""
+    """Asks for a part of the body. An `end` of -1 means the end of the body."""
 
     start: int
     end: int
@@ -122,7 +123,7 @@ class Link:
 
     @classmethod
     async def open(cls, end: socket.socket) -> Self:
-        """Return the link on a Unix socket, which then belongs to it."""
+        """Return a link that takes ownership of a Unix socket."""
         return cls(*await asyncio.open_unix_connection(sock=end, limit=_BUFFER_BYTES))
 
     def __enter__(self) -> Self:

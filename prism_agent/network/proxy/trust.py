@@ -13,7 +13,7 @@ from prism_agent.secret_store import download_mode
 from prism_contract.downloads import Mode
 
 TRUST_DIRECTORY: Final = "/run/prism"
-#: File in the sandbox with the authorities that its programs trust: public ones, and its own.
+#: The CA bundle in the sandbox: the public authorities, and the sandbox's own authority.
 CERTIFICATES: Final = f"{TRUST_DIRECTORY}/ca-certificates.crt"
 #: The same authorities for Java, which cannot read that file.
 _JAVA_STORE: Final = f"{TRUST_DIRECTORY}/ca-certificates.jks"
@@ -42,7 +42,7 @@ _VARIABLES: Final = dict.fromkeys(
 _OPTIONS: Final = dict.fromkeys(
     ("MAVEN_OPTS", "MAVEN_DEBUG_OPTS", "GRADLE_OPTS"), f"-Djavax.net.ssl.trustStore={_JAVA_STORE}"
 )
-#: An image chooses its certificates. Systems have about 150.
+#: Limit for the certificates of an image, which is untrusted. Real systems have about 150.
 _JAVA_CERTIFICATES_MAX: Final = 1000
 
 #: The indexes of a recording get old on purpose. Not APT::Key::GPGVCommand: with that setting, the

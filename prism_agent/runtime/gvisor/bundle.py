@@ -9,15 +9,15 @@ from prism_agent.runtime.id_ranges import ids_of_sandbox
 from prism_agent.runtime.layout import SHARED, SUPERVISOR_INSIDE
 
 #: Where the launcher mounts the root file system and the files that runsc needs
-#: (supervisor/src/launcher/create.h).
+#: (guest/supervisor/src/launcher/create.h).
 STAGE: Final = "/tmp"  # noqa: S108
-#: The capabilities that Docker gives to a container, as in supervisor/src/launcher/create.c.
+#: The capabilities that Docker gives to a container, as in guest/supervisor/src/launcher/create.c.
 CAPABILITIES: Final = (
     "CAP_AUDIT_WRITE", "CAP_CHOWN", "CAP_DAC_OVERRIDE", "CAP_FOWNER", "CAP_FSETID", "CAP_KILL",
     "CAP_MKNOD", "CAP_NET_BIND_SERVICE", "CAP_NET_RAW", "CAP_SETFCAP", "CAP_SETGID", "CAP_SETPCAP",
     "CAP_SETUID", "CAP_SYS_CHROOT",
 )  # fmt: skip
-#: Only the supervisor has it, and gives it up after it has hidden these mounts.
+#: Only the supervisor has this capability, and drops it after it has hidden its own mounts.
 _MOUNT: Final = "CAP_SYS_ADMIN"
 _NAMESPACES: Final = ("pid", "mount", "ipc", "uts", "user")
 _OOM_SCORE: Final = 500
@@ -33,7 +33,8 @@ class BundleSettings:
         shared_memory_bytes: Size of /dev/shm.
         arguments: Command line of the supervisor.
         mounted: The paths of volumes and other mounts, each before those inside it.
-        read_only: Those of them that are read-only. `supervisor/src/gvisor.c` reads both.
+        read_only: The mounted paths that are read-only. `guest/supervisor/src/gvisor.c` reads both
+            lists.
         images: The paths of mounted images. The directories above them cannot be renamed.
     """
 

@@ -12,7 +12,7 @@ class GvisorGuest(ProcessGuest):
     """A sandbox whose first process is gVisor's kernel.
 
     Args:
-        place: Where it is on the node.
+        place: The user id, disk and cgroup of the sandbox.
         shared: The directory that its supervisor shares with the agent.
         kernel: The process of its kernel.
         file_server: gVisor's file server.
@@ -37,7 +37,7 @@ class GvisorGuest(ProcessGuest):
         return self._process.has_ended()
 
     def connect(self, link: SupervisorLink) -> PortForward:
-        """Return a forward. No socket of the node reaches the loopback of gVisor's own stack."""
+        """Return a forward. Without a network, only the supervisor can reach gVisor's loopback."""
         if self._has_network:
             return super().connect(link)
         return SupervisedForward(self._shared, link.next_forward_number(), link.start_forward)

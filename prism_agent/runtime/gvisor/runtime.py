@@ -5,7 +5,7 @@ in the sandbox. On the host, the kernel is an unprivileged process: it is the ro
 own range of user ids, and has an empty root directory and a seccomp filter.
 
 The root file system is the same as with the other runtimes: the launcher mounts it on the host
-(`supervisor/src/launcher/create.h`), and gVisor's file server passes it on.
+(`guest/supervisor/src/launcher/create.h`), and gVisor's file server passes it on.
 
 The agent uses only the command `runsc run`. It connects directly to the supervisor in the sandbox,
 and kills and freezes the sandbox with its cgroup. runsc keeps its state in the sandbox's directory.
@@ -148,7 +148,8 @@ class GvisorRuntime(CgroupRuntime):
     )
 
     def __init__(self, data: DataDirectory, journal: Journal, cgroups: Cgroups | None) -> None:
-        # The other runtime claims its ranges for the data directory, this one for a part of it.
+        # Id ranges are claimed by path: `namespaces` uses the data directory, and this runtime a
+        # subdirectory.
         used = (RuntimeState(record).uid for record in journal.load()[0].values())
         super().__init__(data, journal, cgroups, IdRanges(journal.path, used))
         self._runsc = ""
@@ -389,7 +390,7 @@ class GvisorRuntime(CgroupRuntime):
     def _kill_without_cgroup(self, record: Record) -> None:
         if RuntimeState(record).cgroup and record.boot_id == boot_id():
             # Only the cgroup can kill all processes reliably. After a reboot none of them exists.
-            raise OSError(errno.EOPNOTSUPP, "cannot kill the sandbox: this agent has no cgroups")
+            raise OSError(errno.EOPNOTSUPP, "cannot kill the sandbox: this node has no cgroups")
 
     def _remove_files(self, record: Record) -> None:
         unmount(self._output_directory(record))
@@ -434,7 +435,7 @@ def _network(record: Record) -> str:
 
 
 def _is_there(path: Path) -> bool:
-    """Return whether a file exists. A link of the sandbox's kernel is not followed."""
+    """Return whether a file exists, without following a link that the sandbox may have made."""
     return os.path.lexists(path)
 
 

@@ -1,7 +1,7 @@
 """Files through which execs reach a gVisor sandbox, in a directory shared with its supervisor.
 
 A sandbox with its own kernel cannot receive descriptors of the host.
-`supervisor/src/shared_directory.h` describes the files. The sandbox's kernel can write to the
+`guest/supervisor/src/shared_directory.h` describes the files. The sandbox's kernel can write to the
 directory, and code may have taken that kernel over. So this module opens only files that it has
 just created, and follows no links.
 """
@@ -138,5 +138,5 @@ class SharedChannel:
         return self._files.open_input(number)
 
     def end_input(self, number: int) -> None:
-        """Remove that FIFO."""
+        """Remove the FIFO that is the stdin of an exec."""
         self._files.end_input(number)

@@ -23,7 +23,7 @@ _NEEDS_ROOT: Final = "this needs an agent that runs as root"
 
 
 class RootlessRuntime(NamespaceRuntime):
-    """Creates sandboxes without the rights of the node's root.
+    """Creates sandboxes without root privileges on the node.
 
     Args:
         data: The agent's data directory.
@@ -58,7 +58,7 @@ class RootlessRuntime(NamespaceRuntime):
 
     def _missing_features(self) -> str:
         return (
-            "the agent does not run as root, so the disk space of sandboxes is not limited, and "
+            "prism-agent does not run as root, so the disk space of sandboxes is not limited, and "
             "the image host has read-only system directories"
         )
 

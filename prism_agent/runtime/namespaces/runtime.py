@@ -1,7 +1,7 @@
 """Sandboxes on a node where the agent runs as root.
 
 Each sandbox has a writable root directory on its own disk, and a range of user ids with a root of
-its own; `supervisor/src/launcher/create.h` describes them. All mounts exist only inside the
+its own; `guest/supervisor/src/launcher/create.h` describes them. All mounts exist only inside the
 sandbox, so the host has nothing to clean up when its processes end.
 """
 
@@ -75,8 +75,8 @@ class Start:
     Attributes:
         record: The sandbox's record.
         limits: The sandbox's limits, with defaults.
-        disks: Where its files come from.
-        devices: What it gets with its devices.
+        disks: The sources of the sandbox's files.
+        devices: The device nodes, mounts and variables of the sandbox's devices.
         has_cgroup: Whether the sandbox's cgroup exists already and has these limits.
     """
 
@@ -467,7 +467,7 @@ def _await_launcher(pipe: int) -> None:
 
 
 async def _read_answer(pipe: io.FileIO, timeout_s: float) -> bytes:
-    """Return what the launcher writes, which is one piece; empty if it ends or takes too long."""
+    """Return the launcher's single message; empty if the launcher ends or times out."""
     if (answer := pipe.read(4096)) is not None:
         return answer
     loop, is_readable = asyncio.get_running_loop(), asyncio.Event()

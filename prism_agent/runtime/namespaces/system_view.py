@@ -1,8 +1,9 @@
-"""What programs find in a sandbox's /sys, and in place of the node's files in /proc.
+"""The contents of a sandbox's /sys, and the files that mask the node's files in /proc.
 
 Java, Node.js and others choose the size of their heap and the number of their threads by the
 cgroups in /sys/fs/cgroup. The host's /sys is not visible: it describes devices and other sandboxes.
-So do many files in /proc, which the launcher covers (`supervisor/src/launcher/proc_covers.h`).
+So do many files in /proc, which the launcher covers
+(`guest/supervisor/src/launcher/proc_covers.h`).
 """
 
 import contextlib
@@ -33,7 +34,7 @@ _COPIED: Final = (
 _DIRECTORIES: Final = ("block", "bus", "class/block", "dev/block", "dev/char")
 #: Counters in /proc/vmstat that `vmstat` and psutil look for.
 _EVENTS: Final = ("pgpgin", "pgpgout", "pswpin", "pswpout", "pgfault", "pgmajfault")
-#: Covers for files in /proc, by the last part of their path. Programs fail if these are empty.
+#: Contents that mask files in /proc, by file name. Programs fail if these files are empty.
 _COVERS: Final = {
     "empty-file": "",  # for all others
     "swaps": "Filename\tType\tSize\tUsed\tPriority\n",

@@ -1,1 +1,1 @@
-"""File calls on a sandbox whose files the kernel of the node has mounted."""
+"""File calls that the node runs with system calls on the mounted files of a sandbox."""

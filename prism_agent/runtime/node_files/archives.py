@@ -72,7 +72,7 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
         tree: The files of the sandbox.
         path: The directory.
         name: The name that the archive's top-level entry gets; empty: all entries keep theirs.
-        owners: Whom the files belong to.
+        owners: Decides the owners of the new files.
 
     Raises:
         NotFoundError: The directory does not exist.

@@ -52,7 +52,7 @@ class FileCall:
         self._executor = ThreadPoolExecutor(1, "prism-files")
         self._has_become_user = False
         self._closing: asyncio.Future[None] | None = None
-        #: What `wait_readable` waits for, if it waits: a descriptor, and the future that ends it.
+        #: The descriptor and the future of a `wait_readable` in progress; None: there is none.
         self._awaited: tuple[int, asyncio.Future[None]] | None = None
         self.at_end = contextlib.ExitStack()
 
@@ -128,7 +128,7 @@ class FileCall:
         A function that is running in the thread is not interrupted.
 
         Args:
-            why: What the caller learns; by default that the sandbox ended.
+            why: The error message for the caller; by default, that the sandbox ended.
         """
         if self._closing is None:
             self._why = why or self._why

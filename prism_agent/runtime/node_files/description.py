@@ -61,7 +61,8 @@ def refuse_kernel_files(descriptor: int, top: str, path: str) -> None:
 
     Args:
         descriptor: The file.
-        top: `place_of` the sandbox's root directory. With gVisor, it is not empty.
+        top: The result of `place_of` for the sandbox's root directory. With gVisor, it is not
+            empty.
         path: The path that the error names; empty: none.
     """
     # Some files there are answered by the sandbox's supervisor. While the sandbox is paused, even

@@ -1,6 +1,7 @@
 """Implements `Files` with system calls, in the thread of a `FileCall`.
 
-They are those of the node, unless the thread makes them in a virtual machine (`../vm/guest.py`).
+These are system calls of the node, unless the thread redirects them to a virtual machine
+(`runtime/vm/guest.py`).
 """
 
 import asyncio

@@ -7,7 +7,7 @@ from prism_agent.runtime.id_ranges import ids_of_sandbox
 from prism_contract.errors import InvalidArgumentError
 from prism_formats.archive.unpack import Owners
 
-#: What processes in a sandbox see if a file belongs to nobody in it.
+#: The id that a sandbox sees if the owner of a file is not mapped into it.
 _NOBODY: Final = 65_534
 
 
@@ -50,7 +50,7 @@ class SandboxIds:
         )
 
     def owners(self, user: tuple[int, int], *, keep: bool) -> Owners:
-        """Return whom the files of an archive belong to.
+        """Return the function and settings that choose the owners of an archive's files.
 
         Args:
             user: User and group id of the sandbox's user.

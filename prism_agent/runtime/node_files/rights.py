@@ -1,4 +1,4 @@
-"""Keeps the capabilities of a file call to the files of its sandbox (ADR 14).
+"""Restricts the capabilities of a file call to the files of its sandbox (ADR 14).
 
 The capabilities of root in a sandbox count only for files whose user and group the sandbox has. A
 thread cannot enter the sandbox's user namespace, so those of a file call would count for all files:
@@ -52,11 +52,11 @@ class FileRights:
         refuse_kernel_files(descriptor, self._top, path)
 
     def _is_foreign(self, status: os.stat_result) -> bool:
-        """Return whether this thread has more rights over a file than the sandbox."""
+        """Return whether this thread has more privileges over a file than the sandbox has."""
         return not self._ids.owns(status) and has_capabilities()
 
     def over(self, status: os.stat_result) -> contextlib.AbstractContextManager[None]:
-        """Return a context in which the thread has the sandbox's rights over a file."""
+        """Return a context in which the thread has only the sandbox's privileges over a file."""
         return without_capabilities() if self._is_foreign(status) else contextlib.nullcontext()
 
     def check_read(self, descriptor: int) -> None:

@@ -92,7 +92,7 @@ class SandboxFiles:
         self._open: list[int] = [root]
         #: Directory and name of a temporary file, which `close` deletes.
         self._temporary: tuple[int, str] | None = None
-        #: What `close` calls first.
+        #: Callbacks that `close` runs before it closes the descriptors.
         self._cleanup = contextlib.ExitStack()
 
     def close(self) -> None:
@@ -118,20 +118,20 @@ class SandboxFiles:
         return info
 
     def find_user(self, text: str) -> User:
-        """Return a user of the sandbox, as `runtime.users.find_user` does."""
+        """Return a user of the sandbox, as `user_database.find_user` does."""
         return find_user(self._root, text, "user")
 
     # ── resolving paths ──
 
     def split(self, path: str, field: str) -> list[str]:
-        """Return the components of a path in the sandbox. Arguments and errors: `split_path`."""
+        """Return the components of a path in the sandbox; see `split_path` for details."""
         if path == "~" or path.startswith("~/"):
             path = find_user(self._root, self._home_user, field).home + path[1:]
         begin = "/" if path.startswith("/") else self._find_begin()
         return split_path(path, field, begin)
 
     def absolute(self, path: str, field: str = "path") -> str:
-        """Return the absolute form of a path in the sandbox. Arguments and errors: `split_path`."""
+        """Return the absolute form of a path in the sandbox; see `split_path` for details."""
         return _join(self.split(path, field))
 
     def _find_begin(self) -> str:

@@ -1,4 +1,4 @@
-"""Gives a thread of the agent the rights that a file call needs: those of a user of the sandbox."""
+"""Drops the privileges of a thread to those of a user of the sandbox, for a file call."""
 
 import contextlib
 import os
@@ -45,7 +45,7 @@ def has_capabilities() -> bool:
 
 @contextlib.contextmanager
 def without_capabilities() -> Iterator[None]:
-    """Let the modes of files count for root of a sandbox too. Must not be nested."""
+    """Drop the thread's capabilities in the block, so that file modes apply. Must not be nested."""
     if not has_capabilities():
         yield
         return
@@ -57,7 +57,7 @@ def without_capabilities() -> Iterator[None]:
 
 
 def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False) -> None:
-    """Change this thread to the user of a sandbox, for good.
+    """Permanently change this thread to a user of a sandbox.
 
     An agent that does not run as root already has the right user; then only the umask is set.
 

@@ -17,7 +17,7 @@ from prism_agent.runtime.node_files.tree import MODE_NEW, SandboxFiles
 from prism_contract.limits import MIB
 from prism_formats.archive.system import system
 
-#: Data that is copied before the next look whether the sandbox has ended.
+#: Bytes that are copied between two checks whether the sandbox has ended.
 _COPY_BYTES: Final = 64 * MIB
 
 
@@ -64,7 +64,7 @@ class PendingFile:
                         system.removexattr(file, name)
             elif old is not None:
                 mode = mode or stat.S_IMODE(old[1].st_mode)
-            set_attributes(file, attributes)  # the mode could forbid it
+            set_attributes(file, attributes)  # before the mode is set, which could forbid it
             if mode or not is_copied:
                 system.fchmod(file, mode or MODE_NEW)
             if modified_ns is not None:
@@ -74,7 +74,7 @@ class PendingFile:
             return self._tree.info(self._tree.absolute(self._path), system.fstat(file))
 
     def _find_old(self) -> tuple[int, os.stat_result] | None:
-        """Return a descriptor and the status of what has the name; None if it is free."""
+        """Return a descriptor and the status of the existing file; None if there is none."""
         old = self._tree.find_entry(self._directory, self._name)
         return None if old is None else (old, system.fstat(old))
 

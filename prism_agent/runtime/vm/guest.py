@@ -1,4 +1,4 @@
-"""The guest of the runtime `vm`. The node sees only QEMU and the bridge, and asks for all else."""
+"""The guest of the runtime `vm`. The node sees only the processes of QEMU and the bridge."""
 
 import asyncio
 import contextlib
@@ -50,16 +50,17 @@ _CALL_TIMEOUT_S: Final = 90.0
 SYNC_TIMEOUT_S: Final = 20.0
 #: Time for an ended file call to remove what it has not finished.
 _CLEAN_UP_S: Final = 5.0
-#: Ended calls of a machine that get this time. Each has a thread, which no other limit counts.
+#: Maximum ended calls of a machine that may still clean up. Each has a thread, which no other limit
+#: counts.
 _CLEANING_MAX: Final = limits.FILE_CALLS_MAX
-#: A watch asks the guest for changes for this long, and then looks whether it has been ended.
+#: A watch polls the guest for this long, and then checks whether it has been ended.
 _WATCH_S: Final = 0.5
-#: The threads of file calls need no rights on the node. As this user, they have none.
+#: The threads of file calls need no privileges on the node. As this user, they have none.
 _NOBODY: Final = User(65_534, 65_534)
 
 
 class Status(NamedTuple):
-    """What a guest has last said of itself. It is only shown to the sandbox's owner."""
+    """The last status that a guest has reported. It is untrusted, and only shown to its owner."""
 
     oom_kills: int
     processes: int
@@ -78,7 +79,7 @@ def read_status(directory: Path) -> Status | None:
 
 
 def stored_bytes(disk: Path) -> int:
-    """Return the space that the files take which QEMU can write: a disk, and its map."""
+    """Return the disk space of the files that QEMU can write: a disk and its block map."""
     files = (disk, map_of(disk)) if map_of(disk).exists() else (disk,)
     return sum(map(disk_data_bytes, files))
 
@@ -96,7 +97,7 @@ def open_stream(directory: Path) -> socket.socket:
 
     Raises:
         SandboxGoneError: The machine has ended.
-        QueueFullError: The bridge has not accepted the earlier ones yet.
+        QueueFullError: The bridge's backlog of new streams is full.
     """
     with contextlib.ExitStack() as undo:
         stream = undo.enter_context(socket.socket(socket.AF_UNIX))
@@ -117,16 +118,16 @@ def open_stream(directory: Path) -> socket.socket:
 
 
 def _interrupt(stream: socket.socket) -> None:
-    """End a stream, and the wait of a thread for it."""
+    """Shut a stream down, which also wakes a thread that is blocked on it."""
     with contextlib.suppress(OSError):
         stream.shutdown(socket.SHUT_RDWR)
 
 
 def sync_guest(directory: Path) -> None:
-    """Let the guest in a sandbox's directory write its data. Blocking. Raises OSError."""
+    """Let the guest in a sandbox's directory sync its file systems. Blocking. Raises OSError."""
     try:
         with open_stream(directory) as stream, contextlib.ExitStack() as stack:
-            # One limit for all: a hostile guest can send each byte just in time.
+            # One timeout for the whole exchange: a hostile guest can send each byte just in time.
             timer = threading.Timer(SYNC_TIMEOUT_S, _interrupt, (stream,))
             timer.start()
             stack.callback(timer.join)
@@ -144,10 +145,10 @@ class VmGuest(ProcessGuest):
     """A sandbox whose first process on the node is the bridge to its machine.
 
     Args:
-        place: Where it is on the node.
+        place: The user id, disk and cgroup of the sandbox.
         runtime_state: The runtime's part of its record.
         bridge: The bridge. The guest closes it.
-        memory: Saves it.
+        memory: Saves the machine with its memory.
     """
 
     def __init__(
@@ -168,7 +169,7 @@ class VmGuest(ProcessGuest):
 
     @property
     def memory(self) -> GuestMemory | None:
-        """Saves it with its programs."""
+        """The object that saves the machine with its memory."""
         return self._memory
 
     def files_bytes(self) -> int:
@@ -215,7 +216,7 @@ class VmGuest(ProcessGuest):
         return super().oom_kills() + (status.oom_kills if status else 0)
 
     async def freeze(self) -> None:
-        """Let the guest write its data, then freeze QEMU. It may be killed before it runs again."""
+        """Let the guest sync its disk, then freeze QEMU. A paused machine may be killed later."""
         if not self._runtime_state.is_frozen:
             # A guest that does not answer must not prevent its pause.
             with contextlib.suppress(OSError):
@@ -231,20 +232,23 @@ class VmGuest(ProcessGuest):
     def read_own_disk(
         self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
     ) -> Generator[bytes, None, None]:
-        """Yield what `parts` reads of its disk, while its kernel keeps that frozen."""
+        """Yield the data that `parts` reads from the guest's disk, while that disk is frozen."""
         size_bytes = self.files_bytes()
         if map_of(self._place.disk).exists():  # any block can have data of its snapshot
             size_bytes = self._place.disk.stat().st_size
         return read_own_disk(open_stream(self._directory), parts, is_stopped, size_bytes)
 
     def share_disk(self, target: Path) -> bool:
-        """Return False: only a frozen QEMU leaves the header alone."""
+        """Return False: a running QEMU could change the disk's header during the copy."""
         del target
         return False
 
     @contextlib.contextmanager
     def freeze_disk(self) -> Iterator[None]:
-        """Freeze QEMU after the guest has written its data. The journal makes a copy consistent."""
+        """Let the guest sync its disk, then freeze QEMU.
+
+        The ext4 journal makes a copy consistent.
+        """
         cgroups, name = self._place.cgroups, self._place.cgroup
         with contextlib.ExitStack() as stack:
             if cgroups is not None and not self._runtime_state.is_frozen:
@@ -262,7 +266,7 @@ class _StreamForward(FramedForward):
 
     async def _reach_supervisor(self, port: int) -> socket.socket:
         stream = open_stream(self._directory)
-        with contextlib.suppress(OSError):  # the answer, or its lack, says why
+        with contextlib.suppress(OSError):  # the status that the caller reads next says why
             stream.send(port.to_bytes(4, "little"))
         return stream
 

@@ -1,4 +1,4 @@
-"""The kernel of virtual machines, and the archive with the first files that it gets."""
+"""The kernel of virtual machines, and its initramfs."""
 
 import gzip
 import hashlib
@@ -42,7 +42,7 @@ class Module:
 
 @dataclass(frozen=True, slots=True)
 class Kernel:
-    """A kernel. It is a copy, so an upgrade of its package does not disturb the agent.
+    """A guest kernel. Its file is a copy, so an upgrade of its package does not affect the agent.
 
     Attributes:
         version: Such as 6.1.0-30-cloud-amd64.

@@ -1,4 +1,4 @@
-"""Puts together what the start of a machine needs, on the node and in the guest."""
+"""Builds the settings for the start of a machine: for its jail on the node, and for its guest."""
 
 import hashlib
 import os
@@ -31,7 +31,7 @@ from prism_contract.names import SECRETS_DIRECTORY
 _IMAGE, _VOLUMES = "image", "volumes"
 #: New streams that can wait for the bridge.
 _BACKLOG: Final = 1024
-#: A machine that goes on has its kernel in its memory. QEMU only wants to see the beginning of one.
+#: A resumed machine has its kernel in its memory. QEMU only checks the beginning of the file.
 _KERNEL_START_BYTES: Final = 64 * 1024
 #: Saved memory is mapped in a limited number of parts, each a multiple of this size: a process can
 #: have only 65,530 mappings.
@@ -39,12 +39,12 @@ _PART_BYTES, _PARTS_MAX = 2 * MIB, 16_384
 
 
 class SavedMemory(NamedTuple):
-    """The memory with which a machine goes on.
+    """The saved memory from which a machine resumes.
 
     Attributes:
-        open: Returns a read-only descriptor of the file or the device that has it.
-        offset: Where it begins there.
-        blocks: The positions at which it has data, in their order.
+        open: Returns a read-only descriptor of the file or device with the memory.
+        offset: The offset of the memory in that file.
+        blocks: The positions of the blocks that have data, in order.
     """
 
     open: Callable[[], int]
@@ -60,13 +60,13 @@ class Launch:
         descriptors: The launcher's descriptors.
 
     Attributes:
-        inside: Settings for the guest (`supervisor/src/vm/boot.h`).
+        inside: Settings for the guest (`guest/supervisor/src/vm/boot.h`).
     """
 
     def __init__(self, hardware: qemu.Hardware, descriptors: LaunchDescriptors) -> None:
         self._hardware = hardware
         self._descriptors = descriptors
-        #: Settings for the jail (`supervisor/src/launcher/jail.h`).
+        #: Settings for the jail (`guest/supervisor/src/launcher/jail.h`).
         self._outside: list[str] = []
         self.inside: list[str] = []
         self._drivers = ["virtio_pci", "virtio_console", "virtio_blk", "virtio_balloon"]
@@ -78,7 +78,7 @@ class Launch:
         self._files = Initramfs()
         #: For QEMU's environment.
         self._variables: list[str] = []
-        #: The files with secrets, as settings for a guest that goes on.
+        #: The secret files, encoded as settings for a resumed guest.
         self._secrets = b""
         for name in ("mounts", "shares", "tmp", "secrets", "base"):
             self._files.add_directory(name)
@@ -161,7 +161,7 @@ class Launch:
 
     @property
     def can_be_saved(self) -> bool:
-        """Whether QEMU has all the state of the machine. A file server has a part of it."""
+        """Whether QEMU has the whole state of the machine. It does not if a file server is used."""
         return not self._shared
 
     def digest_mounts(self, image: Image, mounted: Iterable[Image]) -> str:
@@ -171,7 +171,7 @@ class Launch:
         return hashlib.sha256(described.encode()).hexdigest()[:32]
 
     def add_saving(self, library: Path, directory: Path, saved: SavedMemory | None) -> None:
-        """Let the machine be saved. With `saved`, it goes on with that memory."""
+        """Add the sockets and the library for saves. With `saved`, the machine resumes from it."""
         hardware, add = self._hardware, self._descriptors.add
         hardware.monitor = add(listen(directory / MONITOR_SOCKET, socket.SOCK_STREAM))
         hardware.is_resumed = saved is not None
@@ -186,14 +186,14 @@ class Launch:
         self._variables.append(f"PRISM_MEMORY={size_bytes},{copies},{file},{offset},{parts}")
 
     def resume_settings(self) -> bytes:
-        """Return the settings for a guest that goes on (`supervisor/src/vm/resuming.h`)."""
+        """Return the settings for a resumed guest (`guest/supervisor/src/vm/resuming.h`)."""
         keys = ("sandbox=", "hostname=", "resolv=", "processes=", "address=", "member=")
         settings = [each for each in self.inside if each.startswith(keys)]
         settings.append(f"network6={qemu.NETWORK6}")
         return b"".join(os.fsencode(each) + b"\0" for each in settings) + self._secrets
 
     def finish(self, kernel: Kernel, supervisor: bytes, directory: Path, tag: str) -> list[str]:
-        """Create the sockets and the guest's first files, and return the settings for the jail.
+        """Create the sockets and the initramfs, and return the settings for the jail.
 
         Args:
             kernel: The kernel.
@@ -234,7 +234,8 @@ class Launch:
             self._files.add_file(f"{name}.ko", content)
         settings = [f"module=/{name}.ko" for name in modules]
         settings.append(f"modules={qemu.disk_device(1)}")
-        # Mount points of `supervisor/src/vm/linux.c`. In most images, /lib is a link to /usr/lib.
+        # Mount points of `guest/supervisor/src/vm/linux.c`. In most images, /lib is a link to
+        # /usr/lib.
         for path in (
             *("var", "var/lib", "var/lib/containerd", "var/lib/containers", "var/lib/docker"),
             *("lib", "lib/modules", f"lib/modules/{kernel.version}"),
@@ -247,7 +248,7 @@ class Launch:
         return self._files.finish()
 
     def _add_server(self, kind: str, path: Path) -> None:
-        """Add a file server, and connect QEMU to it. `path` is a socket for a moment."""
+        """Add a file server, and connect QEMU to it through a temporary socket at `path`."""
         listener = self._descriptors.add(listen(path, socket.SOCK_STREAM))
         name = os.open(path, os.O_PATH | os.O_CLOEXEC)
         try:

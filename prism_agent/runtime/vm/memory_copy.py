@@ -28,7 +28,7 @@ _ADDRESSES_END: Final = 1 << 56
 
 
 class MemoryCopy:
-    """The memory of a machine as it is now. It costs only the pages that change afterwards.
+    """A copy-on-write copy of a machine's memory. It costs only the pages that change afterwards.
 
     The copy ends with `close`, or with this process. All methods block, and raise OSError.
 
@@ -44,7 +44,7 @@ class MemoryCopy:
             self._connection = stack.enter_context(
                 connect(directory / COPIES_SOCKET, socket.SOCK_SEQPACKET, with_sender=True)
             )
-            # There is no room for descriptors, which the helper could send along.
+            # The buffer has no space for descriptors, so the helper cannot pass any.
             data, parts, _, _ = self._connection.recvmsg(8, socket.CMSG_SPACE(_SENDER.size))
             self._address = int.from_bytes(data, "little")
             if not 0 < self._address < _ADDRESSES_END or self._address % _PAGE_BYTES or not parts:
@@ -55,7 +55,8 @@ class MemoryCopy:
                 stack.callback(os.close, descriptor)
                 return descriptor
 
-            # The kernel names the sender. But it may have ended, and another one may have its id.
+            # The kernel reports the sender's pid. But the sender may have ended, and its pid be
+            # reused.
             process = open_file(f"/proc/{_SENDER.unpack(parts[0][2])[0]}")
             self._memory, self._pages = open_file("mem", process), open_file("pagemap", process)
             if b"\nUid:\t%d\t" % uid not in os.read(open_file("status", process), 4096):

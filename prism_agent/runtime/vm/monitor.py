@@ -1,4 +1,7 @@
-"""Talks to the processes in the jail of a machine. They are hostile, so each wait has a limit."""
+"""Talks to the processes in the jail of a machine.
+
+They are untrusted, so each wait has a timeout.
+"""
 
 import contextlib
 import errno
@@ -82,21 +85,22 @@ class Monitor:
         self.call(command, uri="fd:state")
 
     def finish(self) -> None:
-        """Wait until that is done."""
+        """Wait until the migration that `begin` has started is complete."""
         while self._migration != "completed":
             if self._migration in ("failed", "cancelled"):
                 raise OSError(errno.EIO, "QEMU cannot transfer the state of its devices")
             self._read()
-        # QEMU reports the end a moment before it can go on.
+        # QEMU reports the end a moment before it can resume.
         while "finish-migrate" in repr(self.call("query-status")):
             if time.monotonic() > self._deadline_s:
                 raise TimeoutError
             time.sleep(0.001)
 
     def resume(self) -> None:
-        """Let the machine run, wherever a save was interrupted."""
+        """Resume the machine, at whatever point a save was interrupted."""
         self.call("migrate_cancel")
-        # Until the migration has ended, it refuses this, and may still stop the machine.
+        # Until the migration has ended, QEMU refuses these commands, and may still stop the
+        # machine.
         while time.monotonic() < self._deadline_s:
             try:
                 self.call("migrate-set-capabilities", capabilities=[])
@@ -106,7 +110,7 @@ class Monitor:
                 if error.errno != errno.EIO:
                     raise
             time.sleep(0.01)
-        raise OSError(errno.ETIMEDOUT, "QEMU does not go on")
+        raise OSError(errno.ETIMEDOUT, "QEMU does not resume")
 
     def _read(self) -> dict[str, Any]:
         while b"\n" not in self._received:

@@ -12,15 +12,15 @@ from prism_agent.runtime.vm.system_calls import GuestSystem
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
 
-#: STREAM_FOR_DISK in `supervisor/src/vm/agent.h`.
+#: STREAM_FOR_DISK in `guest/supervisor/src/vm/agent.h`.
 _FOR_DISK: Final = 65_536
 _FREEZE, _THAW = 0xC004_5877, 0xC004_5878
-#: Time for the next part. A hostile guest can answer slowly, or list without end.
+#: Timeout for each part. A hostile guest can respond slowly, or list files without end.
 _PART_TIMEOUT_S: Final = 120.0
-#: Time for all parts: this, and a second for each MiB that the disk takes, up to the maximum.
+#: Total timeout: this time plus a second for each MiB that the disk takes, up to the maximum.
 _TOTAL_TIMEOUT_S: Final = 300.0
 _TOTAL_TIMEOUT_S_MAX: Final = 3600.0
-#: How often a wait looks whether it must end.
+#: How often a wait checks whether it must end.
 _LOOK_INTERVAL_S: Final = 0.2
 
 
@@ -58,7 +58,7 @@ class _DiskSystem(GuestSystem):
         return disk
 
     def thaw(self, disk: int) -> None:
-        """Thaw the disk and end the process, which would else thaw it again, at a later time."""
+        """Thaw the disk and end the guest process. Otherwise it would thaw the disk again later."""
         self.begin_step()
         with contextlib.suppress(OSError, SandboxGoneError):
             self.ioctl(disk, _THAW)

@@ -11,7 +11,7 @@ from prism_agent.errors import StartError
 from prism_contract.limits import MIB
 from prism_daemon_base.isolation import MACHINE_OVERHEAD_BYTES
 
-#: What runs the guest's instructions.
+#: The accelerators, which execute the guest's instructions.
 KVM: Final = "kvm"
 EMULATION: Final = "emulation"
 #: The jail has only /usr.
@@ -90,14 +90,14 @@ def file_server_arguments(directory: str, listener: int, *, can_change: bool) ->
 
 @dataclass(slots=True)
 class Hardware:
-    """What a machine consists of. Files and sockets are the numbers of descriptors in QEMU.
+    """The virtual hardware of a machine. Files and sockets are descriptor numbers in QEMU.
 
     Attributes:
         accelerator: KVM or EMULATION.
         memory_bytes: Its memory.
         processors: Number of its processors.
         kernel: The kernel.
-        initramfs: The first files.
+        initramfs: The initramfs.
         channel: The socket to the bridge.
         own_disk: Its first disk, with the header.
         base: The device of the snapshot on which that disk lies; -1: there is none.
@@ -106,8 +106,8 @@ class Hardware:
         modules: Its second disk, with modules of the kernel.
         layers: Its further disks, which are read-only.
         shares: The sockets of the file servers, by their tags.
-        has_network: Whether it can connect to what QEMU can.
-        has_ipv6: Whether that includes IPv6.
+        has_network: Whether the machine has a network card. It can reach whatever QEMU can.
+        has_ipv6: Whether the network has IPv6.
         disk_bytes: Where its first disk ends in its file.
         monitor: The listening socket for QMP; -1: the machine cannot be saved.
         is_resumed: Whether it waits for a saved state, and does not boot.
@@ -156,7 +156,7 @@ def arguments(machine: Hardware) -> list[str]:
         ("-sandbox", _FILTER),
         ("-machine", "q35,memory-backend=ram,sata=off,smbus=off,usb=off,vmport=off,smm=off"),
         ("-accel", "kvm" if is_kvm else f"tcg,tb-size={_TRANSLATIONS_MIB}"),
-        # Machines inside the machine would reach much more code of the node's kernel.
+        # No nested virtualization: it would expose much more code of the node's kernel.
         ("-cpu", "host,-vmx,-svm" if is_kvm else "max,-svm,-la57"),
         ("-smp", str(machine.processors)),
         ("-m", size),
@@ -222,7 +222,7 @@ def _file(role: str, number: int, driver: str = "file") -> str:
 
 
 def _on_snapshot(base_bytes: int) -> str:
-    """Return the options for an own disk that has only the changes (`disks/block_map.py`)."""
+    """Return the options for an own disk that has only the changes (`data/disks/block_map.py`)."""
     return ",".join(
         (
             f"file.driver=qcow2,file.l2-cache-size={4 * MIB},file.l2-cache-entry-size=4096",

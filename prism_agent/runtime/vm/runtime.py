@@ -129,7 +129,7 @@ class VmRuntime(CgroupRuntime):
     def __init__(
         self, data: DataDirectory, journal: Journal, cgroups: Cgroups | None, settings: VmSettings
     ) -> None:
-        # Each runtime claims its ranges for another path.
+        # Id ranges are claimed by path, and each runtime uses a different path.
         used = (RuntimeState(record).uid for record in journal.load()[0].values())
         super().__init__(data, journal, cgroups, IdRanges(data.path / "image" / self.name, used))
         self._disks = Disks(data.path / "image", for_guests=True)
@@ -142,7 +142,7 @@ class VmRuntime(CgroupRuntime):
 
     @property
     def machine(self) -> str:
-        """The processor, QEMU and kernel of its machines."""
+        """The format of saved machines: the processor, and the versions of QEMU and the kernel."""
         return self._machine
 
     # ── probe ──
@@ -165,14 +165,18 @@ class VmRuntime(CgroupRuntime):
         return Probe(ready=False, message="; ".join(problems))
 
     async def _test(self, image: Image) -> None:
-        """Boot a machine, unless sandboxes wait for their leases and the result is known."""
+        """Boot a test machine.
+
+        If sandboxes are running, reuse the last result of this boot, because their leases could
+        expire during the test.
+        """
         note = self._program.with_name(f"test-{self._accelerator}")
         records = self._journal.load()[0].values()
         if any(each.boot_id == boot_id() and each.phase in UP for each in records):
             with contextlib.suppress(FileNotFoundError):
                 boot, has_ended, problem = note.read_text("utf-8", "replace").partition("\n")
                 if boot == boot_id() and problem:
-                    raise StartError(f"{problem} (an agent without sandboxes tests this again)")
+                    raise StartError(f"{problem} (tested again at a start without sandboxes)")
                 if boot == boot_id() and has_ended:
                     return
         try:
@@ -212,7 +216,7 @@ class VmRuntime(CgroupRuntime):
     async def start(
         self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks, devices: Edits
     ) -> Guest:
-        """Boot a machine or let a saved one go on, and wait until its supervisor runs."""
+        """Boot a machine or resume a saved one, and wait until its supervisor runs."""
         del devices
         limits = limits_with_defaults(spec)
         sizes.check_memory(limits)
@@ -282,7 +286,7 @@ class VmRuntime(CgroupRuntime):
         """Create the cgroup and the disk, and start the jail.
 
         Returns:
-            The pid of the bridge, and the settings for a guest that goes on.
+            The pid of the bridge, and the settings for a resumed guest.
         """
         if self._kernel is None or self._cgroups is None:
             raise StartError("runtime vm does not work on this node")
@@ -307,7 +311,7 @@ class VmRuntime(CgroupRuntime):
                 pipe, write_end = os.pipe2(os.O_CLOEXEC)
                 stack.callback(os.close, pipe)
                 settings = ["jail", f"pid={descriptors.add(write_end)}"]
-                # The memory is a file too.
+                # The limit must also cover the machine's memory, which is a file too.
                 settings.append(f"file-bytes={max(disk_bytes, limits.memory_bytes)}")
                 settings += self._process_settings(record, descriptors)
                 supervisor, tag = self._program.read_bytes(), self._tag(record)
@@ -330,10 +334,10 @@ class VmRuntime(CgroupRuntime):
                 saving.resume(directory, file.fileno(), saved, settings)
         except OSError as error:
             log = self.read_start_log(record)
-            raise StartError(f"the saved machine does not go on: {error}: {log}") from None
+            raise StartError(f"the saved machine does not resume: {error}: {log}") from None
 
     def _prepare_disk(self, disks: SandboxDisks, size_bytes: int) -> int:
-        """Create a disk or make its file larger, and return its size. The guest does the rest."""
+        """Create a disk or grow its file, and return its size. The guest grows the file system."""
         path, size_bytes = disks.own, size_bytes - size_bytes % BLOCK_BYTES
         if not (path.exists() or disks.image.saved):
             self._disks.create(path, size_bytes)
@@ -342,7 +346,7 @@ class VmRuntime(CgroupRuntime):
                 "this disk is not that of a virtual machine: create the sandbox with the runtime "
                 "of the sandbox whose snapshot it is"
             )
-        forget_memory(path)  # what is left of a machine that has gone on
+        forget_memory(path)  # leftovers of a saved machine that was resumed
         if path.stat().st_size < size_bytes:
             os.truncate(path, size_bytes)
         return path.stat().st_size
@@ -366,7 +370,7 @@ class VmRuntime(CgroupRuntime):
             disk_bytes=hardware.disk_bytes,
             memory_bytes=hardware.memory_bytes // MIB * MIB,
             processors=hardware.processors,
-            # Without a network of the sandbox, the card leads nowhere.
+            # If the sandbox has no network, the network card reaches nothing.
             has_network=bool(record.device or (saved and saved.has_network)),
             mounts=launch.digest_mounts(disks.image, disks.mounted.values()),
         )
@@ -426,7 +430,7 @@ class VmRuntime(CgroupRuntime):
         return guest
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
-        """Change the CPU limit. All else waits for the next start."""
+        """Change the CPU limit. All other limits apply at the next start."""
         self.limit_cpu(record, spec)
         limits, runtime_state = limits_with_defaults(spec), RuntimeState(record)
         if (limits.memory_bytes, sizes.shape(limits)) != (
@@ -441,7 +445,7 @@ class VmRuntime(CgroupRuntime):
         await asyncio.to_thread(resize_files, self._journal.directory(record.sandbox_id), limits)
 
     def final_usage(self, record: Record) -> Usage:
-        """Return the usage of the machine's cgroup, and what the guest says of the rest."""
+        """Return the usage of the machine's cgroup, with the figures that the guest reports."""
         runtime_state = RuntimeState(record)
         if self._cgroups is None or not runtime_state.cgroup:
             return Usage()
@@ -466,7 +470,8 @@ class VmRuntime(CgroupRuntime):
     async def kill(self, record: Record) -> None:
         """Let the guest kill its programs and write its disk, then kill the machine."""
         runtime_state, directory = RuntimeState(record), self._journal.directory(record.sandbox_id)
-        # One that is saved stands still, and cannot answer. The agent has died before its end.
+        # A saved machine is stopped, and cannot respond. It still exists if the agent died during
+        # the save.
         can_answer = read_status(directory) is not None and not find_saved(directory / DISK)
         if can_answer and not runtime_state.is_frozen and (bridge := runtime_state.find_process()):
             with contextlib.closing(bridge), contextlib.suppress(ProcessLookupError, TimeoutError):
@@ -492,10 +497,10 @@ class VmRuntime(CgroupRuntime):
 
     def _kill_without_cgroup(self, record: Record) -> None:
         if RuntimeState(record).cgroup and record.boot_id == boot_id():
-            raise OSError(errno.EOPNOTSUPP, "cannot kill the sandbox: this agent has no cgroups")
+            raise OSError(errno.EOPNOTSUPP, "cannot kill the sandbox: this node has no cgroups")
 
     async def mark_disk(self, record: Record) -> bool:
-        """Return True. `kill` may have failed to end QEMU, or to write the header again."""
+        """Restore the disk's header if `kill` has failed to, and return True."""
         runtime_state, disk = (
             RuntimeState(record),
             self._journal.directory(record.sandbox_id) / DISK,
@@ -524,7 +529,7 @@ def _base(disks: SandboxDisks) -> MountedLayer | None:
 
 
 def _saved_memory(disks: SandboxDisks, source: Path, saved: SavedMachine) -> SavedMemory:
-    """Return the memory of a machine in its own disk, or of one that has a ticket."""
+    """Return the saved memory of a machine: in its own disk, or in the snapshot of its ticket."""
     base = None if source == disks.own else _base(disks)
     in_disk = partial(os.open, source, os.O_RDONLY | os.O_CLOEXEC)
     blocks = saved_blocks(source, saved, is_ticket=base is not None)

@@ -17,7 +17,7 @@ from prism_agent.guest.supervisor import protocol, wire
 from prism_agent.guest.supervisor.output_ring import Ring
 from prism_agent.guest.supervisor.protocol import RING_HEADER_BYTES, ProtocolError
 
-#: `struct saved_exec` in supervisor/src/vm/agent.h, up to the header of the ring.
+#: `struct saved_exec` in guest/supervisor/src/vm/agent.h, up to the header of the ring.
 _ENTRY: Final = struct.Struct("=Q16x")
 ENTRY_BYTES: Final = _ENTRY.size + wire.RING_HEADER.size
 _SIZES: Final = struct.Struct("=II")
@@ -38,7 +38,7 @@ def _decode(entry: bytes) -> tuple[int, wire.RingHeaderFields]:
 
 
 def hold_execs(execs: Path, entries: bytes) -> list[HeldExec]:
-    """Return the execs that the bridge has listed, with their records in a directory."""
+    """Return the execs that the bridge has listed, with their records from `execs`."""
     held = []
     for at in range(0, len(entries) - ENTRY_BYTES + 1, ENTRY_BYTES):
         entry, record = entries[at : at + ENTRY_BYTES], b""
@@ -49,7 +49,7 @@ def hold_execs(execs: Path, entries: bytes) -> list[HeldExec]:
 
 
 def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> int:
-    """Write execs to the end of a file, and return their size. They may have gone on since."""
+    """Append execs to a file, and return the written size. The execs may have continued since."""
     at = offset
     for entry, record in held:
         number, header = _decode(entry)

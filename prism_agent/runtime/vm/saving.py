@@ -1,4 +1,4 @@
-"""Saves a running machine, and lets a saved one go on (docs/adr/0164, 0165). All of it blocks."""
+"""Saves a running machine, and resumes a saved one (docs/adr/0164, 0165). All functions block."""
 
 import contextlib
 import errno
@@ -43,22 +43,22 @@ from prism_agent.runtime.vm.saved_execs import (
     write_execs,
 )
 
-#: Raise this when a saved machine of the last release cannot go on: after a change of its devices,
-#: of the frames of the channel, or of the saved execs.
+#: Increase this when machines that the last release has saved cannot be resumed: after a change of
+#: the devices, of the frames of the channel, or of the saved execs.
 FORMAT: Final = 1
-#: A mark in the sandbox's directory that a save is in progress.
+#: A marker file in the sandbox's directory, which exists while a save is in progress.
 _UNFINISHED: Final = "unfinished-save"
 _EXECS: Final = "execs"
-#: `enum saving_kind` in supervisor/src/vm/agent.h, and the beginning of each answer.
+#: `enum saving_kind` in guest/supervisor/src/vm/agent.h, and the beginning of each answer.
 _HOLD, _GO_ON, _ADOPT, _RESUME = (struct.pack("=Q", each) for each in range(1, 5))
 _ERROR: Final = struct.Struct("=q")
 _CHECK_INTERVAL_MS: Final = 100
-#: QEMU_USER in supervisor/src/launcher/jail.c.
+#: QEMU_USER in guest/supervisor/src/launcher/jail.c.
 _QEMU_USER: Final = 1
 
 
 def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -> str:
-    """Return what a node must have in common with this one to run the machines saved here."""
+    """Return the format of saved machines. Only nodes with the same format can resume them."""
     processor = "emulation"
     if accelerator == qemu.KVM:  # the guest has seen the model and the features of this processor
         first = Path("/proc/cpuinfo").read_text("ascii", "replace").partition("\n\n")[0]
@@ -72,7 +72,7 @@ def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -
 def cannot_resume(why: str) -> StartError:
     """Return the error for a saved machine that does not fit its sandbox or its node."""
     return StartError(
-        f"the saved machine cannot go on, because {why}. With --without-memory, a copy gets only "
+        f"the saved machine cannot resume, because {why}. With --without-memory, a copy gets only "
         "the files, and has no such demands"
     )
 
@@ -112,13 +112,13 @@ def _explained() -> Iterator[None]:
 
 
 def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> None:
-    """Load a saved machine into a QEMU that waits for it, use it up, and let it run.
+    """Load a saved machine into a waiting QEMU, mark the saved state as used, and resume it.
 
     Args:
         directory: The sandbox's directory.
         file: The open file with the machine.
         saved: Its header.
-        settings: What is new for the guest (`supervisor/src/vm/resuming.h`).
+        settings: The new settings for the guest (`guest/supervisor/src/vm/resuming.h`).
     """
     with (
         _explained(),
@@ -137,12 +137,12 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
             saved_machine.use_up(directory / DISK, directory / saved_machine.SHARED)
             monitor.call("cont")
             _ask(bridge, _RESUME, settings_file)
-        _answer(bridge, "go on")
+        _answer(bridge, "resume")
 
 
 @dataclass(slots=True)
 class _Checkpoint:
-    """A machine at one moment. Its disk stays unchanged while `bridge` is open."""
+    """The state of a machine at one moment. Its disk stays frozen while `bridge` is open."""
 
     bridge: socket.socket
     memory: MemoryCopy
@@ -158,8 +158,8 @@ class VmMemory:
         directory: The sandbox's directory.
         runtime_state: The runtime's part of its record.
         cgroups: The cgroups of all sandboxes.
-        sync: Lets the guest write its data.
-        make_room: Raises the limits of its cgroup for a save, or lowers them again.
+        sync: Lets the guest sync its file systems.
+        make_room: With True, raises the cgroup's limits for a save; with False, lowers them.
         is_resumed: See `GuestMemory`.
     """
 
@@ -172,7 +172,10 @@ class VmMemory:
 
     @property
     def obstacle(self) -> str:
-        """Why it cannot be saved: the state of a file server is outside of QEMU."""
+        """Why the machine cannot be saved; empty if it can.
+
+        File servers have state outside QEMU.
+        """
         if self.runtime_state.machine:
             return ""
         return "it uses directories of its node (a volume, or the image `host`)"
@@ -181,7 +184,7 @@ class VmMemory:
         return msgspec.json.decode(self.runtime_state.machine, type=SavedMachine)
 
     def save_copy(self, copy: MachineCopy, on_part: Callable[[], None]) -> SavedMachine:
-        """Save a copy. Programs stand still for a moment, and can write when the disk is read."""
+        """Save a copy. Programs pause briefly, and their writes block until the disk is read."""
         machine = self._description()
         with (
             tempfile.TemporaryFile(dir=self.directory) as rest,
@@ -206,14 +209,17 @@ class VmMemory:
         return machine
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
-        """Save it in its own disk. If its memory came from there, only changes are written."""
+        """Save the machine in its own disk, and end it.
+
+        If it was resumed from that disk, only changed pages are written.
+        """
         blocks = self._saved_blocks() if self.runtime_state.base == saved_machine.SHARED else []
         with (
             (self.directory / DISK).open("r+b", buffering=0) as disk,
             self._capture(on_part, goes_on=False) as checkpoint,
         ):
             file, machine = disk.fileno(), self._description()
-            # What must remain of the file if the machine goes on.
+            # The size that the file must keep if the save fails and the machine continues.
             kept_bytes = (
                 machine.state_offset if self.runtime_state.base == DISK else machine.disk_bytes
             )
@@ -236,12 +242,12 @@ class VmMemory:
                 raise
 
     def _saved_blocks(self) -> list[int]:
-        """Return the blocks with data in the memory with which it has gone on."""
+        """Return the blocks that have data in the saved memory from which the machine resumed."""
         base, machine = self.runtime_state.base, self._description()
         return saved_machine.saved_blocks(self.directory / base, machine, is_ticket=base != DISK)
 
     def _write_rest(self, checkpoint: _Checkpoint, file: int) -> SavedMachine:
-        """Write what follows the memory to a file, and return the header for it."""
+        """Write the device state and the execs to a file, and return the updated header."""
         machine = self._description()
         if os.pwrite(file, checkpoint.state, machine.state_offset) != len(checkpoint.state):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -251,10 +257,13 @@ class VmMemory:
 
     @contextlib.contextmanager
     def _capture(self, on_part: Callable[[], None], *, goes_on: bool) -> Iterator[_Checkpoint]:
-        """Stop the machine, and keep its state. It goes on at once, or after the block."""
+        """Stop the machine, and yield its state.
+
+        It resumes at once with `goes_on`, otherwise after the block.
+        """
         runtime_state, directory = self.runtime_state, self.directory
         if not runtime_state.is_frozen:
-            self.sync()  # so that programs wait less for their disk
+            self.sync()  # so that the freeze of the disk is shorter
         with _explained(), contextlib.ExitStack() as stack:
             (directory / _UNFINISHED).touch(mode=0o600)
             bridge = stack.enter_context(connect(directory / SAVING_SOCKET, socket.SOCK_SEQPACKET))
@@ -282,7 +291,10 @@ class VmMemory:
             yield _Checkpoint(bridge, memory, content, execs)
 
     def finish_save(self) -> None:
-        """Put the machine back as it was before a save, also one of an earlier agent process."""
+        """Clean up after a save, also one of an earlier agent process, and resume the machine.
+
+        If the machine is saved in its own disk, kill it.
+        """
         if not (self.directory / _UNFINISHED).exists():
             return
         if saved_machine.find_saved(self.directory / DISK):  # it must not run twice
@@ -299,7 +311,7 @@ class VmMemory:
 
 
 def _check_held(bridge: socket.socket) -> None:
-    """Check that the bridge has not ended the hold, as it does when the lease is over."""
+    """Check that the bridge has not released the freeze, as it does when the lease expires."""
     timeout_s = bridge.gettimeout()
     bridge.setblocking(False)
     try:
@@ -308,4 +320,4 @@ def _check_held(bridge: socket.socket) -> None:
         return
     finally:
         bridge.settimeout(timeout_s)
-    raise OSError(errno.EINTR, "the machine has gone on too early; try again")
+    raise OSError(errno.EINTR, "the machine has resumed too early; try again")

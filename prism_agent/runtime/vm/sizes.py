@@ -30,7 +30,7 @@ _PROCESSORS_MAX: Final = 255
 
 
 def check_memory(limits: sandbox_pb2.Limits) -> None:
-    """Raise a StartError if a machine cannot boot with the memory of some limits."""
+    """Raise a StartError if the memory limit is too small to boot a machine."""
     if limits.memory_bytes < _MEMORY_BYTES_MIN:
         raise StartError(
             f"limits.memory_bytes: vm needs {_MEMORY_BYTES_MIN // MIB} MiB or more, because the "
@@ -52,23 +52,26 @@ def processors(limits: sandbox_pb2.Limits) -> int:
 
 
 def shape(limits: sandbox_pb2.Limits) -> str:
-    """Return what a machine keeps until its end, beside its memory."""
+    """Return the limits other than memory that are fixed while a machine runs, as a text."""
     return f"{processors(limits)} {limits.processes_max} {limits.open_files_max}"
 
 
 def cgroup_limits(hardware: qemu.Hardware, millicores: int) -> CgroupLimits:
-    """Return the limits for a machine together with its programs on the node."""
+    """Return the cgroup limits for a machine, including the overhead of QEMU and its helpers."""
     memory_bytes = hardware.memory_bytes + qemu.OVERHEAD_BYTES[hardware.accelerator]
     return CgroupLimits(memory_bytes, _THREADS + hardware.processors, millicores)
 
 
 def set_save_limits(cgroups: Cgroups, accelerator: str, record: Record, during_save: bool) -> None:
-    """Set the limits of the cgroup. While a machine is saved, each page can be there twice."""
+    """Raise the cgroup's limits for a save, or lower them afterwards.
+
+    During a save, each page can exist twice, and the save gets an additional core.
+    """
     limits = limits_with_defaults(sandbox_pb2.SandboxSpec.FromString(record.wanted.spec))
     runtime_state = RuntimeState(record)
     machine = msgspec.json.decode(runtime_state.machine, type=SavedMachine)
     if during_save and machine.memory_bytes > limits.memory_bytes:
-        # It could not go on, and the quota would count too little.
+        # The saved machine could not be resumed, and the quota would count too little.
         raise OSError(errno.EINVAL, "its memory limit was lowered: raise it, or restart it")
     hardware = qemu.Hardware(
         accelerator, runtime_state.memory_bytes * (1 + during_save), machine.processors

@@ -1,8 +1,8 @@
-"""Makes system calls in a virtual machine (`supervisor/src/vm/agent.h`), in the form of `os`.
+"""Makes system calls in a virtual machine (`guest/supervisor/src/vm/agent.h`), in the form of `os`.
 
-Each answer is hostile. Its size is the one that was asked for, at most. A descriptor of the guest
-gets a number here that no descriptor of the agent can have. So if code passes one to `os` by
-mistake, that call fails.
+Each response is untrusted, and is at most as large as requested. A descriptor of the guest gets a
+number here that no descriptor of the agent can have. So if code passes one to `os` by mistake, that
+call fails.
 """
 
 # ruff: noqa: D102
@@ -64,7 +64,7 @@ _Name = str | bytes
 
 @dataclass(frozen=True, slots=True)
 class _Out:
-    """An argument that points to memory which the call fills; `is_counted`: as its result says."""
+    """An output buffer of a call. `is_counted`: the call's result is the number of filled bytes."""
 
     size: int
     is_counted: bool = True
@@ -100,7 +100,7 @@ class GuestSystem(Kernel):
 
     Args:
         connection: A stream to that process, with a timeout. The caller closes it.
-        may_wait: Says whether to go on waiting after a timeout.
+        may_wait: Returns whether to keep waiting after a timeout.
     """
 
     def __init__(self, connection: socket.socket, may_wait: Callable[[], bool]) -> None:
@@ -111,7 +111,10 @@ class GuestSystem(Kernel):
     # ── the stream ──
 
     def begin_step(self) -> None:
-        """Limit the processor time of this thread from now on. Then calls raise WrongStateError."""
+        """Start a new CPU time budget for this thread.
+
+        When it is used up, calls raise WrongStateError.
+        """
         self._cpu_end_s = time.thread_time() + _STEP_CPU_S
 
     def begin(self, purpose: int = 0) -> None:
@@ -119,7 +122,7 @@ class GuestSystem(Kernel):
 
         Raises:
             OSError: The guest cannot do that.
-            SandboxGoneError: It does not answer. So can all other methods.
+            SandboxGoneError: The guest does not respond. All other methods can raise this too.
         """
         self._send(purpose.to_bytes(4, "little"))
         if code := self._receive(1)[0]:
@@ -157,7 +160,7 @@ class GuestSystem(Kernel):
             raise self._broken()
 
     def _exchange(self, name: str, *arguments: int | bytes | _Out) -> tuple[int, bytes]:
-        """Make a call, and return its result and what it has filled in."""
+        """Make a system call, and return its result and the contents of its output buffer."""
         if name != "close" and time.thread_time() > self._cpu_end_s:
             raise WrongStateError(
                 "the sandbox has too many files for one call; use a command in the sandbox instead",
@@ -231,7 +234,7 @@ class GuestSystem(Kernel):
         return min(self._call("pwrite", _fd(descriptor), part, len(part), offset), len(part))
 
     def posix_fadvise(self, *_: int) -> None:
-        """Do nothing: the way to the guest takes longer than the advice would save."""
+        """Do nothing: a round trip to the guest takes longer than the advice would save."""
 
     def ioctl(self, descriptor: int, request: int) -> None:
         self._call("ioctl", _fd(descriptor), request, 0)
@@ -300,7 +303,7 @@ class GuestSystem(Kernel):
                     yield _Entry(self, directory, os.fsdecode(name), kind << 12)
                 at += size
 
-    # ── what describes a file ──
+    # ── file metadata ──
 
     def fstat(self, descriptor: int) -> os.stat_result:
         return _to_status(self._exchange("fstat", _fd(descriptor), _Out(_STATUS.size, False))[1])
@@ -400,7 +403,7 @@ class GuestSystem(Kernel):
 
 
 class _BrokenError(SandboxGoneError):
-    """The stream has ended. It is no OSError, which callers would take for that of one file."""
+    """The stream has ended. Not an OSError, because callers would blame that on a single file."""
 
 
 @dataclass(frozen=True, slots=True)

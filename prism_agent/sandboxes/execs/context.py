@@ -1,4 +1,4 @@
-"""What an exec gets from its sandbox: the user, the directory and the environment."""
+"""The settings that an exec inherits from its sandbox: user, directory and environment."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
@@ -19,7 +19,7 @@ class RunningSandbox:
     Attributes:
         guest: The guest.
         config: The settings of its image.
-        devices: What it got with its devices.
+        devices: The device nodes, mounts and variables of its devices.
     """
 
     guest: Guest
@@ -34,13 +34,13 @@ class RunningSandbox:
 
 @dataclass(frozen=True, slots=True)
 class ExecContext:
-    """What an exec gets from its sandbox.
+    """The settings that an exec inherits from its sandbox.
 
     Attributes:
         user: The user to run as.
         directory: The working directory, unless the request names one.
         environment: Environment variables. Those of the request override them.
-        options: Put before the values of these variables, whoever has set them.
+        options: Options to prepend to these environment variables, wherever their values come from.
     """
 
     user: User

@@ -1,11 +1,11 @@
-"""What clients do with a running exec: signals, input, and the pace of its output.
+"""Controls running execs for clients: signals, input, and back-pressure on the output.
 
 While clients follow an exec, it may write only as much as its ring holds beyond what the slowest of
 them has read. So no client misses output. An exec without clients never waits: new output
 overwrites the oldest. If its start asked for that, it is killed.
 
-A client that lost its connection has some time to attach again before either happens. Some clients
-want that the exec also goes on when they have stopped reading (`skip_unread_output`).
+A client that lost its connection has a grace period to attach again before either happens. With
+`skip_unread_output`, the exec also continues when its client has stopped reading.
 """
 
 import asyncio
@@ -120,9 +120,9 @@ class ExecControl:
 
     @contextlib.contextmanager
     def sending(self, exec_: Exec, token: object, is_reading: Callable[[], bool]) -> Iterator[None]:
-        """Let the exec go on if a client does not take its output in the block for some time.
+        """Stop waiting for a client if it takes too long to accept the output sent in the block.
 
-        The time is short while the client says that nobody reads.
+        The timeout is short while the client reports that nobody reads.
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + limits.UNREAD_GRACE_S

@@ -36,7 +36,7 @@ _Amount = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
 class ExecUsage(msgspec.Struct, array_like=True, gc=False):
-    """What a sandbox has used during an exec. The API's message of this name has the details."""
+    """The resource usage of a sandbox during an exec; see the API's message of this name."""
 
     cpu_ns: _Amount
     peak_memory_bytes: _Amount

@@ -92,7 +92,7 @@ class ExecManager(ExecControl):
         #: All processes of the sandbox have ended.
         self.ended = False
         self.ended_out_of_memory = False
-        #: They have ended because they were saved, and will go on.
+        #: The processes have ended because they were saved, and will be resumed.
         self.is_saved = False
         #: Why the sandbox is being stopped, or was stopped last; empty: it never was.
         self.stop_reason = ""
@@ -106,7 +106,7 @@ class ExecManager(ExecControl):
         #: Called when an exec begins, and when it has ended or is lost, before its record is saved.
         self.on_begin: Callable[[Exec], None] = lambda _: None
         self.on_end: Callable[[Exec], None] = lambda _: None
-        #: Called instead if it turns out never to have run.
+        #: Called instead of `on_end` if the exec turns out never to have run.
         self.on_drop: Callable[[Exec], None] = lambda _: None
 
     # ── connecting, and the end of the sandbox ──
@@ -143,7 +143,7 @@ class ExecManager(ExecControl):
                 raise
 
     def reload(self) -> None:
-        """Read all execs from their files again, after a saved sandbox has gone on with them."""
+        """Reload all execs from their files, after a saved sandbox was resumed."""
         self.detach()
         earlier, self._table = self._table, ExecTable(self._ring_store)
         self._table.removals = earlier.removals
@@ -176,7 +176,7 @@ class ExecManager(ExecControl):
             raise SandboxGoneError("the sandbox ended")
 
     def _send_lease(self) -> None:
-        """Send the lease before any answer: a machine must not escape it by being silent."""
+        """Send the lease without waiting for HELLO, so that a silent guest cannot evade it."""
         left_s = self._lease_left_s()
         if left_s is not None:
             self.link.set_lease(left_s)
@@ -282,7 +282,7 @@ class ExecManager(ExecControl):
         self._notify()
 
     def mark_saved(self) -> None:
-        """Record that all processes are saved. Their clients attach again when they go on."""
+        """Record that all processes are saved. Their clients attach again after the resume."""
         self.is_saved = True
         self.mark_ended()
 
@@ -428,13 +428,13 @@ class ExecManager(ExecControl):
         """Record that the sandbox is being stopped, and that this ends its execs.
 
         Args:
-            reason: Why, for people; empty: somebody wants it.
+            reason: An explanation for users; empty: the stop was requested.
         """
         self.stop_reason = reason or "it was stopped or deleted"
         self._stop_s = time.time()
 
     def signal_main(self) -> Exec | None:
-        """Ask the command of the image to end, as the image wants it; return its exec.
+        """Send the image's stop signal to the command of the image, and return its exec.
 
         Returns:
             None if the command does not run.

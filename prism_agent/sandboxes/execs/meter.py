@@ -8,8 +8,8 @@ from typing import Final
 from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.execs.exec import Exec, ExecUsage
 
-#: The peak memory is read while execs run, so that new caches of files do not add up in it. This is
-#: the time until the first reading. It doubles up to the second number.
+#: The peak memory is sampled while execs run, so that new page cache does not accumulate in it.
+#: This is the time until the first sample. It doubles up to the second number.
 _FIRST_INTERVAL_S, _INTERVAL_MAX_S = 0.1, 1.0
 #: After this many readings without a new exec, they become rare: a server can run for days.
 _FREQUENT_READINGS: Final = 600
@@ -30,7 +30,7 @@ class Meter:
     """Measures the execs of one sandbox. All counters are those of the whole sandbox."""
 
     def __init__(self) -> None:
-        #: Has the counters of the running sandbox; None: nothing counts for it.
+        #: The counters of the running sandbox; None: it is not measured.
         self.footprint: Footprint | None = None
         self._running: dict[Exec, _Measurement] = {}
         self._timer: asyncio.TimerHandle | None = None

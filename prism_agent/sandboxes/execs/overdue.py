@@ -24,7 +24,7 @@ class OverdueExecs:
         self._timers: dict[int, asyncio.TimerHandle] = {}
 
     def expect_time_limit(self, exec_: Exec) -> None:
-        """Expect that an exec ends at its time limit, if it has one."""
+        """Start a timer for the time limit of an exec, if it has one."""
         if exec_.record.timeout_s:
             left_s = exec_.record.start_time_s + exec_.record.timeout_s - time.time()
             self.expect_end(exec_, left_s)
@@ -49,13 +49,13 @@ class OverdueExecs:
         self._on_overdue()
 
     def forget(self, exec_: Exec) -> None:
-        """Expect nothing of an exec any more, because it has ended."""
+        """Cancel the timer of an exec that has ended."""
         timer = self._timers.pop(exec_.record.number, None)
         if timer is not None:
             timer.cancel()
 
     def clear(self) -> None:
-        """Expect nothing of any exec any more."""
+        """Cancel all timers."""
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()

@@ -83,7 +83,7 @@ class ExecInput:
             self.sequence = begin
         if begin > self.sequence or begin < 0:
             raise InvalidArgumentError(
-                f"stdin_sequence: the part begins at {begin}, but the command has got "
+                f"stdin_sequence: the part begins at {begin}, but the command has received "
                 f"{self.sequence} bytes",
                 field="stdin_sequence",
             )

@@ -23,8 +23,8 @@ from prism_contract.errors import (
     SandboxSavedError,
 )
 
-#: What is read first, from the end. If it has too few lines, the next attempt reads four times as
-#: much.
+#: Bytes that are read first, from the end. If they have too few lines, the next attempt reads four
+#: times as much.
 _FIRST_BYTES: Final = 64 * 1024
 #: Protobuf tags of `ExecResponse.output`, and of sequence, stream and data in `ExecOutput`.
 _OUTPUT: Final = b"\x12"
@@ -39,7 +39,7 @@ class LogPosition:
 
     Attributes:
         offset: Offset of a record in the ring.
-        lines_before: The number of lines from there on that do not belong to the result.
+        lines_before: The number of lines after `offset` to skip.
     """
 
     offset: int = 0
@@ -104,8 +104,9 @@ async def follow(
         exec_: The exec to follow.
         after_sequence: Skip output up to this sequence number.
         check: Called after each change of the exec. An exception that it raises ends the stream.
-        is_reading: Lets the exec go on if the caller takes no response for some time, which then
-            misses output; see `ExecManager.sending`. None: the exec always waits.
+        is_reading: Returns whether the client reads. If it takes no response for some time, the
+            exec continues, and the client misses output; see `ExecManager.sending`. None: the exec
+            always waits.
 
     Raises:
         DiskFullError: The exec's output waits for disk space. Nothing of it is lost.

@@ -1,4 +1,4 @@
-"""Follows the commands and file calls of a sandbox that have begun and not ended."""
+"""Tracks the commands and file calls of a sandbox that are in progress."""
 
 import time
 
@@ -6,7 +6,7 @@ from prism.history.v1 import history_pb2 as pb
 
 
 class RunningCalls:
-    """What runs in a sandbox now."""
+    """The commands and file calls in progress in a sandbox, and whether they overlap."""
 
     def __init__(self) -> None:
         #: For each command or file call: whether another one ran at the same time.
@@ -16,11 +16,11 @@ class RunningCalls:
         return bool(self._overlaps)
 
     def begin(self, key: object) -> None:
-        """Note that something begins."""
+        """Record that a command or a file call begins."""
         self._overlaps = dict.fromkeys((*self._overlaps, key), bool(self._overlaps))
 
     def end(self, key: object, step: pb.Step) -> None:
-        """Note its end, and what is known about it in its step."""
+        """Record the end of a command or file call, and complete its step."""
         if not step.HasField("end_time"):
             step.end_time.FromNanoseconds(time.time_ns())
         step.overlaps = self._overlaps.pop(key, False) or bool(self._overlaps)

@@ -17,12 +17,14 @@ _FILE_CALL: Final = "history-file-call"
 
 
 class Head(msgspec.Struct, kw_only=True):
-    """The steps that are stored of one part of a history. The field names are part of the format.
+    """The summary of the stored steps of one part of a history.
 
-    Those without a comment are as in prism.snapshot.v1.HistoryPart.
+    The field names are part of the file format.
+
+    Fields without a comment are described in prism.snapshot.v1.HistoryPart.
     """
 
-    #: Nothing is synced before the catalogue gets it, so a head is of no use after a reboot.
+    #: A head is not synced before the catalogue gets it, so it is invalid after a reboot.
     boot_id: str = msgspec.field(default_factory=boot_id)
     first_step: int
     last_step: int
@@ -39,19 +41,19 @@ class Head(msgspec.Struct, kw_only=True):
     #: The latest files in the packs, and their step.
     packed: Files = msgspec.field(default_factory=Files)
     packed_step: int = -1
-    #: Whether the last step is the end of the sandbox, and whether that is being deleted.
+    #: Whether the last step is the end of the sandbox, and whether the sandbox is being deleted.
     has_ended: bool = False
     is_deleted: bool = False
-    #: Whether no client knows yet that the sandbox has gone back to a step.
+    #: Whether no client has been notified yet that the sandbox was restored to a step.
     must_tell: bool = False
 
     @property
     def blobs(self) -> tuple[str, ...]:
-        """The ids of the blobs that must stay for it."""
+        """The ids of the blobs that this head pins."""
         return (*self.files.blobs, *self.packed.blobs, *(each.blob for each in self.packs))
 
     def count(self, steps: Sequence[pb.Step]) -> None:
-        """Note steps that were stored."""
+        """Update the counters with steps that were stored."""
         for step in steps:
             self.last_step, self.has_ended = step.number, step.kind == pb.STEP_KIND_END
             self.steps_with_files += not step.gap
@@ -78,7 +80,7 @@ def write_head(directory: Path, head: Head | None) -> None:
 
 
 def note_file_call(directory: Path, number: int) -> None:
-    """Store the number of the last step that is a file call, if that is possible; 0: none."""
+    """Store the number of the last step that is a file call; 0 clears it. Errors are ignored."""
     with contextlib.suppress(OSError):
         if number:
             write_atomically(directory / _FILE_CALL, b"%d" % number, durable=False)
@@ -87,7 +89,7 @@ def note_file_call(directory: Path, number: int) -> None:
 
 
 def last_file_call(directory: Path) -> int:
-    """Return what `note_file_call` has stored."""
+    """Return the step number that `note_file_call` has stored; 0: none."""
     with contextlib.suppress(OSError, ValueError):
         return int((directory / _FILE_CALL).read_bytes())
     return 0

@@ -1,7 +1,7 @@
-"""The histories of all sandboxes on this node, and which of them the catalogue should get.
+"""The histories of all sandboxes on this node, and the schedule for committing them.
 
 Invariant: a stop or a deletion of a sandbox ends only when the catalogue has its last step, or has
-refused it. So no history is only on a node that seems empty.
+refused it. So a node that seems empty never has the only record of a history.
 """
 
 import asyncio
@@ -19,9 +19,9 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.limits import DUE_HISTORIES_MAX
 from prism_daemon_base.notifier import KeyedNotifier
 
-#: New steps of all sandboxes go to the catalogue together, once in this time.
+#: New steps of all sandboxes are committed to the catalogue together, at this interval.
 _TICK_S: Final = 2.0
-#: Those of a sandbox that is not restored after the loss of its node go this seldom.
+#: The interval for a sandbox that is not restored after the loss of its node.
 _SELDOM_S: Final = 10.0
 
 
@@ -40,22 +40,23 @@ class Histories:
     ) -> None:
         self.state, self.layers, self.images, self.secrets = state, layers, images, secrets
         self.quota_left: dict[str, int] = {}
-        #: Called when a heartbeat should name histories now.
+        #: Called to send a heartbeat with the due histories now.
         self.on_due: Callable[[], None] = lambda: None
-        #: What the leader has last said about `rooms`.
+        #: The remaining quotas as the leader last sent them.
         self._reported_quota_left: dict[str, int] = {}
-        #: By sandbox ID, as all of the following.
+        #: By sandbox ID, like the following dictionaries.
         self._recorders: dict[str, Recorder] = {}
-        #: Those with steps that the catalogue lacks, and the monotonic time at which they are due.
+        #: The histories with uncommitted steps, and the monotonic time at which each is due.
         self._unsaved: dict[str, float] = {}
-        #: As keys: those that were due at the last tick, and those for which something waits.
+        #: Ordered sets: the histories that were due at the last tick, and those for which a caller
+        #: waits.
         self._due: dict[str, None] = {}
         self._urgent: dict[str, None] = {}
         self._confirmed = KeyedNotifier()
         self._has_unsaved = asyncio.Event()
         self._has_leader = True
         self._group: asyncio.TaskGroup | None = None
-        #: Recorders that have got work before `run`.
+        #: Recorders that got work before `run` began.
         self._early: list[Recorder] = []
 
     def add(self, handle: SandboxHandle) -> None:
@@ -75,11 +76,11 @@ class Histories:
         return self._recorders.get(sandbox_id)
 
     def blobs_in_use(self) -> dict[str, tuple[str, ...]]:
-        """Return the blobs of each history, by a key that no disk has. For any thread."""
+        """Return the blobs of each history, under keys that no disk has. Thread-safe."""
         return {f"{key}/history": each.blobs for key, each in self._recorders.copy().items()}
 
     async def run(self) -> None:
-        """Let the recorders work, and name the histories that are due. Runs until cancelled."""
+        """Run the recorders' tasks, and find the histories that are due, until cancelled."""
         async with asyncio.TaskGroup() as self._group:
             while self._early:
                 self.wake(self._early.pop())
@@ -96,14 +97,14 @@ class Histories:
     # ── for recorders ──
 
     def wake(self, recorder: Recorder) -> None:
-        """Let `Recorder.work` run."""
+        """Start a task that runs `Recorder.work`."""
         if self._group is None:
             self._early.append(recorder)
         else:
             self._group.create_task(recorder.work())
 
     def note_unsaved(self, recorder: Recorder) -> None:
-        """Note that the catalogue lacks some steps."""
+        """Schedule a commit of a recorder's new steps to the catalogue."""
         is_soon = recorder.is_restored or not recorder.saved_serial
         at_s = time.monotonic() + (0 if is_soon else _SELDOM_S - _TICK_S)
         self._unsaved.setdefault(recorder.handle.record.sandbox_id, at_s)
@@ -119,20 +120,24 @@ class Histories:
         return [*urgent], [*others]
 
     def set_quota_left(self, projects: set[str], quota_left: Mapping[str, int]) -> None:
-        """Take what the quotas of some projects leave. Those that `rooms` lacks have no limit."""
+        """Update the remaining quota of projects.
+
+        A project that is not in the mapping has no limit.
+        """
         for project in projects - quota_left.keys():
             self.quota_left.pop(project, None)
             self._reported_quota_left.pop(project, None)
         for project, room_bytes in quota_left.items():
-            # The leader repeats a measurement, of which this node may have used a part.
+            # If the leader repeats a value, keep the local one: this node may have used a part
+            # since.
             if self._reported_quota_left.get(project) != room_bytes:
                 self.quota_left[project] = self._reported_quota_left[project] = room_bytes
 
     def confirm(self, refusals: Mapping[str, str]) -> None:
-        """Take `ConfirmHistoriesRequest.refusals`."""
+        """Apply `ConfirmHistoriesRequest.refusals`. An empty text means that it was accepted."""
         for key, refusal in refusals.items():
             if (recorder := self._recorders.get(key)) is not None:
-                # A refusal also counts for what was not offered.
+                # A refusal also covers the steps that were not offered yet.
                 serial = recorder.serial if refusal else recorder.offered_serial
                 recorder.saved_serial, recorder.refusal = serial, refusal
                 self._forget_steps(key)
@@ -142,7 +147,7 @@ class Histories:
             self.on_due()
 
     def offer_again(self) -> None:
-        """Let the catalogue get all histories again, because the control plane has lost writes."""
+        """Commit all histories again, because the control plane has lost writes."""
         for recorder in self._recorders.values():
             if recorder.serial:
                 recorder.serial += 1
@@ -164,7 +169,7 @@ class Histories:
             await self._confirmed.wait(key)
 
     def give_up(self) -> None:
-        """Wait for no leader any more, because the agent stops."""
+        """Stop waiting for the leader in `flush`, because the agent stops."""
         self._has_leader = False
         for key in self._recorders:
             self._confirmed.notify(key)

@@ -1,7 +1,7 @@
 """Records the steps of one sandbox.
 
-A step gets its number when it ends, and the answer does not wait for more. A task then reads the
-files and stores the step. The next command waits until the files are read.
+A step gets its number when it ends, and the client's response waits for nothing else. A background
+task then reads the files and stores the step. The next command waits until the files are read.
 """
 
 import asyncio
@@ -46,28 +46,28 @@ logger = logging.getLogger(__name__)
 
 #: A command waits at most so long for the files of the step before it. Then the two overlap.
 _WAIT_S: Final = 10.0
-#: Steps that wait in memory, because the node's disk is full. The oldest are given up.
+#: Maximum steps that wait in memory because the node's disk is full. The oldest are dropped.
 _WAITING_MAX: Final = 1000
-#: Time between two looks at a sandbox whose processes are ending.
+#: Polling interval for a sandbox whose processes are ending.
 _LOOK_S: Final = 0.01
 _QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
 
 
 class RecorderHost(Protocol):
-    """What a recorder needs of its node."""
+    """The services of the node that a recorder needs. `Histories` implements this."""
 
     state: AgentState
     layers: SnapshotLayers
     images: ImageSource
     secrets: SecretStore
-    #: By project: what its quota leaves for new files, in bytes. The others have no limit.
+    #: The remaining quota for new files in bytes, by project. Other projects have no limit.
     quota_left: dict[str, int]
 
     def wake(self, recorder: "Recorder") -> None:
-        """Let `Recorder.work` run."""
+        """Start a task that runs `Recorder.work`."""
 
     def note_unsaved(self, recorder: "Recorder") -> None:
-        """Note that the catalogue lacks some steps."""
+        """Schedule a commit of a recorder's new steps to the catalogue."""
 
 
 @dataclass(slots=True)
@@ -75,8 +75,8 @@ class _PendingStep:
     """A step that is not stored yet.
 
     Attributes:
-        disk_key: The disk that has its files.
-        layers: Its files, if they are known without reading the disk.
+        disk_key: The `Record.disk_key` of the disk with the step's files.
+        layers: The step's files as layers, if they are known without reading the disk.
     """
 
     step: pb.Step
@@ -91,16 +91,17 @@ class Recorder:
     def __init__(self, node: RecorderHost, handle: SandboxHandle) -> None:
         self._node, self.handle = node, handle
         self._directory = node.state.journal.directory(handle.record.sandbox_id)
-        #: What is stored; None: no step has begun.
+        #: The summary of the stored steps; None: no step has begun.
         self.head = read_head(self._directory)
-        #: Rises with each change of what the catalogue should have.
+        #: A version number, which rises with each change that the catalogue should get.
         self.serial = int(self.head is not None and bool(self.head.packs))
-        #: The `serial` that it has or has refused, why it has refused it, and what it was offered.
+        #: The last `serial` that the catalogue has accepted or refused, the reason of a refusal,
+        #: and the last `serial` that it was offered.
         self.saved_serial, self.refusal, self.offered_serial = 0, "", 0
-        #: Why the last step has no files to which the sandbox could go back, or is not stored.
+        #: Why the last step has no files to restore, or was not stored; empty: no problem.
         self.gap = ""
         self._next = 0 if self.head is None else self.head.last_step + 1
-        #: The last step whose work has ended. Notified when that changes.
+        #: The number of the last step that was processed, and a notifier for its changes.
         self._done, self._progress = self._next - 1, Notifier()
         self._packer: Packer | None = None
         self._running = RunningCalls()
@@ -108,16 +109,16 @@ class Recorder:
         #: Steps whose files are not read yet, and steps that could not be stored.
         self._unread: list[_PendingStep] = []
         self._unstored: list[pb.Step] = []
-        #: Set while no command has to wait, and while there is no work.
+        #: `_is_read` is set while no command has to wait, and `is_idle` while there is no work.
         self._is_read, self.is_idle = asyncio.Event(), asyncio.Event()
         self._is_read.set()
         self.is_idle.set()
-        #: The request that was told of the recovery. It gets the same answer if it is repeated.
+        #: The request that got the SandboxRestoredError. A retry of it gets the same error.
         self._notified_request = ""
 
     @property
     def blobs(self) -> tuple[str, ...]:
-        """The ids of the blobs that must stay for it. For any thread."""
+        """The ids of the blobs that this history pins. Thread-safe."""
         return () if (head := self.head) is None else head.blobs
 
     @property
@@ -127,17 +128,18 @@ class Recorder:
 
     @property
     def is_restored(self) -> bool:
-        """Whether the sandbox goes on from its history after the loss of this node."""
+        """Whether the sandbox is restored from its history after the loss of this node."""
         return self.handle.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
 
     # ── before a call ──
 
     def raise_if_recovered(self, request_id: str = "", known: int | None = None) -> None:
-        """Raise a SandboxRestoredError in the first call after the sandbox has gone back.
+        """Raise a SandboxRestoredError in the first call after the sandbox was restored to a step.
 
         Args:
-            request_id: A repeated request gets the same answer.
-            known: `ExecStart.known_recoveries`, for a client whose call was not the first.
+            request_id: A retry with the same id gets the same error.
+            known: `ExecStart.known_recoveries`. A client that knows of fewer recoveries gets the
+                error too.
         """
         head, wanted = self.head, self.handle.record.wanted
         if head is None or (back := wanted.recovery) is None:
@@ -145,8 +147,8 @@ class Recorder:
         is_repeated = request_id and request_id == self._notified_request
         if head.must_tell:
             head.must_tell, self._notified_request = False, request_id
-            if self.is_idle.is_set():  # otherwise the work writes it
-                with contextlib.suppress(OSError):  # then the next agent process tells it again
+            if self.is_idle.is_set():  # otherwise `work` writes it
+                with contextlib.suppress(OSError):  # then the next agent process raises it again
                     write_head(self._directory, head)
         elif not is_repeated and (known is None or known >= back.count):
             return
@@ -195,7 +197,7 @@ class Recorder:
             step = _new_step(pb.STEP_KIND_START)
             step.start_time.FromNanoseconds(int(head.began_s * 1e9))
             step.end_time.CopyFrom(step.start_time)
-            step.message = "started, and then the agent of its node has restarted"
+            step.message = "started, and then prism-agent has restarted"
             self._add(step)
         own = (each for each in execs if each.record.start_time_s >= head.began_s)
         for exec_ in sorted(own, key=lambda each: each.record.step):
@@ -208,7 +210,7 @@ class Recorder:
         if (number := last_file_call(self._directory)) >= self._next:
             self._overlap_unread()
             step, self._next = _new_step(pb.STEP_KIND_FILE_CALL), number
-            step.message = "the agent of its node has restarted before the call was recorded"
+            step.message = "prism-agent has restarted before the call was recorded"
             step.end_time.CopyFrom(step.start_time)
             self._add(step)
 
@@ -230,7 +232,7 @@ class Recorder:
 
     @contextlib.contextmanager
     def file_call(self, *argv: str) -> Iterator[None]:
-        """Make a step of the block."""
+        """Record the file call in the block as a step."""
         step, key = _new_step(pb.STEP_KIND_FILE_CALL), object()
         step.argv.extend(argv)
         self._begin(key)
@@ -249,7 +251,7 @@ class Recorder:
                 note_file_call(self._directory, self._add(step))
 
     def started(self, *, has_new_disk: bool) -> None:
-        """Make a step of a start, before any command runs."""
+        """Record the start of the sandbox as a step, before any command runs."""
         self.handle.execs.listed(with_helpers=False)  # earlier steps come first; see `adopt`
         record, step = self.handle.record, _new_step(pb.STEP_KIND_START)
         image, recovery = without_owner(self.handle.spec.image), record.wanted.recovery
@@ -323,10 +325,10 @@ class Recorder:
         self.serial += 1
         self._node.note_unsaved(self)
 
-    # ── the work ──
+    # ── the background task ──
 
     async def work(self) -> None:
-        """Store all steps that have ended. No failure of that reaches the sandbox."""
+        """Store all steps that have ended. A failure here never affects the sandbox."""
         try:
             while self._unread:
                 with self._node.layers.holding() as hold:
@@ -338,14 +340,14 @@ class Recorder:
             logger.exception(
                 "cannot record steps", extra={"sandbox": self.handle.record.sandbox_id}
             )
-            self._unread, self.gap = [], "the log of the node's agent says why"
+            self._unread, self.gap = [], "the log of prism-agent says why"
         finally:
             self._is_read.set()
             self.is_idle.set()
             self._progress.notify()
 
     async def _read(self, hold: Callable[[str], None]) -> tuple[list[_PendingStep], Files | None]:
-        """Take the next steps that have the same files, and return them with these."""
+        """Dequeue the next steps that share the same files, and return the steps and the files."""
         layers, project = self._node.layers, self.handle.record.wanted.project
         first, count, files, gap, added_bytes = self._unread[0], 1, None, "", 0
         try:
@@ -364,11 +366,12 @@ class Recorder:
             files = Files(saved.layers, saved.needs_disk, saved.hole_bytes)
             added_bytes = saved.added_bytes
             if first.layers is None and (head := self.head) and head.files != head.packed:
-                # The last files were read, but not paid for. So this step adds them too.
+                # The last files were read, but not counted against the quota. So this step counts
+                # them too.
                 paid = (*self.handle.record.layers, *head.packed.blobs)
                 await layers.run(layers.new_bytes, paid, counted := set[str]())
                 added_bytes = await layers.run(layers.new_bytes, files.blobs, counted)
-        except SandboxGoneError:  # a stop has ended the work, which goes on after the processes
+        except SandboxGoneError:  # a stop interrupted the read; retry after the processes end
             return await self._read(hold)
         except PrismError as error:
             gap = error.message
@@ -387,7 +390,7 @@ class Recorder:
         return taken, files
 
     def _count_like(self, first: _PendingStep) -> int:
-        """Return how many of the next steps get the files that are read now."""
+        """Return how many of the next steps share the files that are read now."""
         others = (
             number
             for number, each in enumerate(self._unread)
@@ -396,7 +399,8 @@ class Recorder:
         return next(others, len(self._unread))
 
     def _check_room(self, size_bytes: int) -> None:
-        # The files to which a sandbox goes back are paid for by the quota of its disk.
+        # For a sandbox that is restored after the loss of its node, these files count against its
+        # disk quota instead.
         room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
         if size_bytes > room_bytes and not self.is_restored:
             raise SnapshotQuotaError(_QUOTA_IS_FULL)
@@ -437,7 +441,8 @@ class Recorder:
         with contextlib.suppress(PrismError):
             await node.secrets.wait(spec)
         self._redactor.learn(values := node.secrets.values(spec))
-        # A restarted agent that does not get a secret could not find its value in the texts.
+        # A restarted agent that lacks the value of a secret cannot redact it, so it stores no
+        # texts.
         is_blind = len(values) < sum(not use.hosts for use in spec.secrets)
         image = None
         with contextlib.suppress(PrismError):
@@ -493,7 +498,7 @@ class Recorder:
     def _link(
         self, step: pb.Step, head: Head, files: Files, places: tuple[list[str], list[str]]
     ) -> None:
-        """Name the snapshots of a step that has files, and what it has changed. Blocking."""
+        """Set the snapshot names and the changed paths of a step that has files. Blocking."""
         record = self.handle.record
         step.snapshot = step_name(record.sandbox_id, step.number)
         if head.packed_step >= 0:
@@ -509,8 +514,8 @@ class Recorder:
 def _is_in_background(exec_: Exec) -> bool:
     """Return whether nobody waits for an exec, such as for a service of a compose file.
 
-    It makes no other step overlap. If it ends with the sandbox, it is no step either: otherwise
-    each such history would end with a failed command.
+    Such an exec does not mark other steps as overlapping. If it ends with the sandbox, it is not
+    recorded as a step: otherwise each such history would end with a failed command.
     """
     return exec_.record.detached or exec_.record.exec_id == MAIN_ID
 

@@ -18,12 +18,13 @@ from prism_contract.limits import KIB
 OUTPUT_BYTES_MAX: Final = 8 * KIB
 PATHS_MAX: Final = 100
 _ARGV_LENGTH_MAX: Final = 16 * KIB
-#: The same for lists on a screen, and for a project whose quota is full.
+#: Shorter limits, for lists on a screen and for a project whose quota is full.
 _BRIEF_ARGV_LENGTH, _BRIEF_PATHS = 300, 5
 _PATH_LENGTH_MAX: Final = 300
 #: Bytes at the end of a ring that are read. Small writes need more room there than their data.
 _READ_BYTES: Final = 128 * KIB
-#: A line of a secret is a secret too if it is so long. A terminal changes the ends of lines.
+#: Each line of a secret is also redacted if it has this length, because a terminal changes line
+#: endings.
 _LINE_BYTES_MIN: Final = 8
 _HIDDEN: Final = b"***"
 _CUT: Final = re.compile("(['\"]…)")
@@ -37,14 +38,17 @@ class Redactor:
         self._values: list[bytes] = []
 
     def learn(self, values: Collection[str]) -> None:
-        """Add values."""
+        """Add secret values to redact."""
         whole = {each.encode() for each in values if each}
         lines = {it for each in whole for it in each.splitlines() if len(it) >= _LINE_BYTES_MIN}
         if not (whole | lines).issubset(self._values):
             self._values = sorted({*self._values, *whole, *lines}, key=len, reverse=True)
 
     def data(self, data: bytes, *, lacks_begin: bool = False, lacks_end: bool = False) -> bytes:
-        """Return data without the values, also without those that were cut at one of its ends."""
+        """Return the redacted data.
+
+        If the data is truncated, partial values at that end are removed too.
+        """
         data = self._hide(data)
         for value in self._values:
             sizes = range(min(len(value), len(data)), 0, -1)
@@ -57,7 +61,7 @@ class Redactor:
         return data
 
     def _hide(self, data: bytes) -> bytes:
-        """Replace the values. One can begin in the middle of another one."""
+        """Replace the secret values, which may overlap."""
         found = (re.finditer(re.escape(value), data) for value in self._values if value in data)
         parts, end = list[bytes](), 0
         for first, last in sorted(match.span() for each in found for match in each):
@@ -67,19 +71,19 @@ class Redactor:
         return b"".join((*parts, data[end:]))
 
     def text(self, text: str) -> str:
-        """Return a text without the values. It may have been cut before a last "…"."""
+        """Return the redacted text. A final "…" means that it is truncated."""
         kept = text.removesuffix("…")
         data = self.data(kept.encode(), lacks_end=kept != text)
         return data.decode(errors="replace") + text[len(kept) :]
 
     def step(self, step: pb.Step) -> None:
-        """Clean the texts of a step, except its output, and cut them to their limits."""
+        """Redact the texts of a step, except its output, and truncate them to their limits."""
         step.argv[:] = truncate_argv([*map(self.text, step.argv)], _ARGV_LENGTH_MAX)
         step.changed_paths[:] = [self.text(each)[:_PATH_LENGTH_MAX] for each in step.changed_paths]
         step.message, step.gap = self._message(step.message), self._message(step.gap)
 
     def _message(self, text: str) -> str:
-        """Return the text of an error without the values, which `names.shorten` may have cut."""
+        """Redact an error message, in which `names.shorten` may have truncated values."""
         parts = _CUT.split(text)
         parts[:-1:2] = [self.text(f"{each}…").removesuffix("…") for each in parts[:-1:2]]
         return "".join((*parts[:-1], self.text(parts[-1])))
@@ -100,7 +104,7 @@ def last_output(exec_: Exec, redactor: Redactor) -> bytes:
             with contextlib.closing(ring):
                 header = ring.header()
                 offset = ring.find_record(max(0, header.head - _READ_BYTES))
-                # Not up to the present end: a process in the background may write on and on.
+                # Stop at the head that was read first: a background process may write without end.
                 while offset < header.head and (read := ring.read(offset))[0]:
                     parts += (bytes(each.data) for each in read[0])
                     offset = read[1]

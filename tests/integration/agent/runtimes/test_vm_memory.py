@@ -352,7 +352,7 @@ async def test_what_cannot_go_on_is_refused_or_saved_without_memory(
     damaged = await save(agent, "sb", "damaged")
     damage_state(blob_of(agent, damaged))
     control_plane.assign("damaged", spec=damaged.spec)
-    assert "does not go on" in (await control_plane.wait_for("damaged", FAILED)).message
+    assert "does not resume" in (await control_plane.wait_for("damaged", FAILED)).message
 
     files = await save(agent, "sb", "files", without_memory=True)
     assert (files.memory_format, blob_of(agent, files).index.device_bytes) == ("", 64 * MIB)
