@@ -306,7 +306,8 @@ class RegistryClient:
                         yield answer if answer.is_success else None
                         return
                     challenge = answer.headers.get("WWW-Authenticate", "")
-                    if answer.status_code != 401 or not may_log_in or not self._log_in(challenge):
+                    is_challenge = answer.status_code == 401 and address.startswith(origin)
+                    if not is_challenge or not may_log_in or not self._log_in(challenge):
                         raise self._refused(answer)
         except (OSError, ValueError) as error:
             raise self._unreachable(error) from None

@@ -85,8 +85,12 @@ class Transport:
         """
         try:
             request = httpx2.Request(method, url, headers=_HEADERS | headers, content=content)
+            first = request
             for left in range(_REDIRECTS_MAX if method in ("GET", "HEAD") else 0, -1, -1):
                 with self._exchange(request) as response:
+                    if request is not first:
+                        # Only the registry may name the server that gets its password.
+                        response.headers.pop("WWW-Authenticate", None)
                     if not left or not response.has_redirect_location:
                         yield response
                         return

@@ -53,6 +53,23 @@ async def test_no_login_redirect_or_upload_reaches_an_internal_server(
     assert internal.connections == 0
 
 
+async def test_the_target_of_a_redirect_cannot_ask_for_the_login_of_the_registry(
+    tmp_path: Path,
+) -> None:
+    with (
+        run_server(Internal) as thief,
+        run_server(sends_to(f"http://{thief.address}", for_login=True)) as storage,
+        run_server(sends_to(f"http://{storage.address}")) as registry,
+    ):
+        settings = open_registries(registry.address, storage.address, thief.address)
+        async with ImageStore(tmp_path / "images", settings) as store:
+            store.credentials.set_logins([(registry.address, "user", "password")])
+            with pytest.raises(ImageError):
+                await store.pull(f"{registry.address}/app:1")
+    assert storage.connections > 0
+    assert thief.connections == 0
+
+
 async def test_an_imported_image_does_not_reach_an_internal_server(
     internal: Server, target: str, tmp_path: Path
 ) -> None:
