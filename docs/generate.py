@@ -1,6 +1,6 @@
 """Writes docs/cli.md and docs/configuration.md from the commands themselves: `make docs`.
 
-It also writes the table of runtimes in docs/sandboxes.md, from what the runtimes declare.
+It also writes the table in docs/sandboxes/runtimes.md, from what the runtimes declare.
 
 `tests/unit/test_docs.py` fails when a page no longer matches its commands.
 """
@@ -28,7 +28,7 @@ _CLI_INTRO: Final = """\
 # CLI reference
 
 `prismctl` is the command line of Prism. This page lists every command with its options and examples,
-as `prismctl COMMAND --help` shows them. [Working with sandboxes](sandboxes.md) explains terminals,
+as `prismctl COMMAND --help` shows them. [Working with sandboxes](sandboxes/README.md) explains terminals,
 copying files, limits and networks.
 
 Exit status: 0 success, 1 failure, 2 wrong usage or a wrong value.
@@ -206,8 +206,8 @@ def _default(option: click.Option) -> tuple[str, str]:
     return text, f"`{value.lower() if option.type is click.BOOL else value}`"
 
 
-def sandboxes_page() -> str:
-    """Return docs/sandboxes.md with a current table of what each runtime can do."""
+def runtimes_page() -> str:
+    """Return docs/sandboxes/runtimes.md with a current table of what each runtime can do."""
     kinds = {f"`{kind.name}`": kind for kind in RUNTIMES if kind.name in names_with_programs()}
     kinds |= VARIANTS
     rows = [["", "capability", *kinds], ["---"] * (2 + len(kinds))]
@@ -220,7 +220,8 @@ def sandboxes_page() -> str:
             )
             rows[-1].append(f"{answer}: {note}" if note else answer)
     table = "".join(f"| {' | '.join(map(_cell, row))} |\n" for row in rows)
-    before, note, rest = (DOCS / "sandboxes.md").read_text(encoding="utf-8").partition(_TABLE_NOTE)
+    page = (DOCS / "sandboxes/runtimes.md").read_text(encoding="utf-8")
+    before, note, rest = page.partition(_TABLE_NOTE)
     _, _, after = rest.partition("\n\n")
     return f"{before}{note}{table}\n{after}"
 
@@ -232,4 +233,4 @@ def _cell(text: str) -> str:
 if __name__ == "__main__":
     (DOCS / "cli.md").write_text(cli_page(), encoding="utf-8")
     (DOCS / "configuration.md").write_text(configuration_page(), encoding="utf-8")
-    (DOCS / "sandboxes.md").write_text(sandboxes_page(), encoding="utf-8")
+    (DOCS / "sandboxes/runtimes.md").write_text(runtimes_page(), encoding="utf-8")

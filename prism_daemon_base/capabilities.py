@@ -36,8 +36,8 @@ class Capability(StrEnum):
     LIVE_PROCESS_LIMITS = "live-process-limits"
 
 
-#: What each capability gives to users. The texts are the rows of the table in docs/sandboxes.md,
-#: and parts of errors.
+#: What each capability gives to users. The texts are the rows of the table in
+#: docs/sandboxes/runtimes.md, and parts of errors.
 FEATURES: Final = {
     Capability.PROGRAMS: "commands, files and ports, with all images and users",
     Capability.OWN_KERNEL: "a kernel for each sandbox",

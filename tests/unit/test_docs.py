@@ -25,7 +25,7 @@ def _anchors(page: Path) -> set[str]:
     [
         ("cli.md", generate.cli_page),
         ("configuration.md", generate.configuration_page),
-        ("sandboxes.md", generate.sandboxes_page),
+        ("sandboxes/runtimes.md", generate.runtimes_page),
     ],
 )
 def test_a_generated_page_is_current(name: str, write) -> None:

@@ -67,7 +67,7 @@ async def test_owner_can_clean_up_after_a_fork_bomb(
     other = agent.start_exec(sandbox, ["sh", "-c", "echo up; read x; echo $x"], stdin=True)
     await other.read_until(b"up\n")
     bomb = await start_fork_bomb(agent, sandbox, 50)
-    # The commands of docs/sandboxes.md. Stopped processes start no new ones.
+    # The commands of docs/sandboxes/resources.md. Stopped processes start no new ones.
     for command in (["sh", "-c", "kill -STOP -1"], ["pkill", "-KILL", "python3"]):
         assert (await agent.run(sandbox, command)).code == 0
     assert (await bomb.result()).code == 137
