@@ -81,7 +81,7 @@ RUNTIMES: Final[dict[type[Runtime], Callable[[RuntimeDependencies], Runtime]]] =
     FakeRuntime: lambda _: FakeRuntime(),
 }
 #: Variants of runtimes that the documentation also shows, by title.
-VARIANTS: Final[dict[str, type[Runtime]]] = {"agent without root": RootlessRuntime}
+VARIANTS: Final[dict[str, type[Runtime]]] = {"node without root": RootlessRuntime}
 #: The value of --runtime for all runtimes that isolate programs.
 AUTO: Final = "auto"
 #: The values of --vm-accelerator.

@@ -19,7 +19,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_daemon_base.capabilities import Capability
 
-_NEEDS_ROOT: Final = "this needs an agent that runs as root"
+_NEEDS_ROOT: Final = "this needs prism-agent to run as root"
 
 
 class RootlessRuntime(NamespaceRuntime):
@@ -47,7 +47,7 @@ class RootlessRuntime(NamespaceRuntime):
             Capability.VOLUMES: _NEEDS_ROOT,
             Capability.READ_ONLY_FILL: _NEEDS_ROOT,
             Capability.SECRET_FILES: _NEEDS_ROOT,
-            Capability.DEVICES: "those that the agent's user can open",
+            Capability.DEVICES: "those that the user of prism-agent can open",
             Capability.SETUID: "not with the image `host`",
             **dict.fromkeys(NEED_CGROUPS, "only with cgroups"),
         }
