@@ -454,7 +454,7 @@ class Sandbox(Hinted):
             since: Name of the task's snapshot.
             paths: The files and directories that the model may change: absolute paths, without
                 symbolic links in them.
-            exclude: What it may not change there: names such as "conftest.py" or "test_*", or
+            exclude: What it may not change there: names such as `conftest.py` or `test_*`, or
                 absolute paths. A directory is excluded with all its contents.
             limit: The largest size of the changed files in `paths`: bytes, or a text such as "1Mi".
 
