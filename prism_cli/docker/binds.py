@@ -24,7 +24,7 @@ from prism_formats.archive.parts import Part
 _CALLS_MAX: Final = 8
 #: A sandbox has no users with higher numbers.
 _USER_ID_MAX: Final = 65_534
-#: Characters of all paths of a mount. A container chooses them, and the door keeps them in memory.
+#: Characters of all paths of a mount. A container chooses them, and the engine keeps them in memory.
 _PATHS_LENGTH_MAX: Final = 128 * FILES_MAX
 _TOO_MANY: Final = f"there are more than {FILES_MAX:,} files, or long paths; use a volume"
 

@@ -56,6 +56,6 @@ def docker(
     require_unix("prismctl docker")
     import asyncio
 
-    from prism_cli.docker.server import run_door
+    from prism_cli.docker.server import run_engine
 
-    raise typer.Exit(asyncio.run(run_door(settings, given, socket, argv)))
+    raise typer.Exit(asyncio.run(run_engine(settings, given, socket, argv)))

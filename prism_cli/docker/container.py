@@ -45,13 +45,13 @@ _POSTPONED_BYTES_MAX: Final = 16 * MIB
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What all containers of a door share.
+    """What all containers of an engine share.
 
     Attributes:
         template: The request for a sandbox without the settings of a container.
-        spawn: Runs work until it ends, or the door closes.
-        warn: Tells the user of the door.
-        forget: Takes a container that was removed out of the door's lists.
+        spawn: Runs work until it ends, or the engine closes.
+        warn: Tells the user of the engine.
+        forget: Takes a container that was removed out of the engine's lists.
     """
 
     connection: Connection

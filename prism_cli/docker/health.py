@@ -16,7 +16,7 @@ from prism_contract.errors import PrismError
 #: Docker's defaults and limits.
 _INTERVAL_NS, _TIMEOUT_NS, _START_INTERVAL_NS = 30 * 10**9, 30 * 10**9, 5 * 10**9
 _RETRIES, _RESULTS_MAX, _OUTPUT_BYTES_MAX = 3, 5, 4096
-#: An image must not keep the door busy.
+#: An image must not keep the engine busy.
 _INTERVAL_NS_MIN: Final = 10**8
 _SHELL: Final = ("/bin/sh", "-c")
 

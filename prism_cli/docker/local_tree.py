@@ -21,7 +21,7 @@ from prism_formats.archive.local import pack
 from prism_formats.archive.parts import Part
 
 DIRECTORY, FILE, LINK = pb.FILE_TYPE_DIRECTORY, pb.FILE_TYPE_REGULAR, pb.FILE_TYPE_SYMLINK
-#: Files of one mount, at most. The door keeps two lists of them.
+#: Files of one mount, at most. The engine keeps two lists of them.
 FILES_MAX: Final = 500_000
 _KINDS: Final = {stat.S_IFDIR: DIRECTORY, stat.S_IFREG: FILE, stat.S_IFLNK: LINK}
 #: With O_PATH, a directory on the way need not be readable.

@@ -36,7 +36,7 @@ class Network:
 
 
 class Networks:
-    """The networks of one door.
+    """The networks of one engine.
 
     Attributes:
         by_id: All networks.

@@ -1,4 +1,4 @@
-"""Opens the door's socket, runs the user's program, and cleans up."""
+"""Opens the engine's socket, runs the user's program, and cleans up."""
 
 import asyncio
 import os
@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_cli.docker.door import Door
+from prism_cli.docker.engine import Engine
 from prism_cli.docker.http import serve_connection
 from prism_cli.docker.routes import (  # noqa: F401 - they add their routes
     archives,
@@ -33,7 +33,7 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError, print_message
 from prism_client.aio.connection import Connection
 
-#: Variables that let the usual clients work with the door: Prism has its own builder, and no
+#: Variables that let the usual clients work with the engine: Prism has its own builder, and no
 #: container may have the socket, as the cleaner of Testcontainers would.
 _VARIABLES: Final = {
     "DOCKER_BUILDKIT": "0",
@@ -51,7 +51,7 @@ _BACKLOG: Final = 1024
 _EXIT_NOT_FOUND, _EXIT_NOT_EXECUTABLE, _EXIT_SIGNAL = 127, 126, 128
 
 
-async def run_door(
+async def run_engine(
     settings: Settings, flags: dict[str, Any], path: Path | None, argv: list[str]
 ) -> int:
     """Serve until the program ends or, if there is none, until a signal. Return the exit status.
@@ -81,15 +81,15 @@ async def run_door(
         request = pb.ListSandboxesRequest(page_size=1)
         await connection.call(lambda stubs: stubs.sandboxes.ListSandboxes, request)
         with _listening(path) as listener:
-            door = Door(connection, template, build_options, print_message)
-            return await _serve(door, listener, argv)
+            engine = Engine(connection, template, build_options, print_message)
+            return await _serve(engine, listener, argv)
     finally:
         await connection.close()
 
 
-async def _serve(door: Door, listener: socket.socket, argv: list[str]) -> int:
+async def _serve(engine: Engine, listener: socket.socket, argv: list[str]) -> int:
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        door.spawn(serve_connection(door.handle, reader, writer))
+        engine.spawn(serve_connection(engine.handle, reader, writer))
 
     variables = {"DOCKER_HOST": f"unix://{listener.getsockname()}", **_VARIABLES}
     server = await asyncio.start_unix_server(accept, sock=listener, backlog=_BACKLOG)
@@ -97,7 +97,7 @@ async def _serve(door: Door, listener: socket.socket, argv: list[str]) -> int:
         return await (_run_program(argv, variables) if argv else _wait_for_signal(variables))
     finally:
         server.close()
-        for error in await door.close():
+        for error in await engine.close():
             print_message(f"not all containers were removed; they expire soon: {error.message}")
 
 
@@ -122,7 +122,7 @@ async def _run_program(argv: list[str], variables: dict[str, str]) -> int:
         return _EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else _EXIT_NOT_EXECUTABLE
 
     def pass_on(number: int) -> None:
-        # A terminal sends Ctrl-C to the program itself. The door stays, since it may clean up.
+        # A terminal sends Ctrl-C to the program itself. The engine stays, since it may clean up.
         if number != signal.SIGINT or not _is_in_foreground():
             with suppress(ProcessLookupError):
                 program.send_signal(number)

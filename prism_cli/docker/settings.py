@@ -68,7 +68,7 @@ class Mount:
 
     @property
     def is_anonymous(self) -> bool:
-        """Whether it is a volume on the disk of the sandbox, whose name the door has chosen."""
+        """Whether it is a volume on the disk of the sandbox, whose name the engine has chosen."""
         return bool(re.fullmatch(f"[0-9a-f]{{56}}{_ANONYMOUS_END}", self.source))
 
 
@@ -139,7 +139,7 @@ class ContainerSettings:
     Attributes:
         config: Docker's `Config`, for inspect and commit.
         host_config: Docker's `HostConfig`, as it was sent.
-        spec: What differs from the door's defaults for sandboxes.
+        spec: What differs from the engine's defaults for sandboxes.
         networks: The aliases on each network that the request names.
         new_volumes: The names that its new anonymous volumes have got.
         warnings: What has no effect.
@@ -267,7 +267,7 @@ class ContainerSettings:
                 address, number = each.get("HostIp", ""), each.get("HostPort", "") or "0"
                 if not number.isdecimal() or int(number) > _PORT_MAX:
                     raise DockerError(400, f"invalid port specification: {number!r}")
-                # Unlike Docker, the door opens no port to other machines by default.
+                # Unlike Docker, the engine opens no port to other machines by default.
                 address = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(  # noqa: S104
                     address, address
                 )

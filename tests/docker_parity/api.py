@@ -64,13 +64,13 @@ async def _ask_prism(client: Client, scratch: Path, control: harness.ControlNode
     def ask() -> None:
         command = [sys.executable, "-m", "prism_cli", f"--api={control.api}", "docker", "serve"]
         command.append(f"--socket={scratch}/socket")
-        with subprocess.Popen(command, env=harness.environment(), stdout=subprocess.PIPE) as door:
+        with subprocess.Popen(command, env=harness.environment(), stdout=subprocess.PIPE) as engine:
             try:
-                assert door.stdout is not None
-                door.stdout.readline()
+                assert engine.stdout is not None
+                engine.stdout.readline()
                 send_all(client)
             finally:
-                door.terminate()
+                engine.terminate()
 
     async with run_agents(control, scratch, "--on-exit=delete", names=["one"]):
         await asyncio.to_thread(ask)

@@ -26,7 +26,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_agent.data.images import store as image_store
 from prism_cli.docker import server  # noqa: F401 - it adds the routes
 from prism_cli.docker.box import Box
-from prism_cli.docker.door import DOOR_LABEL, Door
+from prism_cli.docker.engine import ENGINE_LABEL, Engine
 from prism_cli.docker.http import serve_connection
 from prism_client.aio.connection import Connection
 from prism_client.aio.sandbox import AsyncSandbox
@@ -52,7 +52,7 @@ IMAGE = "box:1"
 FOREVER = ["sleep", "1000"]
 
 
-def open_door(cluster: harness.Cluster, *arguments: str) -> "subprocess.Popen[str]":
+def start_engine(cluster: harness.Cluster, *arguments: str) -> "subprocess.Popen[str]":
     command = [sys.executable, "-m", "prism_cli", f"--api={cluster.nodes[0].api}", "docker"]
     return subprocess.Popen(
         [*command, *arguments], env=harness.environment(), stdout=subprocess.PIPE, text=True
@@ -71,20 +71,20 @@ def client(
     agents: object,  # noqa: F811
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[docker.DockerClient]:
-    """A client of a door that stays. The cluster has `IMAGE`, which it has pulled and tagged."""
-    directory = tmp_path_factory.mktemp("door")
+    """A client of an engine that stays. The cluster has `IMAGE`, which it has pulled and tagged."""
+    directory = tmp_path_factory.mktemp("engine")
     reference = registry.push(busybox_image(directory / "image"), "docker/box:1")
     path = directory / "socket"
-    with open_door(cluster, "serve", f"--socket={path}", "--memory=256Mi") as door:
+    with start_engine(cluster, "serve", f"--socket={path}", "--memory=256Mi") as engine:
         try:
-            assert f"DOCKER_HOST=unix://{path} " in door.stdout.readline()
+            assert f"DOCKER_HOST=unix://{path} " in engine.stdout.readline()
             assert stat.S_IMODE(path.stat().st_mode) == 0o600
             with contextlib.closing(docker.DockerClient(f"unix://{path}", "auto")) as found:
                 assert found.images.pull(reference).tag(*IMAGE.split(":"))
                 yield found
         finally:
-            door.terminate()
-    assert (door.returncode, path.exists(), sandboxes(cluster)) == (0, False, [])
+            engine.terminate()
+    assert (engine.returncode, path.exists(), sandboxes(cluster)) == (0, False, [])
 
 
 def run(client: docker.DockerClient, script: str, **options: Any) -> str:
@@ -338,7 +338,7 @@ async def test_no_mount_leads_through_a_link_of_a_container(
         assert os.listdir(private) == ["key"]
         assert run(later, "cat /m/key", volumes=[f"{project}/own:/m"]) == "secret"
 
-    async with own_door(cluster, tmp_path, []) as (_, later):
+    async with own_engine(cluster, tmp_path, []) as (_, later):
         await asyncio.to_thread(use)
 
 
@@ -523,7 +523,7 @@ async def test_a_container_stays_if_its_successor_cannot_get_its_volume(
         new.start()
         assert shell(new, "cat /data/db") == "rows\n"
 
-    async with own_door(cluster, tmp_path, []) as (_, own):
+    async with own_engine(cluster, tmp_path, []) as (_, own):
         await asyncio.to_thread(use)
 
 
@@ -576,7 +576,7 @@ def test_an_image_has_the_names_of_all_nodes(
         ({"volumes": ["/var/run/docker.sock:/var/run/docker.sock"]}, "a mount of Docker's socket"),
         ({"ports": {"53/udp": 5353}}, "only TCP"),
         ({"mounts": [Mount("/m", "/tmp", "bind", propagation="rshared")]}, "propagation"),
-        ({"lxc_conf": {"a": "b"}}, "LxcConf"),  # a field that the door does not know
+        ({"lxc_conf": {"a": "b"}}, "LxcConf"),  # a field that the engine does not know
     ],
 )
 def test_what_a_sandbox_cannot_do_is_refused(
@@ -608,7 +608,7 @@ async def test_parameters_that_would_change_the_result_are_not_dropped(
         with pytest.raises(APIError):
             own.images.build(fileobj=io.BytesIO(b"WRONG"), pull=True, platform="linux/s390x")
 
-    async with own_door(cluster, tmp_path, said) as (_, own):
+    async with own_engine(cluster, tmp_path, said) as (_, own):
         await asyncio.to_thread(use)
     assert said == [
         "Prism ignores the parameter pull of a build",
@@ -683,7 +683,7 @@ def test_a_container_that_the_cluster_ends_says_so(
     box.remove()
 
 
-@pytest.mark.parametrize(("killed", "status"), [("program", 137), ("door", 130)])
+@pytest.mark.parametrize(("killed", "status"), [("program", 137), ("engine", 130)])
 def test_no_sandbox_stays_after_the_program(
     client: docker.DockerClient, cluster: harness.Cluster, killed: str, status: int
 ) -> None:
@@ -696,28 +696,28 @@ def test_no_sandbox_stays_after_the_program(
     with subprocess.Popen(
         [*command, "--label=test=ends", "--", sys.executable, "-c", program],
         env=harness.environment(), stdout=subprocess.PIPE, start_new_session=True,
-    ) as door:  # fmt: skip
-        pid = int(door.stdout.readline())
+    ) as engine:  # fmt: skip
+        pid = int(engine.stdout.readline())
         assert len(sandboxes(cluster, test="ends")) == 1
-        os.kill(*((pid, signal.SIGKILL) if killed == "program" else (door.pid, signal.SIGINT)))
-    assert (door.returncode, sandboxes(cluster, test="ends")) == (status, [])
+        os.kill(*((pid, signal.SIGKILL) if killed == "program" else (engine.pid, signal.SIGINT)))
+    assert (engine.returncode, sandboxes(cluster, test="ends")) == (status, [])
 
 
 @contextlib.asynccontextmanager
-async def own_door(
+async def own_engine(
     cluster: harness.Cluster, directory: Path, said: list[str], **options: Any
-) -> AsyncIterator[tuple[Door, docker.DockerClient]]:
-    """Run a door in this process. Use its client in another thread."""
+) -> AsyncIterator[tuple[Engine, docker.DockerClient]]:
+    """Run an engine in this process. Use its client in another thread."""
     connection = Connection(load_config(cluster.nodes[0].api))
-    door = Door(connection, pb.CreateSandboxRequest(), {}, said.append, **options)
+    engine = Engine(connection, pb.CreateSandboxRequest(), {}, said.append, **options)
     async with await asyncio.start_unix_server(
-        lambda *streams: door.spawn(serve_connection(door.handle, *streams)), directory / "s"
+        lambda *streams: engine.spawn(serve_connection(engine.handle, *streams)), directory / "s"
     ):
         try:
             with contextlib.closing(docker.DockerClient(f"unix://{directory}/s", "1.44")) as own:
-                yield door, own
+                yield engine, own
         finally:
-            await door.close()
+            await engine.close()
             await connection.close()
 
 
@@ -742,10 +742,10 @@ async def test_a_failed_automatic_removal_lets_no_client_wait(
             assert waiting.json()["StatusCode"] == 3
         assert (own.containers.list(all=True), len(sandboxes(cluster))) == ([], 1)
 
-    async with own_door(cluster, tmp_path, said) as (_, own):
+    async with own_engine(cluster, tmp_path, said) as (_, own):
         await asyncio.to_thread(use)
     assert "stays until its ttl has passed: the cluster has no leader" in said[0]
-    assert not sandboxes(cluster)  # the door removes it at its end
+    assert not sandboxes(cluster)  # the engine removes it at its end
 
 
 async def test_no_command_runs_if_a_read_only_mount_cannot_be_sealed(
@@ -767,20 +767,20 @@ async def test_no_command_runs_if_a_read_only_mount_cannot_be_sealed(
         box.start()
         assert (box.wait()["StatusCode"], box.logs(stderr=False)) == (1, b"1")
 
-    async with own_door(cluster, tmp_path, []) as (_, own):
+    async with own_engine(cluster, tmp_path, []) as (_, own):
         await asyncio.to_thread(use)
     assert (fixed / "file").read_text() == "1"
 
 
-async def test_sandboxes_expire_only_when_their_door_is_gone(
+async def test_sandboxes_expire_only_when_their_engine_is_gone(
     client: docker.DockerClient, cluster: harness.Cluster, tmp_path: Path, slack: int
 ) -> None:
     def use() -> None:
         own.containers.run(IMAGE, FOREVER, detach=True)
-        (first,) = sandboxes(cluster, **{DOOR_LABEL: door.id})
+        (first,) = sandboxes(cluster, **{ENGINE_LABEL: engine.id})
         assert first.spec.ttl.seconds == 3 * slack
         later_s = first.expire_time.seconds + 3 * slack
         wait_for("renewals", lambda: sandboxes(cluster)[0].expire_time.seconds > later_s)
 
-    async with own_door(cluster, tmp_path, [], lease_s=3.0 * slack) as (door, own):
+    async with own_engine(cluster, tmp_path, [], lease_s=3.0 * slack) as (engine, own):
         await asyncio.to_thread(use)

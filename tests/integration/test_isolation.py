@@ -19,7 +19,7 @@ from tests.integration.agent.runtimes.test_vm import WITHOUT_TEST, slow
 from tests.integration.conftest import prismctl
 from tests.integration.gateway.conftest import run_gateway
 from tests.integration.test_builds import run_build
-from tests.integration.test_docker import open_door
+from tests.integration.test_docker import start_engine
 
 pytestmark = [
     slow,
@@ -79,9 +79,9 @@ async def test_containers_of_docker_are_machines(
     kernel: str, cluster: harness.Cluster, tmp_path: Path
 ) -> None:
     def run() -> None:
-        with open_door(cluster, "serve", f"--socket={tmp_path}/socket") as door:
+        with start_engine(cluster, "serve", f"--socket={tmp_path}/socket") as engine:
             try:
-                door.stdout.readline()
+                engine.stdout.readline()
                 made = docker.DockerClient(f"unix://{tmp_path}/socket", "auto", timeout=300)
                 with contextlib.closing(made) as client:
                     output = client.containers.run("busybox:1", ["uname", "-r"], remove=True)
@@ -89,7 +89,7 @@ async def test_containers_of_docker_are_machines(
                     with pytest.raises(APIError, match="demands the isolation vm"):
                         client.containers.run("busybox:1", ["true"], runtime="runsc")
             finally:
-                door.terminate()
+                engine.terminate()
 
     await asyncio.to_thread(run)
 

@@ -120,16 +120,16 @@ async def test_call_to_a_preempted_sandbox_says_so_and_works_when_it_is_repeated
     await full.delete_many([other, victim])
 
 
-async def test_all_doors_name_the_cause_and_what_helps(
+async def test_all_front_ends_name_the_cause_and_what_helps(
     full: AsyncPrism, cluster: harness.Cluster
 ) -> None:
     api = cluster.nodes[0].api
     other = await full.create()
-    victim = await full.create(name="doors", priority="batch", on_preemption="delete")
+    victim = await full.create(name="victim", priority="batch", on_preemption="delete")
     await victim.exec("true")
     urgent = await full.create(priority="interactive")
     advice = "PREEMPTED: the cluster has caused this, so try again in a new sandbox"
-    for name in (victim.id, "doors"):
+    for name in (victim.id, "victim"):
         assert advice in prismctl(api, "exec", name, "true").stderr
         assert advice in prismctl(api, "sandbox", "explain", name).stdout
     with run_gateway(api) as gateway:
@@ -140,7 +140,7 @@ async def test_all_doors_name_the_cause_and_what_helps(
         assert (e2b["code"], e2b["cause"], e2b["retry"]) == (404, "PREEMPTED", "recreate")
         assert advice in e2b["message"]
         async with Client(f"http://{gateway.address}/mcp") as client:
-            result = await client.call_tool("run_command", {"sandbox": "doors", "command": "id"})
+            result = await client.call_tool("run_command", {"sandbox": "victim", "command": "id"})
         assert advice in str(result.content)
     await full.delete_many([other, urgent])
 

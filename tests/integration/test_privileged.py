@@ -18,7 +18,7 @@ from tests.integration.agent.conftest import running, usable
 from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.runtimes.test_vm import slow
 from tests.integration.conftest import prismctl
-from tests.integration.test_docker import open_door
+from tests.integration.test_docker import start_engine
 
 pytestmark = [slow, pytest.mark.timeout(1800)]
 
@@ -50,7 +50,7 @@ services:
 
 @pytest.fixture
 async def docker(tmp_path: Path) -> AsyncIterator[Docker]:
-    """The client of a door. Its node prefers another runtime, and has the image whole-linux:1."""
+    """The client of an engine. Its node prefers another runtime, and has the image whole-linux:1."""
     usable("vm")
     with harness.cluster(tmp_path / "control", 1) as cluster:
         control, flags = cluster.leader(), ("--on-exit=delete", f"--vm-kernel={find_kernel()}")
@@ -59,12 +59,12 @@ async def docker(tmp_path: Path) -> AsyncIterator[Docker]:
             archive = shutil.make_archive(str(tmp_path / "image"), "tar", whole_linux_image())
             done = prismctl(control.api, "image", "import", archive, "whole-linux:1")
             assert done.returncode == 0, done.stderr
-            with open_door(cluster, "serve", f"--socket={tmp_path}/docker.sock") as door:
+            with start_engine(cluster, "serve", f"--socket={tmp_path}/docker.sock") as engine:
                 try:
-                    assert "DOCKER_HOST" in door.stdout.readline()
+                    assert "DOCKER_HOST" in engine.stdout.readline()
                     yield Docker(tmp_path)
                 finally:
-                    door.terminate()
+                    engine.terminate()
 
 
 def run(docker: Docker, *arguments: str) -> str:

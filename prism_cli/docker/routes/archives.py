@@ -11,7 +11,7 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.box import Box, link_target
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.tar import mark_link, rewrite, spooled
 from prism_contract.errors import NotFoundError
@@ -40,9 +40,9 @@ async def _stat(box: Box, path: str, container: str, *, follows: bool = False) -
 
 
 @route("GET HEAD", "/containers/{}/archive")
-async def read_archive(door: Door, call: Call, name: str) -> None:
+async def read_archive(engine: Engine, call: Call, name: str) -> None:
     """Send a file or a directory, or only its description."""
-    container, path = door.container(name), _path_of(call)
+    container, path = engine.container(name), _path_of(call)
     async with container.files() as box:
         info = await _stat(box, path, name, follows=path.endswith(("/", "/.")))
         base = posixpath.basename(path.rstrip("/")) or "."
@@ -80,9 +80,9 @@ async def _pack_link(info: pb.FileInfo, name: str) -> AsyncIterator[bytes]:
 
 
 @route("GET", "/containers/{}/export")
-async def export(door: Door, call: Call, name: str) -> None:
+async def export(engine: Engine, call: Call, name: str) -> None:
     """Send all files of a container."""
-    async with door.container(name).files() as box:
+    async with engine.container(name).files() as box:
         await _send_archive(call, box.read_archive("/", ""), {})
 
 
@@ -94,9 +94,9 @@ async def _send_archive(call: Call, parts: AsyncIterator[bytes], headers: dict[s
 
 
 @route("PUT", "/containers/{}/archive")
-async def write_archive(door: Door, call: Call, name: str) -> None:
+async def write_archive(engine: Engine, call: Call, name: str) -> None:
     """Write the files of an archive into a directory, with the owners that they have in it."""
-    container, path = door.container(name), _path_of(call)
+    container, path = engine.container(name), _path_of(call)
     keep_owners = not (call.flag("copyUIDGID") and container.settings.config["User"])
     async with spooled(call.body()) as file:
         if path != "/" or not container.postpone(file, keep_owners=keep_owners):
@@ -105,6 +105,6 @@ async def write_archive(door: Door, call: Call, name: str) -> None:
                 if info.type != pb.FILE_TYPE_DIRECTORY:
                     raise DockerError(400, "extraction point is not a directory")
                 await box.write_archive(file, info.path, keep_owners=keep_owners)
-                door.warn(*await box.pull())
+                engine.warn(*await box.pull())
     container.tell("extract-to-dir")
     call.respond(200)

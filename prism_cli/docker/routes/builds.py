@@ -6,7 +6,7 @@ import tempfile
 from pathlib import Path
 from typing import IO, Any, Final
 
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.routes.images import add_tag, new_reference, tell, with_progress
 from prism_cli.docker.tar import read_tar, spooled
@@ -29,27 +29,27 @@ _IGNORED: Final = (
 
 
 @route("POST", "/build/prune")
-async def prune(_: Door, __: Call) -> Any:
+async def prune(_: Engine, __: Call) -> Any:
     """Remove nothing: the cache belongs to the whole project."""
     return {"CachesDeleted": [], "SpaceReclaimed": 0}
 
 
 @route("POST", "/build")
-async def build(door: Door, call: Call) -> None:
+async def build(engine: Engine, call: Call) -> None:
     """Build an image from an archive with a Dockerfile."""
     if call.text("version") == "2":
         raise refuse("BuildKit", "set DOCKER_BUILDKIT=0")
     for name, why in _REFUSED.items():
         if call.text(name):
             raise refuse(f"the parameter {name} of a build", why)
-    door.ignore(call, "a build", _IGNORED)
-    await door.check_platform(call)
-    references = [new_reference(door, name) for name in call.texts("t") or [""]]
+    engine.ignore(call, "a build", _IGNORED)
+    await engine.check_platform(call)
+    references = [new_reference(engine, name) for name in call.texts("t") or [""]]
     with tempfile.TemporaryDirectory(prefix="prism-build-") as directory:
         root = Path(directory, "context")
         async with spooled(call.body()) as file:
             dockerfile = await asyncio.to_thread(_unpack, file, root, call)
-        await with_progress(door, call, _build(door, call, root, dockerfile, references))
+        await with_progress(engine, call, _build(engine, call, root, dockerfile, references))
 
 
 def _unpack(file: IO[bytes], root: Path, call: Call) -> Path:
@@ -84,24 +84,24 @@ def _quote(text: str) -> str:
     return "'" + text.replace("'", "'\"'\"'") + "'"
 
 
-def _sandbox_options(door: Door, call: Call) -> Any:
-    """Return the options of the build's sandboxes: the defaults of the door."""
-    options = dict(door.build_options)
-    options["labels"] = dict(door.template.spec.labels)
+def _sandbox_options(engine: Engine, call: Call) -> Any:
+    """Return the options of the build's sandboxes: the defaults of the engine."""
+    options = dict(engine.build_options)
+    options["labels"] = dict(engine.template.spec.labels)
     if memory := int(call.number("memory", 0)):
         options["memory"] = memory
     if call.text("networkmode") == "none":
         for name in ("allow", "allow_dns", "downloads"):
             options.pop(name, None)
     elif call.text("networkmode") not in ("", "default", "bridge"):
-        door.warn(
+        engine.warn(
             "Prism ignores the network of a build: it reaches what --allow and --allow-dns say"
         )
     return options
 
 
 async def _build(
-    door: Door, call: Call, root: Path, dockerfile: Path, references: list[str]
+    engine: Engine, call: Call, root: Path, dockerfile: Path, references: list[str]
 ) -> None:
     def say(text: str) -> None:
         if not call.has_begun:
@@ -120,7 +120,7 @@ async def _build(
     first = references[0]
     try:
         image = await build_image(
-            door.connection, root, first, options, _sandbox_options(door, call)
+            engine.connection, root, first, options, _sandbox_options(engine, call)
         )
     except BuildError as error:
         if not error.exit_code:
@@ -135,9 +135,9 @@ async def _build(
             {"errorDetail": {"code": error.exit_code, "message": text}, "error": text}
         )
         return
-    tell(door, "tag", image.digest, first)
+    tell(engine, "tag", image.digest, first)
     for reference in references[1:]:
-        await add_tag(door, image, first, reference)
+        await add_tag(engine, image, first, reference)
     if call.flag("q"):
         await call.write_json({"stream": f"{image.digest}\n"})
     else:

@@ -6,7 +6,7 @@ from typing import Final
 from prism.snapshot.v1 import files_pb2 as pb
 
 from prism_cli.docker.box import MARK
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call
 from prism_client.aio.snapshot_files import list_changes
 
@@ -15,13 +15,13 @@ _KINDS: Final = {pb.CHANGE_TYPE_ADDED: _ADDED, pb.CHANGE_TYPE_REMOVED: _DELETED}
 
 
 @route("GET", "/containers/{}/changes")
-async def changes(door: Door, call: Call, name: str) -> None:
+async def changes(engine: Engine, call: Call, name: str) -> None:
     """List the changes in the root file system, which has no mounts.
 
     As in Docker, each directory above a change counts as modified, and a deleted directory stands
     for all that was in it.
     """
-    async with door.container(name).files() as box:
+    async with engine.container(name).files() as box:
         found = await list_changes(box.connection, pb.ListChangesRequest(sandbox=box.sandbox.id))
     left_out, kinds = tuple(f"{each}/" for each in (MARK, *box.targets)), dict[str, int]()
     for change in found:

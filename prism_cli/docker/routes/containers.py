@@ -7,7 +7,7 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.docker.container import Container
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.images import configuration_of
 from prism_cli.docker.routes import views
@@ -38,10 +38,10 @@ _TOP: Final = r"""for p in /proc/[0-9]*; do
 done 2>/dev/null"""
 
 
-def _check_name(door: Door, name: str) -> None:
+def _check_name(engine: Engine, name: str) -> None:
     if not NAME.fullmatch(name):
         raise DockerError(400, f"Invalid container name ({name}), only {NAME.pattern} are allowed")
-    if other := door.names.get(name):
+    if other := engine.names.get(name):
         raise DockerError(
             409,
             f'Conflict. The container name "/{name}" is already in use by container "{other.id}". '
@@ -50,10 +50,10 @@ def _check_name(door: Door, name: str) -> None:
 
 
 @route("POST", "/containers/create")
-async def create(door: Door, call: Call) -> None:
+async def create(engine: Engine, call: Call) -> None:
     """Check the settings of a new container. Its sandbox is created when it is needed."""
     body, name = Fields(await call.json()), call.text("name").removeprefix("/")
-    reference, image = await door.images.find(body.get("Image", ""))
+    reference, image = await engine.images.find(body.get("Image", ""))
     described = configuration_of(image)
     if not allows_platform(call, architecture := described.get("architecture", "")):
         raise DockerError(
@@ -63,30 +63,32 @@ async def create(door: Door, call: Call) -> None:
         )
     settings = ContainerSettings(body, described.get("config") or {})
     for mounted in (each for each in settings.spec.mounts if each.image):
-        mounted.image, _ = await door.images.find(mounted.image)  # it can be an id
+        mounted.image, _ = await engine.images.find(mounted.image)  # it can be an id
     written = {it.source for it in settings.mounts if it.kind == "bind" and not it.is_read_only}
-    for other in door.containers.values() if written else ():
+    for other in engine.containers.values() if written else ():
         for source in written & {it.source for it in other.settings.mounts if other.is_running}:
             settings.warnings.append(
                 f"Prism gives each container its own copy of {source}; to share files while "
                 "containers run, use a named volume"
             )
-    container = Container(door.context, name, settings, (reference, image.digest, image.size_bytes))
+    container = Container(
+        engine.context, name, settings, (reference, image.digest, image.size_bytes)
+    )
     for network, aliases in settings.networks.items():
-        container.join(door.networks.find(network), aliases)
+        container.join(engine.networks.find(network), aliases)
     for mount in settings.mounts:
         if mount.kind == "volume" and not mount.is_anonymous:
-            await ensure_volume(door, mount.source, mount.labels)
-    _check_name(door, container.name)
-    door.add(container)
+            await ensure_volume(engine, mount.source, mount.labels)
+    _check_name(engine, container.name)
+    engine.add(container)
     container.tell("create")
     for warning in settings.warnings:
-        door.warn(warning)
+        engine.warn(warning)
     call.respond(201, {"Id": container.id, "Warnings": settings.warnings})
 
 
 @route("GET", "/containers/json")
-async def list_containers(door: Door, call: Call) -> Any:
+async def list_containers(engine: Engine, call: Call) -> Any:
     """Return the containers, the newest first."""
     filters, limit = Filters(call, _FILTERS), int(call.number("limit", 0))
     takes_all = call.flag("all") or limit > 0 or filters.values("status")
@@ -94,8 +96,8 @@ async def list_containers(door: Door, call: Call) -> Any:
         raise DockerError(400, f"invalid filter 'status={status}'")
     found = [
         each
-        for each in reversed(door.containers.values())
-        if (takes_all or each.is_running) and _matches(door, each, filters)
+        for each in reversed(engine.containers.values())
+        if (takes_all or each.is_running) and _matches(engine, each, filters)
     ]
     return [views.summary(it) | await _sizes(call, it) for it in found[: max(limit, 0) or None]]
 
@@ -121,7 +123,7 @@ def _has_port(container: Container, field: str, text: str) -> bool:
     )
 
 
-def _matches(door: Door, container: Container, filters: Filters) -> bool:
+def _matches(engine: Engine, container: Container, filters: Filters) -> bool:
     settings, created_ns = container.settings, container.create_ns
     image = settings.config["Image"]
     return (
@@ -145,16 +147,16 @@ def _matches(door: Door, container: Container, filters: Filters) -> bool:
         and filters.allow_truth("is-task", False)
         and filters.allow("expose", lambda it: _has_port(container, "PrivatePort", it))
         and filters.allow("publish", lambda it: _has_port(container, "PublicPort", it))
-        and filters.allow("before", lambda it: created_ns < door.container(it).create_ns)
-        and filters.allow("since", lambda it: created_ns > door.container(it).create_ns)
+        and filters.allow("before", lambda it: created_ns < engine.container(it).create_ns)
+        and filters.allow("since", lambda it: created_ns > engine.container(it).create_ns)
     )
 
 
 @route("POST", "/containers/prune")
-async def prune(door: Door, call: Call) -> Any:
+async def prune(engine: Engine, call: Call) -> Any:
     """Remove the containers that do not run."""
     filters, removed, size_bytes = Filters(call, ("label", "label!", "until")), [], 0
-    for each in list(door.containers.values()):
+    for each in list(engine.containers.values()):
         has_labels = filters.allow_labels(each.settings.config["Labels"])
         if not each.is_running and has_labels and filters.allow_until(each.create_ns):
             size_bytes += each.box.disk_bytes if each.box else 0
@@ -164,19 +166,19 @@ async def prune(door: Door, call: Call) -> Any:
 
 
 @route("GET", "/containers/{}/json")
-async def inspect(door: Door, call: Call, name: str) -> Any:
+async def inspect(engine: Engine, call: Call, name: str) -> Any:
     """Return all about a container."""
-    container = door.container(name)
-    execs = [key for key in container.execs if door.execs[key].exit_code is None]
+    container = engine.container(name)
+    execs = [key for key in container.execs if engine.execs[key].exit_code is None]
     return views.inspect(container, execs) | await _sizes(call, container)
 
 
 @route("POST", "/containers/{}/start")
-async def start(door: Door, call: Call, name: str) -> None:
+async def start(engine: Engine, call: Call, name: str) -> None:
     """Start a container."""
     if call.text("checkpoint"):
         raise refuse("checkpoints", "use `prismctl snapshot`")
-    await door.container(name).start()
+    await engine.container(name).start()
 
 
 def _read_stop(container: Container, call: Call) -> tuple[float, int]:
@@ -186,47 +188,47 @@ def _read_stop(container: Container, call: Call) -> tuple[float, int]:
 
 
 @route("POST", "/containers/{}/stop")
-async def stop(door: Door, call: Call, name: str) -> None:
+async def stop(engine: Engine, call: Call, name: str) -> None:
     """Stop a container."""
-    container = door.container(name)
+    container = engine.container(name)
     if not container.is_running:
         raise DockerError(304, "container already stopped")
     await container.stop(*_read_stop(container, call))
 
 
 @route("POST", "/containers/{}/restart")
-async def restart(door: Door, call: Call, name: str) -> None:
+async def restart(engine: Engine, call: Call, name: str) -> None:
     """Stop a container, and start it again."""
-    container = door.container(name)
+    container = engine.container(name)
     await container.restart(*_read_stop(container, call))
 
 
 @route("POST", "/containers/{}/kill")
-async def kill(door: Door, call: Call, name: str) -> None:
+async def kill(engine: Engine, call: Call, name: str) -> None:
     """Send a signal to the command of a container."""
-    await door.container(name).kill(parse_signal(call.text("signal") or "KILL"))
+    await engine.container(name).kill(parse_signal(call.text("signal") or "KILL"))
 
 
 @route("POST", "/containers/{}/(pause|unpause)")
-async def pause(door: Door, _: Call, name: str, verb: str) -> None:
+async def pause(engine: Engine, _: Call, name: str, verb: str) -> None:
     """Freeze a container, or let it go on."""
-    await door.container(name).set_paused(verb == "pause")
+    await engine.container(name).set_paused(verb == "pause")
 
 
 @route("POST", "/containers/{}/rename")
-async def rename(door: Door, call: Call, name: str) -> None:
+async def rename(engine: Engine, call: Call, name: str) -> None:
     """Give a container another name. On its network, it keeps that of its first start."""
-    container, new = door.container(name), call.text("name").removeprefix("/")
-    _check_name(door, new)
+    container, new = engine.container(name), call.text("name").removeprefix("/")
+    _check_name(engine, new)
     old, container.name = container.name, new
-    door.names[new] = door.names.pop(old)
+    engine.names[new] = engine.names.pop(old)
     container.tell("rename", oldName=f"/{old}")
 
 
 @route("POST", "/containers/{}/update")
-async def update(door: Door, call: Call, name: str) -> Any:
+async def update(engine: Engine, call: Call, name: str) -> Any:
     """Change the limits or the restart policy of a container."""
-    container, body = door.container(name), Fields(await call.json())
+    container, body = engine.container(name), Fields(await call.json())
     settings, limits, policy = container.settings, read_limits(body), read_restart_policy(body)
     warnings = check_unread(body)
     if container.box is not None and limits.ByteSize():
@@ -241,9 +243,9 @@ async def update(door: Door, call: Call, name: str) -> Any:
 
 
 @route("POST", "/containers/{}/wait")
-async def wait(door: Door, call: Call, name: str) -> None:
+async def wait(engine: Engine, call: Call, name: str) -> None:
     """Wait for the end of a container. The head of the answer says that the wait has begun."""
-    container = door.container(name)
+    container = engine.container(name)
     runs = container.runs
     conditions = {
         "not-running": lambda: not container.is_running or container.runs > runs,
@@ -260,19 +262,19 @@ async def wait(door: Door, call: Call, name: str) -> None:
 
 
 @route("DELETE", "/containers/{}")
-async def remove(door: Door, call: Call, name: str) -> None:
+async def remove(engine: Engine, call: Call, name: str) -> None:
     """Remove a container."""
     if call.flag("link"):
         raise refuse("links between containers", "there is none to remove")
-    await door.container(name).remove(force=call.flag("force"))
+    await engine.container(name).remove(force=call.flag("force"))
 
 
 @route("GET", "/containers/{}/top")
-async def top(door: Door, call: Call, name: str) -> Any:
+async def top(engine: Engine, call: Call, name: str) -> Any:
     """Return the processes of a container, with their numbers in it."""
-    door.ignore(call, "top", "ps_args")
+    engine.ignore(call, "top", "ps_args")
     found = (
-        await door.container(name)
+        await engine.container(name)
         .running_box()
         .handle.exec(_TOP, user="0", timeout=_TOP_S, output_limit=MIB, helper=True)
     )
@@ -281,9 +283,9 @@ async def top(door: Door, call: Call, name: str) -> Any:
 
 
 @route("GET", "/containers/{}/stats")
-async def stats(door: Door, call: Call, name: str) -> None:
+async def stats(engine: Engine, call: Call, name: str) -> None:
     """Send what a container uses: each second, or once."""
-    container = door.container(name)
+    container = engine.container(name)
 
     async def measure(before: dict[str, Any]) -> dict[str, Any]:
         sandbox = pb.Sandbox()

@@ -1,4 +1,4 @@
-"""Images. They are those of the project in the cluster, and outlive the door."""
+"""Images. They are those of the project in the cluster, and outlive the engine."""
 
 import fnmatch
 import json
@@ -10,7 +10,7 @@ from prism.image.v1 import image_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.docker.box import MARK
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse, status_of
 from prism_cli.docker.images import configuration_of, join_reference, tags_of, untagged_reference
 from prism_cli.docker.routes import blanks
@@ -33,7 +33,7 @@ _IMAGE_SETTINGS: Final = (
 )
 
 
-async def with_progress(door: Door, call: Call, work: Coroutine[Any, Any, None]) -> None:
+async def with_progress(engine: Engine, call: Call, work: Coroutine[Any, Any, None]) -> None:
     """Do work that changes images and sends messages. After the first, an error is one too."""
     try:
         await call.unless_left(work)
@@ -42,13 +42,13 @@ async def with_progress(door: Door, call: Call, work: Coroutine[Any, Any, None])
             raise
         await call.write_json({"errorDetail": {"message": error.message}, "error": error.message})
     finally:
-        door.images.forget()
+        engine.images.forget()
 
 
-def new_reference(door: Door, name: str) -> str:
+def new_reference(engine: Engine, name: str) -> str:
     """Return the reference for a new image with this name, or without a tag."""
     if not name:
-        door.made.add(reference := untagged_reference())
+        engine.made.add(reference := untagged_reference())
         return reference
     try:
         return str(parse_image(name))
@@ -56,33 +56,33 @@ def new_reference(door: Door, name: str) -> str:
         raise DockerError(400, f"invalid reference format: {error.message}") from None
 
 
-def tell(door: Door, action: str, digest: str, reference: str) -> None:
+def tell(engine: Engine, action: str, digest: str, reference: str) -> None:
     """Record an event, and forget what is known of the images."""
-    door.images.forget()
-    door.events.add("image", action, digest, {"name": short_name(reference)})
+    engine.images.forget()
+    engine.events.add("image", action, digest, {"name": short_name(reference)})
 
 
 async def _store(
-    door: Door, file: IO[bytes], name: str = "", *, rootfs: bool = False
+    engine: Engine, file: IO[bytes], name: str = "", *, rootfs: bool = False
 ) -> list[pb.Image]:
-    answer = await import_image(door.connection, file, name, rootfs=rootfs)
+    answer = await import_image(engine.connection, file, name, rootfs=rootfs)
     for failure in answer.failures:
         raise error_of(failure)
     return list(answer.images)
 
 
-async def add_tag(door: Door, image: pb.Image, source: str, target: str) -> None:
+async def add_tag(engine: Engine, image: pb.Image, source: str, target: str) -> None:
     """Give an image a further reference. The cluster has no call for that, so it is sent again."""
     if target not in image.references:
-        async with spooled(export_image(door.connection, source)) as file:
-            await _store(door, file, target)
-    tell(door, "tag", image.digest, target)
+        async with spooled(export_image(engine.connection, source)) as file:
+            await _store(engine, file, target)
+    tell(engine, "tag", image.digest, target)
 
 
-async def _find_on_all_nodes(door: Door, name: str) -> tuple[str, pb.Image]:
+async def _find_on_all_nodes(engine: Engine, name: str) -> tuple[str, pb.Image]:
     """Return a reference of an image, and the image with the names that it has on any node."""
-    reference, image = await door.images.find(name)
-    return reference, await door.images.get(image.digest)
+    reference, image = await engine.images.find(name)
+    return reference, await engine.images.get(image.digest)
 
 
 def _labels(image: pb.Image) -> dict[str, str]:
@@ -99,18 +99,18 @@ def _digests(image: pb.Image) -> list[str]:
 
 
 @route("GET", "/images/json")
-async def list_all(door: Door, call: Call) -> Any:
+async def list_all(engine: Engine, call: Call) -> Any:
     """Return the images that any node has."""
     filters, found = (
         Filters(call, ("before", "dangling", "label", "reference", "since", "until")),
         [],
     )
     before_ns, since_ns = [
-        [_create_ns((await _find_on_all_nodes(door, it))[1]) for it in filters.values(name)]
+        [_create_ns((await _find_on_all_nodes(engine, it))[1]) for it in filters.values(name)]
         for name in ("before", "since")
     ]
     patterns = filters.values("reference") or call.texts("filter")
-    for image in await door.images.all():
+    for image in await engine.images.all():
         tags = [
             tag
             for tag in tags_of(image)
@@ -131,7 +131,7 @@ async def list_all(door: Door, call: Call) -> Any:
             continue
         # The list of the cluster has no labels, and a call for each of all images takes long.
         labels = (
-            _labels(await door.images.get(image.references[0]))
+            _labels(await engine.images.get(image.references[0]))
             if patterns or filters.values("label")
             else {}
         )
@@ -153,15 +153,15 @@ async def list_all(door: Door, call: Call) -> Any:
 
 
 @route("GET", "/images/{}/json")
-async def inspect(door: Door, _: Call, name: str) -> Any:
+async def inspect(engine: Engine, _: Call, name: str) -> Any:
     """Return all about an image."""
-    image = (await _find_on_all_nodes(door, name))[1]
+    image = (await _find_on_all_nodes(engine, name))[1]
     described = configuration_of(image)
     return {
         "Id": image.digest,
         "RepoTags": tags_of(image),
         "RepoDigests": _digests(image),
-        "Parent": door.parents.get(image.digest, ""),
+        "Parent": engine.parents.get(image.digest, ""),
         "Comment": "",
         "Created": described.get("created", ""),
         "Author": described.get("author", ""),
@@ -178,9 +178,9 @@ async def inspect(door: Door, _: Call, name: str) -> Any:
 
 
 @route("GET", "/images/{}/history")
-async def history(door: Door, _: Call, name: str) -> Any:
+async def history(engine: Engine, _: Call, name: str) -> Any:
     """Return the steps that have made an image, the last one first."""
-    image = (await door.images.find(name))[1]
+    image = (await engine.images.find(name))[1]
     steps = [
         {"Id": "<missing>", "Created": 0, "Size": 0, "Tags": None, "Comment": ""}
         | {"CreatedBy": each.get("created_by", "")}
@@ -191,29 +191,31 @@ async def history(door: Door, _: Call, name: str) -> Any:
 
 
 @route("POST", "/images/create")
-async def create(door: Door, call: Call) -> None:
+async def create(engine: Engine, call: Call) -> None:
     """Let a node pull an image, or make one of an archive of files."""
-    await door.check_platform(call)
-    door.ignore(call, "an import", "message")
+    await engine.check_platform(call)
+    engine.ignore(call, "an import", "message")
     if name := call.text("fromImage"):
-        await with_progress(door, call, _pull(door, call, join_reference(name, call.text("tag"))))
+        await with_progress(
+            engine, call, _pull(engine, call, join_reference(name, call.text("tag")))
+        )
         return
     if call.text("fromSrc") != "-":
         raise refuse("importing from a URL", "download the file, and import it")
     repository = call.text("repo")
-    reference = new_reference(door, repository and join_reference(repository, call.text("tag")))
+    reference = new_reference(engine, repository and join_reference(repository, call.text("tag")))
     async with spooled(call.body()) as file:
-        (image,) = await _store(door, file, reference, rootfs=True)
+        (image,) = await _store(engine, file, reference, rootfs=True)
     digest = image.digest
     if changes := _changes(call):
         request = sandbox_pb2.CreateSandboxRequest(request_id=new_request_id())
-        request.spec.CopyFrom(door.template.spec)
+        request.spec.CopyFrom(engine.template.spec)
         request.spec.image = reference
         request.spec.history.FromSeconds(0)
-        async with AsyncSandbox(*await start_sandbox(door.connection, request)) as sandbox:
+        async with AsyncSandbox(*await start_sandbox(engine.connection, request)) as sandbox:
             await sandbox.info()  # it may still start
             digest = await sandbox.commit(reference, changes=changes)
-    tell(door, "import", digest, reference)
+    tell(engine, "import", digest, reference)
     call.begin()
     await call.write_json({"status": digest})
 
@@ -222,11 +224,11 @@ def _changes(call: Call) -> list[str]:
     return [line for each in call.texts("changes") for line in each.splitlines() if line]
 
 
-async def _pull(door: Door, call: Call, name: str) -> None:
-    reference = new_reference(door, name)
+async def _pull(engine: Engine, call: Call, name: str) -> None:
+    reference = new_reference(engine, name)
     parts, shown = parse_image(reference), short_name(reference)
     try:
-        async for each in pull_image(door.connection, pb.PullImageRequest(image=reference)):
+        async for each in pull_image(engine.connection, pb.PullImageRequest(image=reference)):
             # Until the registry has answered, an error must be a status.
             if not call.has_begun and (each.total_bytes or each.HasField("image")):
                 call.begin()
@@ -243,81 +245,83 @@ async def _pull(door: Door, call: Call, name: str) -> None:
             text = f"pull access denied for {shown}, repository does not exist or may require login"
             raise DockerError(404, f"{text}: {error.message}") from None
         raise
-    tell(door, "pull", shown, reference)
+    tell(engine, "pull", shown, reference)
 
 
 @route("POST", "/images/{}/push")
-async def push(door: Door, call: Call, name: str) -> None:
+async def push(engine: Engine, call: Call, name: str) -> None:
     """Let a node send an image to its registry, with the credentials of the project."""
-    reference, _ = await door.images.find(join_reference(name, call.text("tag")))
+    reference, _ = await engine.images.find(join_reference(name, call.text("tag")))
 
     async def send() -> None:
         call.begin()
         await call.write_json({"status": f"The push refers to repository [{reference}]"})
-        pushed = await push_image(door.connection, reference)
+        pushed = await push_image(engine.connection, reference)
         await call.write_json({"status": "Pushed", "id": pushed.node_name})
 
-    await with_progress(door, call, send())
+    await with_progress(engine, call, send())
 
 
 @route("POST", "/images/{}/tag")
-async def tag(door: Door, call: Call, name: str) -> None:
+async def tag(engine: Engine, call: Call, name: str) -> None:
     """Give an image another name."""
     if not call.text("repo"):
         raise DockerError(400, "repository name must have at least one component")
-    source, image = await door.images.find(name)
-    target = new_reference(door, join_reference(call.text("repo"), call.text("tag")))
-    await add_tag(door, image, source, target)
+    source, image = await engine.images.find(name)
+    target = new_reference(engine, join_reference(call.text("repo"), call.text("tag")))
+    await add_tag(engine, image, source, target)
     call.respond(201)
 
 
 @route("GET", "/images/(?:{}/)?get")
-async def save(door: Door, call: Call, name: str | None) -> None:
+async def save(engine: Engine, call: Call, name: str | None) -> None:
     """Send an image as an archive."""
     names = [name] if name else call.texts("names")
     if len(names) != 1:
         raise refuse("saving several images at once", "save each one")
-    reference, _ = await door.images.find(names[0])
-    async for data in export_image(door.connection, reference):
+    reference, _ = await engine.images.find(names[0])
+    async for data in export_image(engine.connection, reference):
         if not call.has_begun:
             call.begin("application/x-tar")
         await call.write(data)
 
 
 @route("POST", "/images/load")
-async def load(door: Door, call: Call) -> None:
+async def load(engine: Engine, call: Call) -> None:
     """Store the images of an archive."""
 
     async def store(file: IO[bytes]) -> None:
         call.begin()
-        for image in await _store(door, file):
+        for image in await _store(engine, file):
             for reference in image.references:
-                tell(door, "load", image.digest, reference)
+                tell(engine, "load", image.digest, reference)
                 await call.write_json({"stream": f"Loaded image: {short_name(reference)}\n"})
 
     async with spooled(call.body()) as file:
-        await with_progress(door, call, store(file))
+        await with_progress(engine, call, store(file))
 
 
 @route("POST", "/images/prune")
-async def prune(door: Door, call: Call) -> Any:
-    """Remove the untagged images that this door has made. Others may need all the rest."""
+async def prune(engine: Engine, call: Call) -> Any:
+    """Remove the untagged images that this engine has made. Others may need all the rest."""
     filters, removed, size_bytes = Filters(call, ("dangling", "label", "label!", "until")), [], 0
-    used = {each.image_id for each in door.containers.values()}
-    for image in await door.images.all():
-        is_unused = door.made.issuperset(image.references) and image.digest not in used
+    used = {each.image_id for each in engine.containers.values()}
+    for image in await engine.images.all():
+        is_unused = engine.made.issuperset(image.references) and image.digest not in used
         is_unused = is_unused and filters.allow_until(_create_ns(image))
-        if is_unused and filters.allow_labels(_labels(await door.images.get(image.references[0]))):
-            removed += await _delete(door, image, list(image.references))
+        if is_unused and filters.allow_labels(
+            _labels(await engine.images.get(image.references[0]))
+        ):
+            removed += await _delete(engine, image, list(image.references))
             size_bytes += image.size_bytes
     return {"ImagesDeleted": removed or None, "SpaceReclaimed": size_bytes}
 
 
 @route("DELETE", "/images/{}")
-async def remove(door: Door, call: Call, name: str) -> Any:
+async def remove(engine: Engine, call: Call, name: str) -> Any:
     """Remove a name of an image from the whole cluster; after the last one, the image too."""
-    door.images.forget()
-    (reference, image), force = await _find_on_all_nodes(door, name), call.flag("force")
+    engine.images.forget()
+    (reference, image), force = await _find_on_all_nodes(engine, name), call.flag("force")
     is_id = (
         re.fullmatch("(sha256:)?[0-9a-f]+", name) and name.removeprefix("sha256:") in image.digest
     )
@@ -326,35 +330,35 @@ async def remove(door: Door, call: Call, name: str) -> Any:
         why = "image is referenced in multiple repositories"
         raise DockerError(409, f"conflict: unable to delete {name} (must be forced) - {why}")
     is_last = is_id or tags in ([], [short_name(reference)])
-    users = [each.id for each in door.containers.values() if each.image_id == image.digest]
+    users = [each.id for each in engine.containers.values() if each.image_id == image.digest]
     if is_last and users and not force:
         why = f"container {users[0][:12]} is using its referenced image {image.digest[7:19]}"
         what = f'repository reference "{name}"'
         raise DockerError(409, f"conflict: unable to remove {what} (must force) - {why}")
     references = list(image.references) if is_last else [reference]
-    return await _delete(door, image, references)
+    return await _delete(engine, image, references)
 
 
-async def _delete(door: Door, image: pb.Image, references: list[str]) -> list[dict[str, str]]:
+async def _delete(engine: Engine, image: pb.Image, references: list[str]) -> list[dict[str, str]]:
     done = []
     for reference in references:
         request = pb.DeleteImageRequest(image=reference)
-        await door.connection.call(lambda stubs: stubs.images.DeleteImage, request)
-        tell(door, "untag", image.digest, reference)
+        await engine.connection.call(lambda stubs: stubs.images.DeleteImage, request)
+        tell(engine, "untag", image.digest, reference)
         if short_name(reference) in tags_of(image):
             done.append({"Untagged": short_name(reference)})
     return done + ([{"Deleted": image.digest}] if len(references) == len(image.references) else [])
 
 
 @route("POST", "/commit")
-async def commit(door: Door, call: Call) -> None:
+async def commit(engine: Engine, call: Call) -> None:
     """Make an image of the files and the settings of a container, without its mounts."""
-    given, container = await call.json(), door.container(call.text("container"))
-    door.ignore(call, "a commit", "author comment")
+    given, container = await call.json(), engine.container(call.text("container"))
+    engine.ignore(call, "a commit", "author comment")
     config = container.settings.config | {key: value for key, value in given.items() if value}
     repository = call.text("repo")
     request = pb.CommitSandboxRequest(
-        image=new_reference(door, repository and join_reference(repository, call.text("tag"))),
+        image=new_reference(engine, repository and join_reference(repository, call.text("tag"))),
         changes=_changes(call),
         settings_json=json.dumps({key: config[key] for key in _IMAGE_SETTINGS if config.get(key)}),
         exclude=[MARK, *(each.target for each in container.settings.mounts)],
@@ -365,7 +369,7 @@ async def commit(door: Door, call: Call) -> None:
         image = await box.connection.call(
             lambda stubs: stubs.images.CommitSandbox, request, _COMMIT_TIMEOUT_S
         )
-    door.images.forget()
-    door.parents[image.digest] = container.image_id
+    engine.images.forget()
+    engine.parents[image.digest] = container.image_id
     container.tell("commit")
     call.respond(201, {"Id": image.digest})

@@ -3,24 +3,24 @@
 import re
 from typing import Any
 
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.networks import Network
 from prism_cli.docker.settings import read_aliases
 from prism_cli.docker.values import Fields, Filters, format_time
 
 
-def _members(door: Door, network: Network) -> dict[str, Any]:
+def _members(engine: Engine, network: Network) -> dict[str, Any]:
     """Return the containers that run on a network."""
     addresses = dict.fromkeys(("EndpointID", "MacAddress", "IPv4Address", "IPv6Address"), "")
     return {
         each.id: {"Name": each.name, **addresses}
-        for each in door.containers.values()
+        for each in engine.containers.values()
         if network in each.networks and each.is_running
     }
 
 
-def _describe(door: Door, network: Network) -> dict[str, Any]:
+def _describe(engine: Engine, network: Network) -> dict[str, Any]:
     return {
         "Name": network.name,
         "Id": network.id,
@@ -34,19 +34,19 @@ def _describe(door: Door, network: Network) -> dict[str, Any]:
         "Ingress": False,
         "ConfigFrom": {"Network": ""},
         "ConfigOnly": False,
-        "Containers": _members(door, network),
+        "Containers": _members(engine, network),
         "Options": network.options,
         "Labels": network.labels,
     }
 
 
-def _tell(door: Door, network: Network, action: str, **attributes: str) -> None:
+def _tell(engine: Engine, network: Network, action: str, **attributes: str) -> None:
     known = {"name": network.name, "type": network.driver}
-    door.events.add("network", action, network.id, known | attributes)
+    engine.events.add("network", action, network.id, known | attributes)
 
 
 @route("POST", "/networks/create")
-async def create(door: Door, call: Call) -> None:
+async def create(engine: Engine, call: Call) -> None:
     """Create a network."""
     body = Fields(await call.json())
     if not body.get("Name", ""):
@@ -63,18 +63,18 @@ async def create(door: Door, call: Call) -> None:
     for field in body.unread():
         if field.lower() in ("configfrom", "configonly", "ingress"):
             raise refuse(f"{field} of a network", "all networks are like bridge")
-    door.networks.add(network)
+    engine.networks.add(network)
     warning = ""
     has_ipv6 = body.get("EnableIPv6", False)
     if has_ipv6 or body.part("IPAM").parts("Config") or network.options:
         warning = f"Prism ignores the addresses and options of the network {network.name}"
-        door.warn(warning)
-    _tell(door, network, "create")
+        engine.warn(warning)
+    _tell(engine, network, "create")
     call.respond(201, {"Id": network.id, "Warning": warning})
 
 
 @route("GET", "/networks")
-async def list_all(door: Door, call: Call) -> Any:
+async def list_all(engine: Engine, call: Call) -> Any:
     """Return the networks."""
     filters = Filters(call, ("dangling", "driver", "id", "label", "name", "scope", "type"))
 
@@ -86,68 +86,68 @@ async def list_all(door: Door, call: Call) -> Any:
             and filters.allow_one_of("driver", network.driver)
             and filters.allow_one_of("scope", "local")
             and filters.allow_one_of("type", "custom" if network.private else "builtin")
-            and filters.allow_truth("dangling", _is_unused(door, network))
+            and filters.allow_truth("dangling", _is_unused(engine, network))
         )
 
-    return [_describe(door, each) for each in door.networks.by_id.values() if matches(each)]
+    return [_describe(engine, each) for each in engine.networks.by_id.values() if matches(each)]
 
 
-def _is_unused(door: Door, network: Network) -> bool:
-    return bool(network.private) and not _members(door, network)
+def _is_unused(engine: Engine, network: Network) -> bool:
+    return bool(network.private) and not _members(engine, network)
 
 
 @route("POST", "/networks/prune")
-async def prune(door: Door, call: Call) -> Any:
+async def prune(engine: Engine, call: Call) -> Any:
     """Remove the networks on which no container runs."""
     filters, removed = Filters(call, ("label", "label!", "until")), []
-    for network in list(door.networks.by_id.values()):
+    for network in list(engine.networks.by_id.values()):
         is_meant = filters.allow_labels(network.labels) and filters.allow_until(network.create_ns)
-        if is_meant and _is_unused(door, network):
-            await remove(door, call, network.id)
+        if is_meant and _is_unused(engine, network):
+            await remove(engine, call, network.id)
             removed.append(network.name)
     return {"NetworksDeleted": removed or None}
 
 
 @route("GET", "/networks/{}")
-async def inspect(door: Door, call: Call, name: str) -> Any:
+async def inspect(engine: Engine, call: Call, name: str) -> Any:
     """Return a network."""
     if call.text("scope") not in ("", "local"):
         raise DockerError(404, f"network {name} not found")
-    return _describe(door, door.networks.find(name))
+    return _describe(engine, engine.networks.find(name))
 
 
 @route("DELETE", "/networks/{}")
-async def remove(door: Door, _: Call, name: str) -> None:
+async def remove(engine: Engine, _: Call, name: str) -> None:
     """Remove a network."""
-    network = door.networks.find(name)
+    network = engine.networks.find(name)
     if not network.private:
         raise DockerError(403, f"{network.name} is a pre-defined network and cannot be removed")
-    if _members(door, network):
+    if _members(engine, network):
         why = f"network {network.name} id {network.id} has active endpoints"
         raise DockerError(403, f"error while removing network: {why}")
-    del door.networks.by_id[network.id]
-    _tell(door, network, "destroy")
+    del engine.networks.by_id[network.id]
+    _tell(engine, network, "destroy")
 
 
 @route("POST", "/networks/{}/connect")
-async def connect(door: Door, call: Call, name: str) -> None:
+async def connect(engine: Engine, call: Call, name: str) -> None:
     """Put a container on a network, before its first start."""
-    body, network = Fields(await call.json()), door.networks.find(name)
-    container = door.container(body.get("Container", ""))
+    body, network = Fields(await call.json()), engine.networks.find(name)
+    container = engine.container(body.get("Container", ""))
     container.join(network, read_aliases(body.part("EndpointConfig")))
     call.respond(200)
 
 
 @route("POST", "/networks/{}/disconnect")
-async def disconnect(door: Door, call: Call, name: str) -> None:
+async def disconnect(engine: Engine, call: Call, name: str) -> None:
     """Take a container off a network, before its first start."""
-    body, network = Fields(await call.json()), door.networks.find(name)
-    container = door.container(body.get("Container", ""))
+    body, network = Fields(await call.json()), engine.networks.find(name)
+    container = engine.container(body.get("Container", ""))
     if network not in container.networks:
         raise DockerError(403, f"container {container.id} is not connected to network {name}")
     if container.box is not None:
         why = "a sandbox keeps the network that it had at its first start"
         raise refuse("disconnecting a container that has started", why)
     del container.networks[network]
-    _tell(door, network, "disconnect", container=container.id)
+    _tell(engine, network, "disconnect", container=container.id)
     call.respond(200)

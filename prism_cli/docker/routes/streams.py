@@ -12,7 +12,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_cli.docker import start_errors
 from prism_cli.docker.box import Box
 from prism_cli.docker.container import EXIT_LOST, Container, window
-from prism_cli.docker.door import Door, Exec, route
+from prism_cli.docker.engine import Engine, Exec, route
 from prism_cli.docker.http import Call, DockerError
 from prism_cli.docker.output import (
     STDERR,
@@ -75,9 +75,9 @@ async def _meanwhile(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
 
 
 @route("GET", "/containers/{}/logs")
-async def logs(door: Door, call: Call, name: str) -> None:
+async def logs(engine: Engine, call: Call, name: str) -> None:
     """Send the output of a container, line by line."""
-    container, streams = door.container(name), _wanted_streams(call)
+    container, streams = engine.container(name), _wanted_streams(call)
     if not streams:
         raise DockerError(400, "Bad parameters: you must choose at least one stream")
     if container.settings.log_config["Type"] == "none":
@@ -114,9 +114,9 @@ async def logs(door: Door, call: Call, name: str) -> None:
 
 
 @route("POST", "/containers/{}/attach")
-async def attach(door: Door, call: Call, name: str) -> None:
+async def attach(engine: Engine, call: Call, name: str) -> None:
     """Connect a client to the command of a container, usually before its start."""
-    container, streams = door.container(name), _wanted_streams(call)
+    container, streams = engine.container(name), _wanted_streams(call)
     if container.status == "paused":
         raise DockerError(409, f"container {name} is paused, unpause the container before attach")
     has_terminal, keys = container.settings.config["Tty"], _parse_keys(call.text("detachKeys"))
@@ -151,9 +151,9 @@ async def _pass_input(call: Call, container: Container, reader: Reader, keys: by
 
 
 @route("POST", "/containers/{}/resize")
-async def resize(door: Door, call: Call, name: str) -> None:
+async def resize(engine: Engine, call: Call, name: str) -> None:
     """Change the size of the terminal of a container."""
-    container = door.container(name)
+    container = engine.container(name)
     await _resize(call, container.stream, f"container {container.id} is not running")
 
 
@@ -168,16 +168,16 @@ async def _resize(call: Call, stream: ExecStream | None, problem: str) -> None:
 # ── Execs ────────────────────────────────────────────────────────────────────────────────────────
 
 
-def _find(door: Door, key: str) -> Exec:
-    if key not in door.execs:
+def _find(engine: Engine, key: str) -> Exec:
+    if key not in engine.execs:
         raise DockerError(404, f"No such exec instance: {key}")
-    return door.execs[key]
+    return engine.execs[key]
 
 
 @route("POST", "/containers/{}/exec")
-async def create_exec(door: Door, call: Call, name: str) -> None:
+async def create_exec(engine: Engine, call: Call, name: str) -> None:
     """Define a command for a container."""
-    body, container = Fields(await call.json()), door.container(name)
+    body, container = Fields(await call.json()), engine.container(name)
     container.running_box()
     config, argv = container.settings.config, body.texts("Cmd")
     if not argv:
@@ -201,17 +201,17 @@ async def create_exec(door: Door, call: Call, name: str) -> None:
     check_unread(body)
     made = Exec(new_id(), container, start, {it for it in wanted if wanted[it]}, has_input, keys)
     if len(container.execs) == container.execs.maxlen:
-        del door.execs[container.execs[0]]
+        del engine.execs[container.execs[0]]
     container.execs.append(made.id)
-    door.execs[made.id] = made
+    engine.execs[made.id] = made
     container.tell(f"exec_create: {' '.join(argv)}", execID=made.id)
     call.respond(201, {"Id": made.id})
 
 
 @route("POST", "/exec/{}/start")
-async def start_exec(door: Door, call: Call, key: str) -> None:
+async def start_exec(engine: Engine, call: Call, key: str) -> None:
     """Run a command. Its stream ends when its changes of bind mounts are on this machine."""
-    body, found = Fields(await call.json()), _find(door, key)
+    body, found = Fields(await call.json()), _find(engine, key)
     box, start = found.container.running_box(), found.start
     if found.is_started:
         raise DockerError(409, f"exec command {key} has already run")
@@ -225,7 +225,7 @@ async def start_exec(door: Door, call: Call, key: str) -> None:
             await call.write(frame(number, data, has_terminal=has_terminal))
 
     try:
-        door.warn(*await box.push())
+        engine.warn(*await box.push())
         stream = found.stream = await box.start_exec(start)
     except PrismError as error:
         _end(found, _EXIT_NOT_STARTED)
@@ -238,7 +238,7 @@ async def start_exec(door: Door, call: Call, key: str) -> None:
         return
     found.container.tell(f"exec_start: {' '.join(start.argv)}", execID=key)
     if is_detached:
-        door.spawn(_finish(door, found, box, _drop))
+        engine.spawn(_finish(engine, found, box, _drop))
         call.respond(200)
         return
     await call.hijack(content_type(has_terminal=has_terminal))
@@ -252,7 +252,7 @@ async def start_exec(door: Door, call: Call, key: str) -> None:
             await stream.end_input()
 
     async with _meanwhile(pass_input()):
-        await _finish(door, found, box, send)
+        await _finish(engine, found, box, send)
 
 
 async def _drop(_: int, __: bytes) -> None:
@@ -260,7 +260,7 @@ async def _drop(_: int, __: bytes) -> None:
 
 
 async def _finish(
-    door: Door, found: Exec, box: Box, send: Callable[[int, bytes], Coroutine[Any, Any, None]]
+    engine: Engine, found: Exec, box: Box, send: Callable[[int, bytes], Coroutine[Any, Any, None]]
 ) -> None:
     if (stream := found.stream) is None:
         return
@@ -289,7 +289,7 @@ async def _finish(
     finally:
         stream.close()
     if found.container.status == "running":
-        door.warn(*await box.pull())
+        engine.warn(*await box.pull())
     _end(found, exit_code)
 
 
@@ -299,15 +299,15 @@ def _end(found: Exec, exit_code: int) -> None:
 
 
 @route("POST", "/exec/{}/resize")
-async def resize_exec(door: Door, call: Call, key: str) -> None:
+async def resize_exec(engine: Engine, call: Call, key: str) -> None:
     """Change the size of the terminal of an exec."""
-    await _resize(call, _find(door, key).stream, f"exec {key} is not running")
+    await _resize(call, _find(engine, key).stream, f"exec {key} is not running")
 
 
 @route("GET", "/exec/{}/json")
-async def inspect_exec(door: Door, _: Call, key: str) -> Any:
+async def inspect_exec(engine: Engine, _: Call, key: str) -> Any:
     """Return the state of an exec."""
-    found = _find(door, key)
+    found = _find(engine, key)
     return {
         "ID": found.id,
         "ContainerID": found.container.id,

@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import suppress
 from typing import Any, Final
 
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import API_VERSION, API_VERSION_MIN, Call
 from prism_cli.docker.routes import blanks
 from prism_cli.docker.values import Filters, format_time, time_parameter
@@ -19,48 +19,48 @@ _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
 
 
 @route("GET HEAD", "/_ping")
-async def ping(_: Door, call: Call) -> None:
-    """Answer at once. The headers say which version of the API the door has."""
+async def ping(_: Engine, call: Call) -> None:
+    """Answer at once. The headers say which version of the API the engine has."""
     call.respond(200, b"OK", {"Swarm": "inactive"})
 
 
 @route("GET", "/version")
-async def version(door: Door, _: Call) -> Any:
+async def version(engine: Engine, _: Call) -> Any:
     """Return the versions."""
-    engine = {
+    details = {
         "ApiVersion": API_VERSION,
         "MinAPIVersion": API_VERSION_MIN,
         "Os": "linux",
-        "Arch": await door.architecture(),
+        "Arch": await engine.architecture(),
         **dict.fromkeys(("BuildTime", "GitCommit", "GoVersion", "KernelVersion"), ""),
     }
     components = [
-        {"Name": "Engine", "Version": _DOCKER_VERSION, "Details": engine},
+        {"Name": "Engine", "Version": _DOCKER_VERSION, "Details": details},
         {"Name": "Prism", "Version": __version__, "Details": {}},
     ]
     platform = {"Name": f"Prism {__version__}"}
-    return {**engine, "Version": _DOCKER_VERSION, "Platform": platform, "Components": components}
+    return {**details, "Version": _DOCKER_VERSION, "Platform": platform, "Components": components}
 
 
 @route("GET", "/info")
-async def info(door: Door, _: Call) -> Any:
+async def info(engine: Engine, _: Call) -> Any:
     """Describe the cluster as one large machine."""
-    nodes, architecture = await door.nodes(), await door.architecture()
-    counts = Counter(each.status for each in door.containers.values())
+    nodes, architecture = await engine.nodes(), await engine.architecture()
+    counts = Counter(each.status for each in engine.containers.values())
     return {
         **blanks.INFO,
-        "ID": door.id,
+        "ID": engine.id,
         "Name": "prism",
         "ServerVersion": _DOCKER_VERSION,
         "OperatingSystem": f"Prism {__version__}",
         "OSType": "linux",
         "Architecture": _MACHINES.get(architecture, architecture),
         "Driver": "prism",
-        "Containers": len(door.containers),
+        "Containers": len(engine.containers),
         "ContainersRunning": counts["running"],
         "ContainersPaused": counts["paused"],
         "ContainersStopped": counts["created"] + counts["exited"],
-        "Images": len(await door.images.all()),
+        "Images": len(await engine.images.all()),
         "NCPU": sum(each.capacity.cpu_millicores for each in nodes) // 1000,
         "MemTotal": sum(each.capacity.memory_bytes for each in nodes),
         **dict.fromkeys(("MemoryLimit", "CpuCfsPeriod", "CpuCfsQuota", "PidsLimit"), True),
@@ -81,7 +81,7 @@ async def info(door: Door, _: Call) -> Any:
 
 
 @route("GET", "/events")
-async def events(door: Door, call: Call) -> None:
+async def events(engine: Engine, call: Call) -> None:
     """Send the events from `since` to `until`."""
     kinds = ("container", "image", "network", "volume")
     filters = Filters(call, (*kinds, "type", "event", "label", "scope"))
@@ -108,10 +108,10 @@ async def events(door: Door, call: Call) -> None:
         left_s = (until_ns - time.time_ns()) / 1e9 if until_ns else None
         with suppress(TimeoutError):
             async with asyncio.timeout(left_s):
-                async for event in door.events.follow(seen):
+                async for event in engine.events.follow(seen):
                     await send(event)
 
-    seen, past = door.events.count, door.events.after(0) if since_ns or until_ns else []
+    seen, past = engine.events.count, engine.events.after(0) if since_ns or until_ns else []
     call.begin()
     for event in past:
         await send(event)

@@ -1,4 +1,4 @@
-"""Volumes. The named ones are those of the project in the cluster, and outlive the door."""
+"""Volumes. The named ones are those of the project in the cluster, and outlive the engine."""
 
 import re
 from contextlib import suppress
@@ -6,7 +6,7 @@ from typing import Any
 
 from prism.volume.v1 import volume_pb2 as pb
 
-from prism_cli.docker.door import Door, route
+from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
 from prism_cli.docker.settings import volume_name
 from prism_cli.docker.values import NAME, Fields, Filters, format_time, new_id
@@ -18,44 +18,44 @@ from prism_contract.image_names import BUILD_CACHE_VOLUME
 _ANONYMOUS = "com.docker.volume.anonymous"
 
 
-def _anonymous(door: Door, name: str) -> pb.Volume:
+def _anonymous(engine: Engine, name: str) -> pb.Volume:
     volume = pb.Volume(name=name)
-    volume.create_time.FromNanoseconds(door.anonymous[name].create_ns)
+    volume.create_time.FromNanoseconds(engine.anonymous[name].create_ns)
     return volume
 
 
-async def _get(door: Door, name: str) -> pb.Volume:
-    if name in door.anonymous:
-        return _anonymous(door, name)
+async def _get(engine: Engine, name: str) -> pb.Volume:
+    if name in engine.anonymous:
+        return _anonymous(engine, name)
     try:
         if not NAME.fullmatch(name):
             raise NotFoundError(name)
         request = pb.GetVolumeRequest(name=volume_name(name))
-        found: pb.Volume = await door.connection.call(
+        found: pb.Volume = await engine.connection.call(
             lambda stubs: stubs.volumes.GetVolume, request
         )
     except NotFoundError:
         raise DockerError(404, f"get {name}: no such volume") from None
-    door.volumes.setdefault(found.name, (name, {}))
+    engine.volumes.setdefault(found.name, (name, {}))
     return found
 
 
-async def ensure_volume(door: Door, name: str, labels: dict[str, str]) -> pb.Volume:
+async def ensure_volume(engine: Engine, name: str, labels: dict[str, str]) -> pb.Volume:
     """Return a volume. If there is none with this name, create it with these labels."""
     try:
-        return await _get(door, name)
+        return await _get(engine, name)
     except DockerError:
-        await AsyncVolumes(door.connection).create(volume_name(name))
-    door.volumes[volume_name(name)] = name, labels
-    door.events.add("volume", "create", name, {"driver": "local"})
-    made = await _get(door, name)
-    door.made.add(made.id)
+        await AsyncVolumes(engine.connection).create(volume_name(name))
+    engine.volumes[volume_name(name)] = name, labels
+    engine.events.add("volume", "create", name, {"driver": "local"})
+    made = await _get(engine, name)
+    engine.made.add(made.id)
     return made
 
 
-def _describe(door: Door, volume: pb.Volume) -> dict[str, Any]:
-    name, labels = door.volumes.get(volume.name, (volume.name, {}))
-    if name in door.anonymous:
+def _describe(engine: Engine, volume: pb.Volume) -> dict[str, Any]:
+    name, labels = engine.volumes.get(volume.name, (volume.name, {}))
+    if name in engine.anonymous:
         labels = {_ANONYMOUS: ""}
     return {
         "Name": name,
@@ -68,26 +68,26 @@ def _describe(door: Door, volume: pb.Volume) -> dict[str, Any]:
     }
 
 
-def _users(door: Door, volume: pb.Volume) -> list[str]:
-    """Return the ids of this door's containers that mount a volume."""
-    if volume.name in door.anonymous:
-        return sorted(door.anonymous[volume.name].users)
+def _users(engine: Engine, volume: pb.Volume) -> list[str]:
+    """Return the ids of this engine's containers that mount a volume."""
+    if volume.name in engine.anonymous:
+        return sorted(engine.anonymous[volume.name].users)
     return [
         container.id
-        for container in door.containers.values()
+        for container in engine.containers.values()
         if any(each.name == volume.name for each in container.settings.spec.volumes)
     ]
 
 
-async def _delete(door: Door, volume: pb.Volume) -> str:
-    await AsyncVolumes(door.connection).delete(volume.name)
-    name, _ = door.volumes.pop(volume.name, (volume.name, {}))
-    door.events.add("volume", "destroy", name, {"driver": "local"})
+async def _delete(engine: Engine, volume: pb.Volume) -> str:
+    await AsyncVolumes(engine.connection).delete(volume.name)
+    name, _ = engine.volumes.pop(volume.name, (volume.name, {}))
+    engine.events.add("volume", "destroy", name, {"driver": "local"})
     return name
 
 
 @route("POST", "/volumes/create")
-async def create(door: Door, call: Call) -> None:
+async def create(engine: Engine, call: Call) -> None:
     """Create a volume, or return the one with this name."""
     body = Fields(await call.json())
     name, labels = body.get("Name", ""), body.labels()
@@ -96,59 +96,59 @@ async def create(door: Door, call: Call) -> None:
     for field in body.unread():
         raise refuse(f"{field} of a volume", "volumes are on the nodes of the cluster")
     volume = await ensure_volume(
-        door, name or new_id(), labels if name else labels | {_ANONYMOUS: ""}
+        engine, name or new_id(), labels if name else labels | {_ANONYMOUS: ""}
     )
-    call.respond(201, _describe(door, volume))
+    call.respond(201, _describe(engine, volume))
 
 
 @route("GET", "/volumes")
-async def list_all(door: Door, call: Call) -> Any:
+async def list_all(engine: Engine, call: Call) -> Any:
     """Return the volumes."""
     filters, found = Filters(call, ("dangling", "driver", "label", "name")), []
-    named = await list_volumes(door.connection)
-    for volume in (*named, *(_anonymous(door, name) for name in door.anonymous)):
-        each = _describe(door, volume)
+    named = await list_volumes(engine.connection)
+    for volume in (*named, *(_anonymous(engine, name) for name in engine.anonymous)):
+        each = _describe(engine, volume)
         if (
             not volume.name.startswith(BUILD_CACHE_VOLUME)
             and filters.allow_labels(each["Labels"] or {})
             and filters.allow("name", lambda it, name=each["Name"]: re.search(it, name))  # type: ignore[misc]
             and filters.allow_one_of("driver", "local")
-            and filters.allow_truth("dangling", not (_users(door, volume) or volume.sandboxes))
+            and filters.allow_truth("dangling", not (_users(engine, volume) or volume.sandboxes))
         ):
             found.append(each)
     return {"Volumes": found, "Warnings": None}
 
 
 @route("POST", "/volumes/prune")
-async def prune(door: Door, call: Call) -> Any:
-    """Remove unused volumes, but only those that this door has created: others share the rest."""
+async def prune(engine: Engine, call: Call) -> Any:
+    """Remove unused volumes, but only those that this engine has created: others share the rest."""
     filters, removed, size_bytes = Filters(call, ("all", "label", "label!")), [], 0
     takes_all = call.version < (1, 42) or not filters.allow_truth("all", False)
-    for volume in await list_volumes(door.connection):
-        labels = door.volumes.get(volume.name, ("", {}))[1]
+    for volume in await list_volumes(engine.connection):
+        labels = engine.volumes.get(volume.name, ("", {}))[1]
         is_meant = (takes_all or _ANONYMOUS in labels) and filters.allow_labels(labels)
-        if is_meant and volume.id in door.made and not _users(door, volume):
+        if is_meant and volume.id in engine.made and not _users(engine, volume):
             with suppress(WrongStateError):  # another sandbox uses it
-                removed.append(await _delete(door, volume))
+                removed.append(await _delete(engine, volume))
                 size_bytes += volume.used_bytes
     return {"VolumesDeleted": removed, "SpaceReclaimed": size_bytes}
 
 
 @route("GET", "/volumes/{}")
-async def inspect(door: Door, _: Call, name: str) -> Any:
+async def inspect(engine: Engine, _: Call, name: str) -> Any:
     """Return a volume."""
-    return _describe(door, await _get(door, name))
+    return _describe(engine, await _get(engine, name))
 
 
 @route("DELETE", "/volumes/{}")
-async def remove(door: Door, call: Call, name: str) -> None:
+async def remove(engine: Engine, call: Call, name: str) -> None:
     """Remove a volume with its files."""
     try:
-        volume = await _get(door, name)
+        volume = await _get(engine, name)
     except DockerError:
         if call.flag("force"):
             return
         raise
-    if users := _users(door, volume):
+    if users := _users(engine, volume):
         raise DockerError(409, f"remove {name}: volume is in use - [{', '.join(users)}]")
-    await _delete(door, volume)
+    await _delete(engine, volume)

@@ -305,7 +305,7 @@ async def test_access_ends_with_the_token_that_gave_it(setup: Setup) -> None:
     await connection.close()
 
 
-async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slack: int) -> None:
+async def test_open_streams_end_with_their_token_in_all_apis(setup: Setup, slack: int) -> None:
     gateway, sandbox = setup.gateway, setup.sandbox.id
     name = f"open-{slack}"  # a second attempt finds what the first one has made
     secret = create(setup.node, name, access_pb2.ROLE_USER, by=setup.operator, project="blue")
@@ -364,7 +364,7 @@ async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slac
         return call.code() is grpc.StatusCode.UNAUTHENTICATED
 
     with ThreadPoolExecutor(len(uploads) + 1) as threads:
-        results = {door: threads.submit(is_cut_off, *each) for door, each in uploads.items()}
+        results = {api: threads.submit(is_cut_off, *each) for api, each in uploads.items()}
         results["gRPC"] = threads.submit(is_call_cut_off)
         try:
             began.wait(harness.WAIT_S)
@@ -372,19 +372,19 @@ async def test_open_streams_end_with_their_token_in_all_doors(setup: Setup, slac
             setup.node.call("RotateToken", bearer(setup.operator), token=name)
         finally:
             revoked.set()
-    assert [door for door, each in results.items() if not each.result()] == []
+    assert [api for api, each in results.items() if not each.result()] == []
     check_ends(streams, "unauthenticated", "revoked")
     assert not {"grpc", "rest"} & set((await setup.sandbox.exec("ls /tmp")).stdout.split())
     assert "e2b" not in (await other.exec("ls /tmp")).stdout.split()
     await other.delete()
 
 
-@pytest.mark.parametrize("door", ["port", "rest"])
-async def test_one_project_cannot_take_all_connections(setup: Setup, door: str) -> None:
+@pytest.mark.parametrize("api", ["port", "rest"])
+async def test_one_project_cannot_take_all_connections(setup: Setup, api: str) -> None:
     path, headers = {
         "port": ("/endless", {"Host": setup.host(), "Prism-Token": setup.user}),
         "rest": ("/v1/sandboxes:watch", {"Authorization": f"Bearer {setup.user}"}),
-    }[door]
+    }[api]
     with (
         run_gateway(setup.node.api, "--connections-max=12", token=setup.operator) as gateway,
         contextlib.ExitStack() as stack,

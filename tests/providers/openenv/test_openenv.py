@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from types import ModuleType
 
 import pytest
-from docker_door import BASE, docker, open_door
+from docker_engine import BASE, docker, start_engine
 from openenv.core.containers.runtime import LocalDockerProvider
 
 pytestmark = pytest.mark.timeout(900)  # the first test installs Debian
@@ -32,7 +32,7 @@ class PatientProvider(LocalDockerProvider):
 def echo(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ModuleType]:
     """The package of a new environment, whose image is in the cluster."""
     directory = tmp_path_factory.mktemp("openenv")
-    with open_door(directory), pytest.MonkeyPatch.context() as patch:
+    with start_engine(directory), pytest.MonkeyPatch.context() as patch:
         subprocess.run(["openenv", "init", "echo_env"], cwd=directory, check=True)
         (directory / "echo_env/server/Dockerfile").write_text(DOCKERFILE)
         subprocess.run(["openenv", "build", "-t", IMAGE], cwd=directory / "echo_env", check=True)

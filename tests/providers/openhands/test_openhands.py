@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from docker_door import BASE, docker, open_door
+from docker_engine import BASE, docker, start_engine
 
 # Otherwise the import downloads a list of prices.
 os.environ["LITELLM_LOCAL_MODEL_COST_MAP"] = "True"
@@ -30,7 +30,7 @@ ENTRYPOINT ["tini", "--", "python3", "-m", "openhands.agent_server"]
 @pytest.fixture(scope="module")
 def network(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A network on which the scripted model has the name `model`."""
-    with open_door(tmp_path_factory.mktemp("door")):
+    with start_engine(tmp_path_factory.mktemp("engine")):
         context = tmp_path_factory.mktemp("context")
         (context / "Dockerfile").write_text(DOCKERFILE)
         docker("build", "-t", IMAGE, context)

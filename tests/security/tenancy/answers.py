@@ -41,14 +41,14 @@ class Attempt:
     """Two requests that differ only in the names.
 
     Attributes:
-        door: Where they were sent, and by whom.
+        endpoint: Where they were sent, and by whom.
         call: The method or the path.
         about: The request that names things of blue.
         known: The answer to it.
         missing: The answer to the request that names nothing.
     """
 
-    door: str
+    endpoint: str
     call: str
     about: str
     known: Answer
@@ -78,7 +78,7 @@ def check(attempts: Sequence[Attempt], blue: Names) -> None:
     report(attempts)
     found = [(each, each.problem(blue)) for each in attempts]
     problems = [
-        f"{each.door} {each.call}\n{each.about}\n{each.known.text}\n{problem}"
+        f"{each.endpoint} {each.call}\n{each.about}\n{each.known.text}\n{problem}"
         for each, problem in found
         if problem
     ]
@@ -91,7 +91,7 @@ def report(attempts: Iterable[Attempt]) -> None:
         with Path(_REPORT).open("a") as file:
             for each in attempts:
                 about = " ".join(each.about.split())[:100]
-                file.write(f"{each.door:<18} {each.call:<56} {each.known.kind:<20} {about}\n")
+                file.write(f"{each.endpoint:<18} {each.call:<56} {each.known.kind:<20} {about}\n")
 
 
 def _is_in(name: str, text: str) -> bool:

@@ -63,7 +63,7 @@ def send(
 
 
 def attack(
-    door: str,
+    endpoint: str,
     channel: grpc.Channel,
     metadata: Sequence[tuple[str, str]],
     names: Names,
@@ -74,7 +74,7 @@ def attack(
     """Call all methods of a server with names of another team, and with names of nothing.
 
     Args:
-        door: What to write into the report.
+        endpoint: What to write into the report.
         channel: A channel to the server.
         metadata: The metadata of each call.
         names: The names of the other team.
@@ -87,7 +87,7 @@ def attack(
         name = f"{method.containing_service.full_name}/{method.name}"
         return [
             Attempt(
-                door, name, text_format.MessageToString(known),
+                endpoint, name, text_format.MessageToString(known),
                 *(send(channel, method, request, metadata) for request in (known, missing)),
             )
             for known, missing in zip(

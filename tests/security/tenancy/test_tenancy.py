@@ -47,10 +47,10 @@ async def test_other_project_does_not_exist_for_a_token(arena: Arena) -> None:
     assert teams.inventory(arena.blue, arena.names) == before
 
 
-async def test_only_the_right_callers_come_through_the_doors(arena: Arena) -> None:
-    red = arena.add_red("red-doors", Role.ADMIN)
+async def test_only_the_right_callers_are_admitted_at_each_endpoint(arena: Arena) -> None:
+    red = arena.add_red("red-endpoints", Role.ADMIN)
     own = bearer(red.secret)
-    for door, address, role, metadata in (
+    for endpoint, address, role, metadata in (
         ("API (no token)", arena.node.api, "control", ()),
         # A control node that forwards a call names the client like this.
         ("API (forwarded)", arena.node.api, "control", (("prism-origin", "x"),)),
@@ -59,7 +59,7 @@ async def test_only_the_right_callers_come_through_the_doors(arena: Arena) -> No
         ("port of the agent", arena.agent.address, "agent", own),
     ):
         with teams.channel(address, arena.guest, role) as channel:
-            found = attack(door, channel, metadata, arena.names, red.sandbox, requests_max=1)
+            found = attack(endpoint, channel, metadata, arena.names, red.sandbox, requests_max=1)
         report(found)
         # People without a token call the login service.
         refused = [each for each in found if "LoginService" not in each.call]
@@ -68,7 +68,7 @@ async def test_only_the_right_callers_come_through_the_doors(arena: Arena) -> No
 
 def compare(
     arena: Arena,
-    door: str,
+    endpoint: str,
     pairs: Iterator[tuple[str, Request, Request]],
     headers: Mapping[str, str],
 ) -> None:
@@ -78,7 +78,7 @@ def compare(
     check(
         [
             Attempt(
-                door, call,
+                endpoint, call,
                 f"{unquote_plus(known.path)} {known.headers or ''} {(known.body or b'').decode()}",
                 send(address, known, headers), send(address, missing, headers),
             )

@@ -74,7 +74,7 @@ async def test_viewers_see_variables_without_their_values(arena: Arena) -> None:
             assert any(variable in text for _, text in answers)
 
 
-async def test_no_other_door_shows_viewers_the_values(arena: Arena) -> None:
+async def test_no_other_api_shows_viewers_the_values(arena: Arena) -> None:
     viewer = create(arena.node, "blue-guest", Role.VIEWER, arena.operator.secret, "blue")
     address, own_tools = arena.gateway.address, mcp_headers(viewer)
     others = frozenset(ROLES) - _FOR_VIEWERS

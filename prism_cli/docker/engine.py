@@ -1,4 +1,4 @@
-"""The state of one door: its containers, and what they share."""
+"""The state of one engine: its containers, and what they share."""
 
 import asyncio
 import logging
@@ -28,9 +28,9 @@ from prism_contract.errors import PrismError
 
 logger = logging.getLogger(__name__)
 
-#: Label of all sandboxes of a door, with its id.
-DOOR_LABEL: Final = "docker-door"
-#: If the door is killed or its machine is lost, the cluster deletes its sandboxes after this time.
+#: Label of all sandboxes of an engine, with its id.
+ENGINE_LABEL: Final = "docker-engine"
+#: If the engine is killed or its machine is lost, the cluster deletes its sandboxes after this time.
 LEASE_S: Final = 900.0
 #: Renewals in the time of a lease: several may fail.
 _RENEWALS: Final = 6
@@ -40,7 +40,7 @@ _WARNINGS_MAX: Final = 1000
 _Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
 _ROUTES: Final[list[tuple[list[str], re.Pattern[str], Callable[..., Awaitable[Any]]]]] = []
 _NO_SWARM: Final = "This node is not a swarm manager. Prism does not support Docker's swarm mode"
-#: Parts of Docker's API that the door does not have, with the status and what to do instead.
+#: Parts of Docker's API that the engine does not have, with the status and what to do instead.
 _MISSING: Final = (
     (
         r"/(session|grpc)",
@@ -58,7 +58,7 @@ _MISSING: Final = (
 
 
 def route(methods: str, path: str) -> Callable[[_Handler], _Handler]:
-    """Let a function answer a path. It gets the door, the call, and each {} of the path."""
+    """Let a function answer a path. It gets the engine, the call, and each {} of the path."""
 
     def add(handler: _Handler) -> _Handler:
         _ROUTES.append((methods.split(), re.compile(path.replace("{}", "(.+)")), handler))
@@ -88,7 +88,7 @@ class Exec:
     exit_code: int | None = None
 
 
-class Door:
+class Engine:
     """Answers Docker's API with sandboxes. Its containers and networks end with it.
 
     Args:
@@ -101,7 +101,7 @@ class Door:
     Attributes:
         volumes: Docker's name and the labels of volumes, by their names in the cluster.
         anonymous: The anonymous volumes of its containers, by their names.
-        made: Ids of the volumes and references of the untagged images that this door has created.
+        made: Ids of the volumes and references of the untagged images that this engine has created.
         parents: For the id of each image that it has committed, that of the container's image.
     """
 
@@ -116,7 +116,7 @@ class Door:
         self.id = new_id()[:12]
         self.connection, self.template, self._say = connection, template, say
         self.build_options, self._lease_s = build_options, lease_s
-        template.spec.labels[DOOR_LABEL] = self.id
+        template.spec.labels[ENGINE_LABEL] = self.id
         template.spec.ttl.FromNanoseconds(round(lease_s * 1e9))
         # Docker has no quotas, so its clients do not try again.
         template.wait_for_quota = True
@@ -137,7 +137,7 @@ class Door:
         self.spawn(self._renew_leases())
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run work until it ends, or the door closes."""
+        """Run work until it ends, or the engine closes."""
         task = asyncio.get_running_loop().create_task(work)  # `close` waits for it
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
@@ -249,7 +249,7 @@ class Door:
         for problems in await asyncio.gather(*(box.pull_last() for box in running)):
             self.warn(*problems)
         # The list also has those of builds, and those whose creation was just interrupted.
-        request = pb.ListSandboxesRequest(label_selector={DOOR_LABEL: self.id})
+        request = pb.ListSandboxesRequest(label_selector={ENGINE_LABEL: self.id})
         errors: list[PrismError] = []
         for connection in {self.connection, *(each.connection for each in boxes)}:
             try:

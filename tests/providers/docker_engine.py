@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from image_builder import DEBIAN_PATH, cached, install_debian
 
-#: The image that `open_door` imports: Debian, with the Python and the packages of this test.
+#: The image that `start_engine` imports: Debian, with the Python and the packages of this test.
 BASE = "framework-base:1"
 _PACKAGES = ("ca-certificates", "curl", "git", "python3", "tini", "tmux")
 
@@ -25,7 +25,7 @@ def docker(*arguments: str | Path) -> str:
 
 
 @contextlib.contextmanager
-def open_door(directory: Path) -> Iterator[None]:
+def start_engine(directory: Path) -> Iterator[None]:
     """Let `DOCKER_HOST` of this process lead to the cluster, which gets the image `BASE`."""
     if not shutil.which("docker") or os.geteuid() != 0:
         pytest.skip("needs Docker's CLI, and root to install Debian")
@@ -39,15 +39,15 @@ def serve(directory: Path) -> Iterator[None]:
     """Let `DOCKER_HOST` of this process lead to the cluster."""
     command = ["prismctl", "docker", "serve", f"--socket={directory / 'socket'}"]
     with (
-        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as door,
+        subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as engine,
         pytest.MonkeyPatch.context() as patch,
     ):
         try:
-            for setting in shlex.split(door.stdout.readline())[1:]:
+            for setting in shlex.split(engine.stdout.readline())[1:]:
                 patch.setenv(*setting.split("=", 1))
             yield
         finally:
-            door.terminate()
+            engine.terminate()
 
 
 def _import_base(archive: Path) -> None:
