@@ -13,16 +13,6 @@ from prism_contract import trace_context
 from prism_contract.errors import PrismError
 from prism_contract.rpc import channels
 from prism_daemon_base import caller, tracing
-from prism_gateway.answers import (
-    DisconnectedError,
-    Message,
-    Receive,
-    RefusedError,
-    Scope,
-    Send,
-    send_answer,
-    send_error,
-)
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.api.service import SandboxApi
 from prism_gateway.e2b.envd import connect
@@ -37,8 +27,18 @@ from prism_gateway.mcp import McpService
 from prism_gateway.metrics import GatewayMetrics
 from prism_gateway.pages import ConsolePages
 from prism_gateway.ports import paths
-from prism_gateway.ports.entry import is_page
+from prism_gateway.ports.credentials import is_page
 from prism_gateway.ports.proxy import PortProxy, send_port_problem
+from prism_gateway.responses import (
+    DisconnectedError,
+    Message,
+    Receive,
+    RefusedError,
+    Scope,
+    Send,
+    send_error,
+    send_response,
+)
 from prism_gateway.rest.access import check_host
 from prism_gateway.rest.service import RestApi
 
@@ -209,14 +209,14 @@ class GatewayApp:
         try:
             await self._cluster.check()
         except PrismError as error:
-            await send_answer(send, 503, f"{error.message}\n".encode(), _TEXT)
+            await send_response(send, 503, f"{error.message}\n".encode(), _TEXT)
         else:
-            await send_answer(send, 200, b"ready\n", _TEXT)
+            await send_response(send, 200, b"ready\n", _TEXT)
 
     async def _metrics(self, scope: Scope, receive: Receive, send: Send) -> None:
         del receive
         encode, content_type = choose_encoder(Headers(scope["headers"]).get("accept"))
-        await send_answer(send, 200, encode(self.metrics.registry), content_type.encode())
+        await send_response(send, 200, encode(self.metrics.registry), content_type.encode())
 
 
 def _begin_request(scope: Scope) -> str:
@@ -254,7 +254,7 @@ def _add_request_id(message: Message, request_id: str) -> None:
 
 async def _answer_health(scope: Scope, receive: Receive, send: Send) -> None:
     del scope, receive
-    await send_answer(send, 200, b"ok\n", _TEXT)
+    await send_response(send, 200, b"ok\n", _TEXT)
 
 
 async def _refuse_unknown(scope: Scope, receive: Receive, send: Send) -> None:

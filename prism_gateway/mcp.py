@@ -9,10 +9,10 @@ from prism_client.aio.connection import Connection
 from prism_contract.errors import UnauthenticatedError
 from prism_contract.limits import MESSAGE_BYTES_MAX
 from prism_contract.regions import validate_patterns
-from prism_gateway.answers import Message, Receive, Scope, Send, read_body
 from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.hosts import Headers
 from prism_gateway.json_limits import check_json
+from prism_gateway.responses import Message, Receive, Scope, Send, read_body
 from prism_gateway.rest.messages import LARGE_BYTES
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from prism_gateway.answers import RefusedError, Scope, Send
 from prism_gateway.hosts import Headers
+from prism_gateway.responses import RefusedError, Scope, Send
 
 FOLDER: Final = Path(__file__).parent / "console" / "dist"
 _TYPES: Final = {

@@ -79,9 +79,9 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._stored = StoredData(transport.abort)
         self._start_timer()
         if self.limit_concurrency is not None and len(self.connections) >= self.limit_concurrency:
-            self._make_room(self.limit_concurrency)
+            self._evict_idle(self.limit_concurrency)
 
-    def _make_room(self, limit: int) -> None:
+    def _evict_idle(self, limit: int) -> None:
         """Close the connections that have waited longest for a request.
 
         Otherwise one client could keep all others out with connections that it does not use.

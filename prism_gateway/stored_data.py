@@ -38,7 +38,7 @@ class StoredData:
         """Set how many bytes are stored. Returns whether the request must end."""
         self._count(0 if self.is_refused else size)
         if StoredData._all_bytes > _ALL_BYTES_MAX:
-            self._make_room()
+            self._evict()
         return self.is_refused
 
     def _count(self, size: int) -> None:
@@ -50,7 +50,7 @@ class StoredData:
         StoredData._all_bytes += size - self._bytes
         self._bytes = size
 
-    def _make_room(self) -> None:
+    def _evict(self) -> None:
         now_s = time.monotonic()
 
         def weigh(each: StoredData) -> float:

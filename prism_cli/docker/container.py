@@ -133,7 +133,7 @@ class Container:
         """Why its last start has failed; empty if it has not."""
         return self.error if self.exit_code == _EXIT_NOT_STARTED else ""
 
-    def tell(self, action: str, **attributes: str) -> None:
+    def emit_event(self, action: str, **attributes: str) -> None:
         """Record an event."""
         config = self.settings.config
         known = {**config["Labels"], "image": config["Image"], "name": self.name}
@@ -146,7 +146,7 @@ class Container:
 
     def _become(self, status: str, action: str, **attributes: str) -> None:
         self.status = status
-        self.tell(action, **attributes)
+        self.emit_event(action, **attributes)
         self.changed.notify()
 
     async def wait_for(self, is_done: Callable[[], bool]) -> None:
@@ -385,7 +385,7 @@ class Container:
         self.stream, self.ports, self.end_ns = None, [], time.time_ns()
         self.runs += 1
         if self.is_out_of_memory:
-            self.tell("oom")
+            self.emit_event("oom")
         self._tell_networks("disconnect")
         self._become(
             "restarting" if restarts else "exited",
@@ -413,7 +413,7 @@ class Container:
 
     async def _check_health(self, box: Box) -> None:
         if self.health is not None:
-            await self.health.watch(box, lambda status: self.tell(f"health_status: {status}"))
+            await self.health.watch(box, lambda status: self.emit_event(f"health_status: {status}"))
 
     async def kill(self, signal: int) -> None:
         """Send a signal to the command. After SIGKILL, wait for its end."""
@@ -425,7 +425,7 @@ class Container:
         runs = self.runs
         if self.status == "paused":
             await self.set_paused(False)
-        self.tell("kill", signal=str(signal))
+        self.emit_event("kill", signal=str(signal))
         if self.status == "restarting":
             async with self._lock:
                 if self.status == "restarting":
@@ -435,7 +435,7 @@ class Container:
             request = pb.KillExecRequest(exec_id=self.stream.exec_id, signal=signal)
             request.first_process_only = signal != SIGKILL
             if signal == SIGKILL:
-                self.output.hurry()
+                self.output.disable_back_pressure()
             try:
                 await self.box.call("KillExec", request)
             except PrismError as error:
@@ -454,7 +454,7 @@ class Container:
         except TimeoutError:
             if self.is_running:
                 await self.kill(SIGKILL)
-        self.tell("stop")
+        self.emit_event("stop")
 
     async def restart(self, timeout_s: float, signal: int) -> None:
         """Stop the container if it runs, and start it. `--rm` does not remove it meanwhile."""
@@ -465,7 +465,7 @@ class Container:
             await self.start()
         finally:
             self._keeps = False
-        self.tell("restart")
+        self.emit_event("restart")
 
     async def set_paused(self, is_paused: bool) -> None:
         """Freeze the processes, or let them go on."""

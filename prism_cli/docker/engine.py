@@ -101,7 +101,7 @@ class Engine:
     Attributes:
         volumes: Docker's name and the labels of volumes, by their names in the cluster.
         anonymous: The anonymous volumes of its containers, by their names.
-        made: Ids of the volumes and references of the untagged images that this engine has created.
+        created: The volume ids and the untagged image references that this engine has created.
         parents: For the id of each image that it has committed, that of the container's image.
     """
 
@@ -128,7 +128,7 @@ class Engine:
         self.anonymous: dict[str, AnonymousVolume] = {}
         self._architecture = ""
         self.parents: dict[str, str] = {}
-        self.made: set[str] = set()
+        self.created: set[str] = set()
         self.context = Context(
             connection, template, self.events, self.networks, self.spawn, self.warn, self._forget
         )

@@ -224,7 +224,7 @@ class Call:
         """Send one object of a stream of JSON."""
         await self.write(json.dumps(value).encode() + b"\r\n")
 
-    async def unless_left(self, work: Coroutine[Any, Any, _Result]) -> _Result:
+    async def cancel_on_disconnect(self, work: Coroutine[Any, Any, _Result]) -> _Result:
         """Return the result of work that can take for ever. Cancel it if the client leaves.
 
         Raises:

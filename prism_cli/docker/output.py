@@ -83,7 +83,7 @@ class Reader:
             self._has_room.clear()
             await self._has_room.wait()
 
-    def hurry(self) -> None:
+    def disable_back_pressure(self) -> None:
         """Never make `put` wait again."""
         self._holds_back = False
         self._has_room.set()
@@ -92,7 +92,7 @@ class Reader:
         """Say that no more pieces follow."""
         self._has_ended = True
         self._has_news.set()
-        self.hurry()
+        self.disable_back_pressure()
 
     async def __aiter__(self) -> AsyncIterator[Piece]:
         while self._waiting or not self._has_ended:
@@ -126,10 +126,10 @@ class Output:
         for reader in list(self._readers):
             await reader.put(piece)
 
-    def hurry(self) -> None:
+    def disable_back_pressure(self) -> None:
         """Wait for no reader any more, because the command is killed."""
         for reader in self._readers:
-            reader.hurry()
+            reader.disable_back_pressure()
 
     def end(self) -> None:
         """Tell all readers that the run has ended."""

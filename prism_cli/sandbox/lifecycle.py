@@ -24,7 +24,7 @@ from prism_cli.terminal.output import spinner, write_change, write_each
 from prism_client.aio.batches import delete_sandboxes
 from prism_client.aio.connection import Stubs
 from prism_client.aio.options import new_request_id, to_duration
-from prism_client.aio.regions import describe_silence, full_name, list_everywhere
+from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.watching import PAUSED, READY, SAVED, list_sandboxes, wait_until
 from prism_client.errors import UnreachableError
 from prism_client.sync.client import Client
@@ -249,7 +249,7 @@ def _find(
         else:
             found, silent = run(list_sandboxes(client.connection, request))[0], []
     for region in silent:
-        print_message(describe_silence(region))
+        print_message(describe_unreachable(region))
     if not found:
         print_message("no sandbox has these labels" if labels else "there are no sandboxes")
     chosen = [(full_name(one), f"{one.region}/{one.id}".removeprefix("/")) for one in found]

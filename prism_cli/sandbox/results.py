@@ -13,7 +13,7 @@ from prism_cli.terminal.errors import (
 )
 from prism_cli.terminal.progress import progress
 from prism_client.aio.batches import Batch
-from prism_client.aio.watching import tell_refusals
+from prism_client.aio.watching import report_refusals
 from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
 
@@ -26,11 +26,11 @@ def show_progress(show: Callable[[str], None]) -> Callable[[pb.Sandbox], None]:
     Args:
         show: Changes the text of a spinner.
     """
-    tell = tell_refusals(print_message)
+    report = report_refusals(print_message)
 
     def on_change(sandbox: pb.Sandbox) -> None:
         show(describe_progress(sandbox))
-        tell(sandbox)
+        report(sandbox)
 
     return on_change
 

@@ -13,7 +13,7 @@ from prism_cli.signals import signal_name
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import Column, format_age, format_time, listed, name_order
 from prism_cli.terminal.quantities import format_bytes, format_cpu, format_duration
-from prism_client.aio.regions import describe_silence
+from prism_client.aio.regions import describe_unreachable
 from prism_client.aio.watching import PULLING_IMAGE
 from prism_client.enums import state_name
 from prism_client.quantities import PRIORITIES
@@ -86,7 +86,7 @@ class RegionNotices:
         """Record the state of a region, and print it if it has changed."""
         if region.problem and region.name not in self.silent:
             self.silent.add(region.name)
-            print_message(describe_silence(region))
+            print_message(describe_unreachable(region))
         elif not region.problem and region.name in self.silent:
             self.silent.remove(region.name)
             is_known = bool(region.api_addresses)

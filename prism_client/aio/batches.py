@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.connection import Connection, complete
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.options import new_request_id
-from prism_client.aio.watching import READY, starts_now, tell_refusals, wait_for_all
+from prism_client.aio.watching import READY, report_refusals, starts_now, wait_for_all
 from prism_client.errors import UnreachableError
 from prism_client.failures import (
     SANDBOX_ENDED_REASONS,
@@ -322,7 +322,7 @@ async def start_all(
         created = {batch.succeeded[position].id: position for position in range(count)}
         new = list(batch.succeeded.values())
         waiting = wait_for_all(
-            connection, new, READY, tell_refusals(), waits_for_node, starts_now, timeout_s
+            connection, new, READY, report_refusals(), waits_for_node, starts_now, timeout_s
         )
         async for sandbox, error in waiting:
             if error is not None:

@@ -29,7 +29,7 @@ _Piece = bytes | pb.ImportCopy
 #: Size of one read, at most. With the readers of S3, 128 MiB can be in memory.
 _READ_BYTES: Final = 4 * MIB
 #: The node has removed a base, or has not got data for minutes. The next attempt goes on.
-_REPEATED: Final = ("IMPORT_BASE_GONE", "IMPORT_BROKEN")
+_RETRIED_REASONS: Final = ("IMPORT_BASE_GONE", "IMPORT_BROKEN")
 _REPEATS_MAX: Final = 3
 
 
@@ -83,7 +83,7 @@ async def import_data_set(
         try:
             answer = await _send(connection, first, _requests(_read_ahead(files, pieces)), report)
         except (RemoteError, UnreachableError) as error:
-            if error.reason in _REPEATED and repeats_left:
+            if error.reason in _RETRIED_REASONS and repeats_left:
                 repeats_left -= 1
             else:
                 await reconnection.wait(error)

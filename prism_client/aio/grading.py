@@ -41,7 +41,7 @@ _NOT_INHERITED: Final = (
     "network", "downloads", "volumes", "secrets", "on_node_loss", "on_preemption",
 )  # fmt: skip
 #: The errors of files that are the node's. A model can cause the others, such as FILE_E2BIG.
-_OF_THE_NODE: Final = ("FILE_EIO", "FILE_EMFILE", "FILE_ENFILE", "FILE_ENOMEM", "FILE_ETIMEDOUT")
+_NODE_FAULTS: Final = ("FILE_EIO", "FILE_EMFILE", "FILE_ENFILE", "FILE_ENOMEM", "FILE_ETIMEDOUT")
 _FILE: Final = sandbox_pb2.FILE_TYPE_REGULAR
 
 
@@ -193,7 +193,7 @@ def _is_in(path: str, tops: Collection[str]) -> bool:
 
 
 def _blamed(error: PrismError) -> PrismError:
-    is_of_files = error.reason.startswith("FILE_E") and error.reason not in _OF_THE_NODE
+    is_of_files = error.reason.startswith("FILE_E") and error.reason not in _NODE_FAULTS
     return SubmissionError(error.message) if is_of_files else error
 
 

@@ -19,8 +19,8 @@ from prism_client.aio.options import (
 from prism_client.aio.watching import (
     READY,
     condition_of,
+    report_refusals,
     starts_now,
-    tell_refusals,
     wait_until,
 )
 from prism_client.failures import Deadline
@@ -64,7 +64,7 @@ async def start_sandbox(
             connection,
             sandbox,
             READY,
-            on_change=tell_refusals(),
+            on_change=report_refusals(),
             timeout_s=timeout_s,
             waits_for_node=request.wait_for_node,
             is_enough=starts_now,

@@ -28,7 +28,7 @@ from prism_client.aio.options import (
     to_seconds,
 )
 from prism_client.aio.recordings import AsyncRecordings
-from prism_client.aio.regions import describe_silence, list_everywhere, list_regions
+from prism_client.aio.regions import describe_unreachable, list_everywhere, list_regions
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.aio.secrets import AsyncSecrets
 from prism_client.aio.stored import AsyncImages, AsyncSnapshots
@@ -286,7 +286,7 @@ class AsyncPrism(Hinted):
         if all_regions:
             found, silent = await list_everywhere(self._connection, request)
             for region in silent:
-                logger.warning("%s", describe_silence(region))
+                logger.warning("%s", describe_unreachable(region))
         else:
             found, _ = await list_sandboxes(self._connection, request)
         return [SandboxInfo.from_proto(each) for each in found]

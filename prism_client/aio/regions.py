@@ -21,7 +21,7 @@ Item = TypeVar("Item")
 
 #: Limit for each call to another region. The control nodes notice within some seconds that a region
 #: is silent. After that, nobody waits for it.
-_PATIENCE_S: Final = 3.0
+_REMOTE_TIMEOUT_S: Final = 3.0
 #: How often a watch asks which regions exist, and which of them answer.
 _CHECK_S: Final = 2.0
 #: The same in a cluster that is no region. Most never become one.
@@ -46,7 +46,7 @@ def _reach(connection: Connection, region: Region) -> tuple[Connection, float]:
     """Return the connection to a region, and the limit for each call."""
     if region.is_here:
         return _at_home(connection), connection.timeout_s
-    return connection.in_region(region.name), min(_PATIENCE_S, connection.timeout_s)
+    return connection.in_region(region.name), min(_REMOTE_TIMEOUT_S, connection.timeout_s)
 
 
 def _note_failure(region: Region, error: PrismError) -> None:
@@ -57,7 +57,7 @@ def _note_failure(region: Region, error: PrismError) -> None:
     region.problem = "no answer in time" if is_late else error.message
 
 
-def describe_silence(region: Region) -> str:
+def describe_unreachable(region: Region) -> str:
     """Return a sentence about a region that does not answer: since when, and its last state."""
     if not region.HasField("last_contact_time"):
         return f"region {region.name} does not answer, and its last state is not known"

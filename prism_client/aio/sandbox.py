@@ -54,7 +54,7 @@ from prism_client.aio.watching import (
     PAUSED,
     READY,
     SAVED,
-    tell_refusals,
+    report_refusals,
     wait_for_start,
     wait_until,
 )
@@ -498,7 +498,7 @@ class AsyncSandbox(Hinted):
         """Continue the processes of a paused sandbox, also of one that is paused to disk."""
         request = pb.ResumeSandboxRequest(sandbox=self.id)
         resumed = await self._connection.call(lambda stubs: stubs.sandboxes.ResumeSandbox, request)
-        await wait_until(self._connection, resumed, READY, on_change=tell_refusals())
+        await wait_until(self._connection, resumed, READY, on_change=report_refusals())
 
     async def stop(self) -> None:
         """End all processes. The files stay; `start` starts the sandbox again."""
@@ -515,7 +515,7 @@ class AsyncSandbox(Hinted):
         request = pb.StartSandboxRequest(sandbox=self.id)
         starting = await self._connection.call(lambda stubs: stubs.sandboxes.StartSandbox, request)
         stopped = (pb.SANDBOX_STATE_STOPPED,)
-        await wait_until(self._connection, starting, READY, stopped, tell_refusals())
+        await wait_until(self._connection, starting, READY, stopped, report_refusals())
 
     async def restart(self) -> None:
         """Stop the sandbox if it runs, and start it again."""

@@ -148,7 +148,7 @@ class _Warming:
                         reference, node.name, image.digest, image.size_bytes, message=note
                     )
                 node.is_full |= sum(layers.values()) <= node.budget_bytes
-                await self._take_back(node, reference, pulled.image.digest)
+                await self._undo_pull(node, reference, pulled.image.digest)
             except PrismError as error:
                 if error.reason == _NODE_IS_GONE:
                     node.failure = error
@@ -198,7 +198,7 @@ class _Warming:
             last = response
         return last
 
-    async def _take_back(self, node: _Node, reference: str, digest: str) -> None:
+    async def _undo_pull(self, node: _Node, reference: str, digest: str) -> None:
         """Remove an image that is too large, unless the node had it before."""
         if digest not in node.had:
             request = pb.DeleteImageRequest(image=reference, node=node.name)

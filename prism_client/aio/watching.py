@@ -385,8 +385,8 @@ def _describe(sandbox: pb.Sandbox) -> str:
     return f"{state}: {explanation}" if explanation else state
 
 
-def tell_refusals(
-    tell: Callable[[str], None] = logger.warning,
+def report_refusals(
+    report: Callable[[str], None] = logger.warning,
 ) -> Callable[[pb.Sandbox], None]:
     """Return an `on_change` that tells why no node can take a sandbox, once for each reason."""
     told: set[str] = set()
@@ -395,7 +395,7 @@ def tell_refusals(
         is_drained = sandbox.state == pb.SANDBOX_STATE_QUEUED and _DRAINED in sandbox.message
         if is_drained and sandbox.id not in told:
             told.add(sandbox.id)
-            tell(
+            report(
                 f"sandbox {sandbox.name} {sandbox.message}: `prismctl node info "
                 f"{sandbox.node_name}` says if it cannot move"
             )
@@ -409,7 +409,7 @@ def tell_refusals(
         if reason and (key := _NUMBER.sub("", reason)) not in told:
             told.add(key)
             verb = "" if sandbox.reason == _PREEMPTING else "waits for a node: "
-            tell(f"sandbox {sandbox.name} {verb}{reason}")
+            report(f"sandbox {sandbox.name} {verb}{reason}")
 
     return on_change
 

@@ -12,8 +12,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Literal
 
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.keys import Keys
+from prism_gateway.responses import RefusedError
 
 #: "envd": commands and files. "traffic": the ports of a private sandbox. "upload": one file of a
 #: template. "volume": the files of a volume.

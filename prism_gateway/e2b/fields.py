@@ -13,9 +13,9 @@ from starlette.routing import Route
 from prism_client.aio.options import new_request_id
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten
-from prism_gateway.answers import read_body
 from prism_gateway.e2b.schema import CALLS, Call, check_fields
 from prism_gateway.json_limits import check_json
+from prism_gateway.responses import read_body
 
 #: Enough for 64 KiB of environment variables and all metadata.
 _BODY_BYTES_MAX: Final = 1024 * 1024

@@ -9,7 +9,7 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.failures import Deadline
 from prism_contract.limits import CHUNK_BYTES_MAX
-from prism_gateway.answers import Receive, Send, send_stream
+from prism_gateway.responses import Receive, Send, send_stream
 
 
 async def write_file(

@@ -8,14 +8,14 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_contract.errors import NotFoundError, PrismError
-from prism_gateway.answers import RefusedError, Scope
 from prism_gateway.cluster import SharedCalls, check_id
 from prism_gateway.e2b.access import Access
 from prism_gateway.e2b.interpreter import start as interpreter
 from prism_gateway.e2b.keys import ANYBODY, Keys
 from prism_gateway.e2b.records import Record, read_record
 from prism_gateway.hosts import Headers, SandboxPort
-from prism_gateway.ports.entry import Access as PortAccess
+from prism_gateway.ports.credentials import Access as PortAccess
+from prism_gateway.responses import RefusedError, Scope
 
 #: Sandboxes whose record is remembered, and for how long. Users can change the labels.
 _RECORDS_MAX: Final = 10_000

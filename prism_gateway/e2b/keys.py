@@ -15,8 +15,8 @@ from prism.access.v1 import access_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_contract.errors import PrismError
-from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import Cluster, get_caller
+from prism_gateway.responses import RefusedError
 
 #: Age of the list up to which it is used. So a revoked key is refused within a second.
 _AGE_S: Final = 0.5

@@ -32,8 +32,8 @@ async def add_user(connection: Connection, sandbox_id: str) -> None:
     groups = await _read(files, "/etc/group")
     used = {fields[2] for text in (users, groups) for fields in _lines(text) if len(fields) > 2}
     number = next(each for each in _IDS if str(each) not in used)
-    passwd = f"{_whole(users)}{USER}:{LOCKED}:{number}:{number}::{HOME}:/bin/bash\n"
-    group = f"{_whole(groups)}{USER}:x:{number}:\n"
+    passwd = f"{_with_newline(users)}{USER}:{LOCKED}:{number}:{number}::{HOME}:/bin/bash\n"
+    group = f"{_with_newline(groups)}{USER}:x:{number}:\n"
     files_of_etc = {
         "etc/passwd": (passwd, 0o644),
         "etc/group": (group, 0o644),
@@ -46,7 +46,7 @@ def _lines(text: str) -> list[list[str]]:
     return [line.split(":") for line in text.splitlines()]
 
 
-def _whole(text: str) -> str:
+def _with_newline(text: str) -> str:
     """Return a text whose last line has an end."""
     return text if text.endswith("\n") or not text else f"{text}\n"
 

@@ -21,7 +21,7 @@ from prism_contract.addresses import parse_address
 from prism_contract.errors import PrismError
 from prism_contract.limits import KIB
 from prism_daemon_base.direct_ports import PROOF_BYTES, greet, is_agent_name, is_cut_off, prove
-from prism_gateway.answers import RefusedError
+from prism_gateway.responses import RefusedError
 
 logger = logging.getLogger(__name__)
 
@@ -66,7 +66,7 @@ class DirectStream(asyncio.Protocol):
         return await self._opened
 
     @property
-    def has_news(self) -> bool:
+    def is_readable(self) -> bool:
         """Whether data, the end or an error has arrived that nobody has read."""
         return self._readable.is_set()
 

@@ -4,12 +4,12 @@ import re
 from collections.abc import Container, Iterable, Iterator
 from typing import Final
 
-from prism_gateway.ports.entry import without_own_cookies
+from prism_gateway.ports.credentials import without_own_cookies
 
 Pairs = list[tuple[bytes, bytes]]
 
 #: These concern a single connection (RFC 9110, section 7.6.1).
-_OF_CONNECTION: Final = frozenset(
+_HOP_BY_HOP: Final = frozenset(
     {
         b"connection",
         b"keep-alive",
@@ -116,7 +116,7 @@ def _without_connection(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
         if name == b"connection"
         for part in value.split(b",")
     }
-    return [(name, value) for name, value in pairs if name not in _OF_CONNECTION | named]
+    return [(name, value) for name, value in pairs if name not in _HOP_BY_HOP | named]
 
 
 def remove_pairs(headers: Iterable[tuple[bytes, bytes]], names: Container[bytes]) -> Pairs:

@@ -13,9 +13,9 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from prism_gateway.answers import Message, RefusedError, Scope, Send, send_answer
 from prism_gateway.hosts import Headers, SandboxPort, check_port
 from prism_gateway.ports.headers import remove_pairs
+from prism_gateway.responses import Message, RefusedError, Scope, Send, send_response
 
 PREFIX: Final = "/ports/"
 _PATH: Final = re.compile(rb"/ports/([a-z0-9][a-z0-9-]{0,99})/([0-9]{1,5})(?:/~([\w.-]{1,300}))?")
@@ -114,7 +114,7 @@ def enter_path(scope: Scope) -> PortPath | None:
 async def send_with_slash(scope: Scope, send: Send) -> None:
     """Send a browser to the same path with a slash at its end."""
     query = b"?" + scope["query_string"] if scope["query_string"] else b""
-    await send_answer(send, 308, headers=[(b"location", scope["raw_path"] + b"/" + query)])
+    await send_response(send, 308, headers=[(b"location", scope["raw_path"] + b"/" + query)])
 
 
 async def answer_preflight(scope: Scope, send: Send) -> bool:
@@ -134,5 +134,5 @@ async def answer_preflight(scope: Scope, send: Send) -> bool:
         (b"access-control-allow-headers", b"*"),
         (b"access-control-max-age", b"600"),
     ]
-    await send_answer(send, 204, headers=answer)
+    await send_response(send, 204, headers=answer)
     return True

@@ -8,9 +8,9 @@ from typing import Final
 import httptools
 
 from prism_contract.limits import KIB
-from prism_gateway.answers import RefusedError
 from prism_gateway.ports.headers import Pairs
 from prism_gateway.ports.tunnel import Tunnel
+from prism_gateway.responses import RefusedError
 
 #: A connection without requests is closed after this time. Some web servers close them after 2 s.
 _IDLE_S: Final = 1.5
@@ -26,7 +26,7 @@ _INFORMATIONAL: Final = range(100, 200)
 _FINAL: Final = range(200, 600)
 
 
-class Program:
+class ProgramConnection:
     """An HTTP connection to a program.
 
     Args:
@@ -150,19 +150,19 @@ class Pool:
 
     def __init__(self) -> None:
         #: Idle connections by key, with the time since when they are; the last one was used last.
-        self._idle: dict[Hashable, list[tuple[Program, float]]] = {}
+        self._idle: dict[Hashable, list[tuple[ProgramConnection, float]]] = {}
 
-    def take(self, key: Hashable) -> Program | None:
+    def take(self, key: Hashable) -> ProgramConnection | None:
         """Return an idle connection that is still open; None if there is none."""
         idle = self._idle.get(key)
         while idle:
             program, _ = idle.pop()
-            if not program.tunnel.has_news:
+            if not program.tunnel.is_readable:
                 return program
             program.tunnel.close()
         return None
 
-    def release(self, program: Program) -> None:
+    def release(self, program: ProgramConnection) -> None:
         """Keep a connection if it can serve another request; otherwise close it."""
         idle = self._idle.setdefault(program.tunnel.key, [])
         if not program.can_repeat or len(idle) >= _IDLE_MAX:

@@ -9,7 +9,25 @@ from prism_client.aio.connection import Connection
 from prism_client.aio.waking import open_when_ready, wake
 from prism_contract.causes import REQUESTED
 from prism_contract.errors import DeadlineError, PrismError, UnauthenticatedError
-from prism_gateway.answers import (
+from prism_gateway.cluster import Cluster, get_sandbox
+from prism_gateway.hosts import SandboxPort
+from prism_gateway.metrics import GatewayMetrics
+from prism_gateway.ports import paths
+from prism_gateway.ports.credentials import (
+    NEW_HOST,
+    Access,
+    bad_link,
+    find_credentials,
+    is_page,
+    replace_name,
+    send_cookie,
+)
+from prism_gateway.ports.direct import Permissions
+from prism_gateway.ports.programs import Pool, ProgramConnection
+from prism_gateway.ports.requests import forward_request, has_body
+from prism_gateway.ports.tunnel import Tunnel
+from prism_gateway.ports.websocket import forward_websocket
+from prism_gateway.responses import (
     Receive,
     RefusedError,
     Scope,
@@ -17,24 +35,6 @@ from prism_gateway.answers import (
     send_json,
     send_problem_page,
 )
-from prism_gateway.cluster import Cluster, get_sandbox
-from prism_gateway.hosts import SandboxPort
-from prism_gateway.metrics import GatewayMetrics
-from prism_gateway.ports import paths
-from prism_gateway.ports.direct import Permissions
-from prism_gateway.ports.entry import (
-    NEW_HOST,
-    Access,
-    bad_link,
-    find_entry,
-    is_page,
-    replace_name,
-    send_cookie,
-)
-from prism_gateway.ports.programs import Pool, Program
-from prism_gateway.ports.requests import forward_request, has_body
-from prism_gateway.ports.tunnel import Tunnel
-from prism_gateway.ports.websocket import forward_websocket
 
 #: Returns how a request may reach a port.
 Check = Callable[[Connection, SandboxPort, Scope], Awaitable[Access]]
@@ -132,9 +132,9 @@ class PortProxy:
             target = await replace_name(self._cluster, scope, target)
             connection, sandbox_id = self._cluster.find(target.sandbox)
             found = SandboxPort(sandbox_id, target.port)
-            entry = find_entry(scope, found, ticket)
+            credentials = find_credentials(scope, found, ticket)
             access = await self._check(connection, found, scope)
-            if not access.is_open and not entry.secret:
+            if not access.is_open and not credentials.secret:
                 raise access.refusal or RefusedError(
                     401,
                     f"port {target.port} of this sandbox is private: open the URL that `prismctl "
@@ -142,7 +142,7 @@ class PortProxy:
                     "header Prism-Token",
                 )
             until_answered.enter_context(self._cluster.charge(connection))
-            secret = "" if access.is_open else entry.secret
+            secret = "" if access.is_open else credentials.secret
             tunnel = Tunnel(connection, found, secret, self._permissions, self._idle_timeout_s)
             if access.new_host:
                 scope[NEW_HOST] = access.new_host
@@ -155,7 +155,7 @@ class PortProxy:
             try:
                 await self._open(tunnel, connection, found)
             except UnauthenticatedError:
-                if entry.is_link:  # a visitor has no token, and needs none
+                if credentials.is_link:  # a visitor has no token, and needs none
                     raise bad_link(401, found) from None
                 raise
         except PrismError as error:
@@ -171,18 +171,20 @@ class PortProxy:
             body = {"sandboxId": target.sandbox, "port": target.port, "code": 502}
             await send_json(send, 502, {**body, "message": message})
             return
-        if scope["type"] == "http" and not (entry.wants_cookie and secret):
-            await self._exchange(Program(tunnel), scope, receive, send)
+        if scope["type"] == "http" and not (credentials.wants_cookie and secret):
+            await self._exchange(ProgramConnection(tunnel), scope, receive, send)
             return
         try:
             if scope["type"] == "websocket":
                 await forward_websocket(tunnel, scope, receive, send)
             else:
-                await send_cookie(scope, send, entry)
+                await send_cookie(scope, send, credentials)
         finally:
             tunnel.close()
 
-    async def _reuse(self, program: Program, scope: Scope, receive: Receive, send: Send) -> bool:
+    async def _reuse(
+        self, program: ProgramConnection, scope: Scope, receive: Receive, send: Send
+    ) -> bool:
         """Forward a request over a connection that was idle.
 
         Returns:
@@ -199,7 +201,9 @@ class PortProxy:
             return False
         return True
 
-    async def _exchange(self, program: Program, scope: Scope, receive: Receive, send: Send) -> None:
+    async def _exchange(
+        self, program: ProgramConnection, scope: Scope, receive: Receive, send: Send
+    ) -> None:
         """Forward a request over a connection, and keep the connection if that is possible."""
         is_complete = False
         try:

@@ -5,7 +5,10 @@ from contextlib import suppress
 from typing import Final
 
 from prism_contract.errors import PrismError
-from prism_gateway.answers import (
+from prism_gateway.ports import headers
+from prism_gateway.ports.credentials import NEW_HOST
+from prism_gateway.ports.programs import ProgramConnection
+from prism_gateway.responses import (
     DisconnectedError,
     Receive,
     Scope,
@@ -14,9 +17,6 @@ from prism_gateway.answers import (
     run_until_first_ends,
     wait_for_disconnect,
 )
-from prism_gateway.ports import headers
-from prism_gateway.ports.entry import NEW_HOST
-from prism_gateway.ports.programs import Program
 
 #: After this time, the gateway looks whether somebody still waits for the answer, and whether the
 #: sandbox runs. Most answers are complete before, so they save a task, which would cost a quarter
@@ -29,7 +29,9 @@ def has_body(scope: Scope) -> bool:
     return any(name in (b"content-length", b"transfer-encoding") for name, _ in scope["headers"])
 
 
-async def forward_request(program: Program, scope: Scope, receive: Receive, send: Send) -> None:
+async def forward_request(
+    program: ProgramConnection, scope: Scope, receive: Receive, send: Send
+) -> None:
     """Send a request to the program, and its answer to the client, both as they arrive.
 
     Raises:
@@ -49,7 +51,7 @@ async def forward_request(program: Program, scope: Scope, receive: Receive, send
     if not is_with_body:
         watch = _Watch(program, receive)
         try:
-            await _send_answer(program, send)
+            await _send_response(program, send)
         except PrismError:
             if watch.client_has_gone:
                 raise DisconnectedError from None
@@ -66,10 +68,10 @@ async def forward_request(program: Program, scope: Scope, receive: Receive, send
             await program.tunnel.write(b"0\r\n\r\n")
         await wait_for_disconnect(receive)
 
-    await run_until_first_ends(_send_answer(program, send), send_body())
+    await run_until_first_ends(_send_response(program, send), send_body())
 
 
-async def _send_answer(program: Program, send: Send) -> None:
+async def _send_response(program: ProgramConnection, send: Send) -> None:
     status, fields = await program.read_head()
     answer = headers.to_client(fields)
     await send({"type": "http.response.start", "status": status, "headers": answer})
@@ -87,7 +89,7 @@ async def _send_answer(program: Program, send: Send) -> None:
 class _Watch:
     """Interrupts the connection to a program if the client has gone, or the sandbox is paused."""
 
-    def __init__(self, program: Program, receive: Receive) -> None:
+    def __init__(self, program: ProgramConnection, receive: Receive) -> None:
         self._program = program
         self._receive = receive
         self.client_has_gone = False

@@ -11,10 +11,10 @@ from prism_client.aio.streams.requests import RequestStream
 from prism_client.failures import Deadline
 from prism_contract.errors import DeadlineError
 from prism_contract.rpc.trust import Authorities
-from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import check_id, get_sandbox
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.ports.direct import DirectStream, Permission, Permissions
+from prism_gateway.responses import RefusedError
 
 _CONNECT_TIMEOUT_S: Final = 10.0
 _PART_BYTES: Final = 256 * 1024
@@ -143,7 +143,7 @@ class Tunnel:
         return self._stream
 
     def read_ahead(self) -> None:
-        """Read the next data in the background, so that `has_news` notices the end."""
+        """Read the next data in the background, so that `is_readable` notices the end."""
         if self.direct is not None:  # it always does
             return
         self._ahead = asyncio.get_running_loop().create_task(self._read())
@@ -151,10 +151,10 @@ class Tunnel:
         self._ahead.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     @property
-    def has_news(self) -> bool:
+    def is_readable(self) -> bool:
         """Whether data, the end or an error has arrived since `read_ahead`."""
         if self.direct is not None:
-            return self.direct.has_news
+            return self.direct.is_readable
         return self._ahead is not None and self._ahead.done()
 
     async def read(self) -> bytes:

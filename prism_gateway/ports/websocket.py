@@ -18,7 +18,10 @@ from wsproto.events import (
 from wsproto.utilities import LocalProtocolError, RemoteProtocolError
 
 from prism_contract.limits import MIB
-from prism_gateway.answers import (
+from prism_gateway.ports import headers
+from prism_gateway.ports.credentials import NEW_HOST
+from prism_gateway.ports.tunnel import Tunnel
+from prism_gateway.responses import (
     DisconnectedError,
     Receive,
     RefusedError,
@@ -26,9 +29,6 @@ from prism_gateway.answers import (
     Send,
     run_until_first_ends,
 )
-from prism_gateway.ports import headers
-from prism_gateway.ports.entry import NEW_HOST
-from prism_gateway.ports.tunnel import Tunnel
 from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 
 #: Size of a message. ASGI passes only complete ones, so each is in memory as a whole.

@@ -13,9 +13,9 @@ from prism_contract.errors import InvalidArgumentError, UnauthenticatedError
 from prism_contract.names import shorten, validate_name
 from prism_contract.regions import validate_patterns
 from prism_daemon_base import tokens
-from prism_gateway.answers import RefusedError, Scope
 from prism_gateway.cluster import Cluster
 from prism_gateway.hosts import Headers, host_name
+from prism_gateway.responses import RefusedError, Scope
 
 #: The cookie with the token of a browser session.
 COOKIE: Final = "prism-session"

@@ -13,11 +13,11 @@ from prism_client.failures import Deadline
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import BATCH_ITEMS_MAX
 from prism_contract.names import generate_id
-from prism_gateway.answers import (
+from prism_gateway.responses import (
     Receive,
     Send,
     run_until_first_ends,
-    send_answer,
+    send_response,
     wait_for_disconnect,
 )
 from prism_gateway.rest.errors import describe_error, to_text
@@ -65,7 +65,7 @@ class Call:
         request = self.requests[0]
         add_request_id(request)
         response = await self.connection.call(self.route.find_stub, request, self._timeout_s())
-        await send_answer(send, 200, await write_json(response))
+        await send_response(send, 200, await write_json(response))
 
     def _timeout_s(self) -> float:
         if not self.timeout:

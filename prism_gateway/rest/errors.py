@@ -10,7 +10,7 @@ from google.rpc import code_pb2
 
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import to_status
-from prism_gateway.answers import STATUS_OF_CODE, RefusedError, Send, send_answer
+from prism_gateway.responses import STATUS_OF_CODE, RefusedError, Send, send_response
 
 #: Codes of the errors that the gateway itself finds, by their HTTP status.
 _CODE: Final = {
@@ -77,7 +77,7 @@ async def send_api_error(send: Send, error: PrismError) -> None:
         headers.append((b"retry-after", str(math.ceil(error.retry_after_s)).encode()))
     if status == 401:
         headers.append((b"www-authenticate", b"Bearer"))
-    await send_answer(send, status, to_text(body).encode(), headers=headers)
+    await send_response(send, status, to_text(body).encode(), headers=headers)
 
 
 def to_text(body: dict[str, Any]) -> str:

@@ -11,16 +11,16 @@ from typing import Final
 from prism.access.v1 import login_pb2 as pb
 
 from prism_contract.errors import PrismError, UnauthenticatedError
-from prism_gateway.answers import (
+from prism_gateway.cluster import Cluster
+from prism_gateway.hosts import Headers
+from prism_gateway.responses import (
     NO_STORE,
     RefusedError,
     Scope,
     Send,
-    send_answer,
     send_problem_page,
+    send_response,
 )
-from prism_gateway.cluster import Cluster
-from prism_gateway.hosts import Headers
 from prism_gateway.rest.access import COOKIE, find_cookie, make_cookie, read_query
 
 PREFIX: Final = "/session/"
@@ -140,4 +140,4 @@ def _redirect_uri(headers: Headers, *, is_secure: bool) -> str:
 
 async def _redirect(send: Send, url: str, *cookies: bytes) -> None:
     headers = [(b"location", url.encode()), NO_STORE, *((b"set-cookie", each) for each in cookies)]
-    await send_answer(send, 303, headers=headers)
+    await send_response(send, 303, headers=headers)

@@ -6,13 +6,13 @@ from typing import Any, Final
 
 from prism_contract.errors import PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
-from prism_gateway.answers import (
+from prism_gateway.responses import (
     Message,
     Receive,
     RefusedError,
     Send,
     read_chunks,
-    send_answer,
+    send_response,
     send_stream,
 )
 from prism_gateway.rest.calls import Call
@@ -90,4 +90,4 @@ async def upload(call: Call, receive: Receive, send: Send) -> None:
         response = await stream.finish()
     finally:
         stream.cancel()
-    await send_answer(send, 200, to_json(response))
+    await send_response(send, 200, to_json(response))

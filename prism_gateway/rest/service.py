@@ -11,19 +11,19 @@ from google.protobuf.message import Message
 from prism_client.aio.connection import Connection
 from prism_contract.errors import PrismError, TooManyCallsError
 from prism_contract.limits import MESSAGE_BYTES_MAX
-from prism_gateway.answers import Message as Event
-from prism_gateway.answers import (
+from prism_gateway.cluster import Cluster, get_caller
+from prism_gateway.hosts import Headers
+from prism_gateway.responses import Message as Event
+from prism_gateway.responses import (
     Receive,
     RefusedError,
     Scope,
     Send,
     read_body,
     run_until_first_ends,
-    send_answer,
+    send_response,
     wait_for_disconnect,
 )
-from prism_gateway.cluster import Cluster, get_caller
-from prism_gateway.hosts import Headers
 from prism_gateway.rest import logins
 from prism_gateway.rest.access import Access, read_query
 from prism_gateway.rest.calls import Call, continue_after
@@ -82,7 +82,7 @@ class RestApi:
             elif scope["path"].startswith(logins.PREFIX):
                 await self._logins(scope, watched_send)
             elif scope["path"] == _DESCRIPTION:
-                await send_answer(watched_send, 200, describe_api())
+                await send_response(watched_send, 200, describe_api())
             else:
                 await self._serve(scope, receive, watched_send)
         except PrismError as error:

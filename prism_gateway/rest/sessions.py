@@ -11,9 +11,17 @@ from prism.access.v1 import access_pb2, login_pb2
 from prism_contract.errors import InvalidArgumentError, PrismError, UnauthenticatedError
 from prism_contract.limits import KIB
 from prism_daemon_base.tokens import is_token
-from prism_gateway.answers import NO_STORE, Receive, RefusedError, Scope, Send, read_body, send_json
 from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.hosts import Headers
+from prism_gateway.responses import (
+    NO_STORE,
+    Receive,
+    RefusedError,
+    Scope,
+    Send,
+    read_body,
+    send_json,
+)
 from prism_gateway.rest.access import COOKIE, Access, find_cookie, make_cookie
 
 _BODY_BYTES_MAX: Final = 4 * KIB

@@ -10,14 +10,14 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX, MESSAGE_BYTES_MAX
-from prism_gateway.answers import (
+from prism_gateway.cluster import get_caller
+from prism_gateway.responses import (
     Receive,
     RefusedError,
     Send,
     run_until_first_ends,
     wait_for_disconnect,
 )
-from prism_gateway.cluster import get_caller
 from prism_gateway.rest.calls import PAUSE_S_MAX, Call, add_request_id
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import (

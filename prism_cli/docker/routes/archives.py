@@ -56,7 +56,7 @@ async def read_archive(engine: Engine, call: Call, name: str) -> None:
         else:
             parts = box.read_archive(path, "" if base == "." else base)
         await _send_archive(call, rewrite(parts, mark_link), headers)
-    container.tell("archive-path")
+    container.emit_event("archive-path")
 
 
 async def _describe(box: Box, info: pb.FileInfo) -> dict[str, Any]:
@@ -106,5 +106,5 @@ async def write_archive(engine: Engine, call: Call, name: str) -> None:
                     raise DockerError(400, "extraction point is not a directory")
                 await box.write_archive(file, info.path, keep_owners=keep_owners)
                 engine.warn(*await box.pull())
-    container.tell("extract-to-dir")
+    container.emit_event("extract-to-dir")
     call.respond(200)

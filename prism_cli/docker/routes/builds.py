@@ -8,7 +8,7 @@ from typing import IO, Any, Final
 
 from prism_cli.docker.engine import Engine, route
 from prism_cli.docker.http import Call, DockerError, refuse
-from prism_cli.docker.routes.images import add_tag, new_reference, tell, with_progress
+from prism_cli.docker.routes.images import add_tag, emit_image_event, new_reference, with_progress
 from prism_cli.docker.tar import read_tar, spooled
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.building.stage import BuildError
@@ -135,7 +135,7 @@ async def _build(
             {"errorDetail": {"code": error.exit_code, "message": text}, "error": text}
         )
         return
-    tell(engine, "tag", image.digest, first)
+    emit_image_event(engine, "tag", image.digest, first)
     for reference in references[1:]:
         await add_tag(engine, image, first, reference)
     if call.flag("q"):

@@ -81,7 +81,7 @@ async def create(engine: Engine, call: Call) -> None:
             await ensure_volume(engine, mount.source, mount.labels)
     _check_name(engine, container.name)
     engine.add(container)
-    container.tell("create")
+    container.emit_event("create")
     for warning in settings.warnings:
         engine.warn(warning)
     call.respond(201, {"Id": container.id, "Warnings": settings.warnings})
@@ -222,7 +222,7 @@ async def rename(engine: Engine, call: Call, name: str) -> None:
     _check_name(engine, new)
     old, container.name = container.name, new
     engine.names[new] = engine.names.pop(old)
-    container.tell("rename", oldName=f"/{old}")
+    container.emit_event("rename", oldName=f"/{old}")
 
 
 @route("POST", "/containers/{}/update")
@@ -238,7 +238,7 @@ async def update(engine: Engine, call: Call, name: str) -> Any:
     if body.part("RestartPolicy").get("Name", ""):
         settings.restart_policy = policy
     settings.host_config |= {key: value for key, value in body.raw.items() if value}
-    container.tell("update")
+    container.emit_event("update")
     return {"Warnings": warnings or None}
 
 
@@ -256,7 +256,7 @@ async def wait(engine: Engine, call: Call, name: str) -> None:
     if condition is None:
         raise DockerError(400, f"invalid condition: {call.text('condition')!r}")
     call.begin()
-    await call.unless_left(container.wait_for(condition))
+    await call.cancel_on_disconnect(container.wait_for(condition))
     error = {"Message": container.start_error} if container.start_error else None
     await call.write_json({"StatusCode": container.exit_code, "Error": error})
 
@@ -302,7 +302,7 @@ async def stats(engine: Engine, call: Call, name: str) -> None:
 
     first = await measure({})
     if call.flag("stream", default=True):
-        await call.unless_left(send_all(first))
+        await call.cancel_on_disconnect(send_all(first))
         return
     if container.is_running and not call.flag("one-shot"):
         await asyncio.sleep(_STATS_S)  # the load is the difference of two measurements

@@ -36,7 +36,7 @@ _IMAGE_SETTINGS: Final = (
 async def with_progress(engine: Engine, call: Call, work: Coroutine[Any, Any, None]) -> None:
     """Do work that changes images and sends messages. After the first, an error is one too."""
     try:
-        await call.unless_left(work)
+        await call.cancel_on_disconnect(work)
     except PrismError as error:
         if not call.has_begun:
             raise
@@ -48,7 +48,7 @@ async def with_progress(engine: Engine, call: Call, work: Coroutine[Any, Any, No
 def new_reference(engine: Engine, name: str) -> str:
     """Return the reference for a new image with this name, or without a tag."""
     if not name:
-        engine.made.add(reference := untagged_reference())
+        engine.created.add(reference := untagged_reference())
         return reference
     try:
         return str(parse_image(name))
@@ -56,7 +56,7 @@ def new_reference(engine: Engine, name: str) -> str:
         raise DockerError(400, f"invalid reference format: {error.message}") from None
 
 
-def tell(engine: Engine, action: str, digest: str, reference: str) -> None:
+def emit_image_event(engine: Engine, action: str, digest: str, reference: str) -> None:
     """Record an event, and forget what is known of the images."""
     engine.images.forget()
     engine.events.add("image", action, digest, {"name": short_name(reference)})
@@ -76,7 +76,7 @@ async def add_tag(engine: Engine, image: pb.Image, source: str, target: str) -> 
     if target not in image.references:
         async with spooled(export_image(engine.connection, source)) as file:
             await _store(engine, file, target)
-    tell(engine, "tag", image.digest, target)
+    emit_image_event(engine, "tag", image.digest, target)
 
 
 async def _find_on_all_nodes(engine: Engine, name: str) -> tuple[str, pb.Image]:
@@ -215,7 +215,7 @@ async def create(engine: Engine, call: Call) -> None:
         async with AsyncSandbox(*await start_sandbox(engine.connection, request)) as sandbox:
             await sandbox.info()  # it may still start
             digest = await sandbox.commit(reference, changes=changes)
-    tell(engine, "import", digest, reference)
+    emit_image_event(engine, "import", digest, reference)
     call.begin()
     await call.write_json({"status": digest})
 
@@ -245,7 +245,7 @@ async def _pull(engine: Engine, call: Call, name: str) -> None:
             text = f"pull access denied for {shown}, repository does not exist or may require login"
             raise DockerError(404, f"{text}: {error.message}") from None
         raise
-    tell(engine, "pull", shown, reference)
+    emit_image_event(engine, "pull", shown, reference)
 
 
 @route("POST", "/images/{}/push")
@@ -294,7 +294,7 @@ async def load(engine: Engine, call: Call) -> None:
         call.begin()
         for image in await _store(engine, file):
             for reference in image.references:
-                tell(engine, "load", image.digest, reference)
+                emit_image_event(engine, "load", image.digest, reference)
                 await call.write_json({"stream": f"Loaded image: {short_name(reference)}\n"})
 
     async with spooled(call.body()) as file:
@@ -307,7 +307,7 @@ async def prune(engine: Engine, call: Call) -> Any:
     filters, removed, size_bytes = Filters(call, ("dangling", "label", "label!", "until")), [], 0
     used = {each.image_id for each in engine.containers.values()}
     for image in await engine.images.all():
-        is_unused = engine.made.issuperset(image.references) and image.digest not in used
+        is_unused = engine.created.issuperset(image.references) and image.digest not in used
         is_unused = is_unused and filters.allow_until(_create_ns(image))
         if is_unused and filters.allow_labels(
             _labels(await engine.images.get(image.references[0]))
@@ -344,7 +344,7 @@ async def _delete(engine: Engine, image: pb.Image, references: list[str]) -> lis
     for reference in references:
         request = pb.DeleteImageRequest(image=reference)
         await engine.connection.call(lambda stubs: stubs.images.DeleteImage, request)
-        tell(engine, "untag", image.digest, reference)
+        emit_image_event(engine, "untag", image.digest, reference)
         if short_name(reference) in tags_of(image):
             done.append({"Untagged": short_name(reference)})
     return done + ([{"Deleted": image.digest}] if len(references) == len(image.references) else [])
@@ -371,5 +371,5 @@ async def commit(engine: Engine, call: Call) -> None:
         )
     engine.images.forget()
     engine.parents[image.digest] = container.image_id
-    container.tell("commit")
+    container.emit_event("commit")
     call.respond(201, {"Id": image.digest})

@@ -110,7 +110,7 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
         call.begin(content_type(has_terminal=has_terminal))
         await send(to_lines(pieces))
         if follows:
-            await call.unless_left(follow(reader))
+            await call.cancel_on_disconnect(follow(reader))
 
 
 @route("POST", "/containers/{}/attach")
@@ -125,7 +125,7 @@ async def attach(engine: Engine, call: Call, name: str) -> None:
         if not call.flag("stream"):
             reader.end()
         await call.hijack(content_type(has_terminal=has_terminal))
-        container.tell("attach")
+        container.emit_event("attach")
         async with _meanwhile(_pass_input(call, container, reader, keys)):
             for stream, data, _ in past:
                 if stream in streams:
@@ -146,7 +146,7 @@ async def _pass_input(call: Call, container: Container, reader: Reader, keys: by
     if config["StdinOnce"] and not config["Tty"]:
         await stream.end_input()
     else:
-        container.tell("detach")
+        container.emit_event("detach")
         reader.end()
 
 
@@ -204,7 +204,7 @@ async def create_exec(engine: Engine, call: Call, name: str) -> None:
         del engine.execs[container.execs[0]]
     container.execs.append(made.id)
     engine.execs[made.id] = made
-    container.tell(f"exec_create: {' '.join(argv)}", execID=made.id)
+    container.emit_event(f"exec_create: {' '.join(argv)}", execID=made.id)
     call.respond(201, {"Id": made.id})
 
 
@@ -236,7 +236,7 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
         await call.hijack(content_type(has_terminal=has_terminal))
         await send(STDOUT, f"{why}\r\n".encode())
         return
-    found.container.tell(f"exec_start: {' '.join(start.argv)}", execID=key)
+    found.container.emit_event(f"exec_start: {' '.join(start.argv)}", execID=key)
     if is_detached:
         engine.spawn(_finish(engine, found, box, _drop))
         call.respond(200)
@@ -295,7 +295,7 @@ async def _finish(
 
 def _end(found: Exec, exit_code: int) -> None:
     found.stream, found.exit_code = None, exit_code
-    found.container.tell("exec_die", execID=found.id, exitCode=str(exit_code))
+    found.container.emit_event("exec_die", execID=found.id, exitCode=str(exit_code))
 
 
 @route("POST", "/exec/{}/resize")

@@ -115,4 +115,4 @@ async def events(engine: Engine, call: Call) -> None:
     call.begin()
     for event in past:
         await send(event)
-    await call.unless_left(follow(seen))
+    await call.cancel_on_disconnect(follow(seen))

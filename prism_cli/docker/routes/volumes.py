@@ -49,7 +49,7 @@ async def ensure_volume(engine: Engine, name: str, labels: dict[str, str]) -> pb
     engine.volumes[volume_name(name)] = name, labels
     engine.events.add("volume", "create", name, {"driver": "local"})
     made = await _get(engine, name)
-    engine.made.add(made.id)
+    engine.created.add(made.id)
     return made
 
 
@@ -127,7 +127,7 @@ async def prune(engine: Engine, call: Call) -> Any:
     for volume in await list_volumes(engine.connection):
         labels = engine.volumes.get(volume.name, ("", {}))[1]
         is_meant = (takes_all or _ANONYMOUS in labels) and filters.allow_labels(labels)
-        if is_meant and volume.id in engine.made and not _users(engine, volume):
+        if is_meant and volume.id in engine.created and not _users(engine, volume):
             with suppress(WrongStateError):  # another sandbox uses it
                 removed.append(await _delete(engine, volume))
                 size_bytes += volume.used_bytes

@@ -35,7 +35,7 @@ from prism_client.aio.images import apply_snapshot, get_snapshot
 from prism_client.aio.watching import (
     NO_SUITABLE_NODE,
     READY,
-    tell_refusals,
+    report_refusals,
     wait_for_all,
     wait_until,
 )
@@ -61,7 +61,7 @@ def create_one(settings: Settings, request: pb.CreateSandboxRequest, wait: bool)
     try:
         with Client(settings.client_config()) as client, spinner("creating a sandbox") as show:
             if request.wait_for_quota:
-                sandbox = run(_create_in_turn(client.connection, request, show))
+                sandbox = run(_create_within_quota(client.connection, request, show))
             else:
                 sandbox = create_sandbox(client, request)
             if wait:
@@ -105,7 +105,7 @@ def _remove(client: Client, sandboxes: Sequence[pb.Sandbox]) -> None:
         print_message(f"a sandbox that no node can run still exists: {error.message}")
 
 
-async def _create_in_turn(
+async def _create_within_quota(
     connection: Connection, request: pb.CreateSandboxRequest, show: Callable[[str], None]
 ) -> pb.Sandbox:
     """Create a sandbox that may have to wait for a quota, and show what the project uses of it."""
@@ -284,7 +284,7 @@ def _wait_until_all_ready(
             client.connection,
             list(created.values()),
             READY,
-            tell_refusals(print_message),
+            report_refusals(print_message),
             waits_for_node,
         )
         async for sandbox, error in waiting:

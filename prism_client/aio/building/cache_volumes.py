@@ -106,7 +106,7 @@ class CacheVolumes:
             if _is_exclusive(wanted[path]):
                 await _lock(files.sandbox, path, stack)
             if name in unused:
-                await _make_room(files.sandbox, path)
+                await _empty_if_full(files.sandbox, path)
         return {path: name in new for name, path in paths.items()}
 
     async def _create(self, node_id: str, names: set[str]) -> tuple[set[str], set[str]]:
@@ -154,7 +154,7 @@ async def _lock(sandbox: AsyncSandbox, path: str, stack: AsyncExitStack) -> None
     raise PrismError(f"--mount: {path} cannot be locked: {(await process.wait()).stderr}")
 
 
-async def _make_room(sandbox: AsyncSandbox, path: str) -> None:
+async def _empty_if_full(sandbox: AsyncSandbox, path: str) -> None:
     """Empty a cache that is almost full. Otherwise it would stay full, and commands would fail."""
     usage = await sandbox.exec(["df", "-P", path], cwd="/", user="0")
     percent = next((word[:-1] for word in usage.stdout.split() if word[:-1].isdecimal()

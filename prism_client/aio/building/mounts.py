@@ -113,7 +113,7 @@ class _Mounts:
         elif kind == "cache":
             await self._mount_cache(options, target)
         else:
-            await self._make_room(target)
+            await self._move_aside(target)
             self._stack.push_async_callback(
                 self._files.sandbox.files.remove, target, recursive=True
             )
@@ -138,14 +138,14 @@ class _Mounts:
             self._environment[options["env"]] = self._secrets[name].decode()
             if not target:
                 return
-        await self._make_room(target)
+        await self._move_aside(target)
         self._stack.push_async_callback(self._files.sandbox.files.remove, target)
         secret = Source("", self._secrets[name])
         await self._files.send_source(secret, target, _owner(options, "400"))
 
     async def _mount_cache(self, options: Mapping[str, str], target: str) -> None:
         """Put the files of a cache at a path. They wait for the next command elsewhere."""
-        await self._make_room(target)
+        await self._move_aside(target)
         key = sha256((options.get("id") or target).encode()).hexdigest()
         kept = f"{HIDDEN}/cache-{key[:32]}"
         sandbox = self._files.sandbox
@@ -166,7 +166,7 @@ class _Mounts:
             source = options.get("source") or "/"
             await self._files.copy_to(self._step, [source], target, Owner(), options["from"])
 
-    async def _make_room(self, target: str) -> None:
+    async def _move_aside(self, target: str) -> None:
         """Move what is at a path elsewhere until the command has ended."""
         await self._files.make_directories(HIDDEN, _HIDDEN_OWNER)
         if await self._files.sandbox.files.exists(target):

@@ -14,7 +14,7 @@ from prism_client.errors import UnreachableError
 from prism_contract.causes import DATA_UNAVAILABLE
 
 #: Errors of a node that do not say that another attempt helps.
-_OF_THE_NODE: Final = frozenset(
+_NODE_FAULTS: Final = frozenset(
     {"INTERNAL", "UNKNOWN", "DISK_FULL", "SANDBOX_RESTORED", DATA_UNAVAILABLE}
 )
 #: The first fault of each trial that had one. A verifier can have an environment of its own.
@@ -77,7 +77,7 @@ class Faults:
         try:
             yield
         except PrismError as error:
-            if error.retry or error.reason in _OF_THE_NODE:
+            if error.retry or error.reason in _NODE_FAULTS:
                 raise self.record(error.message) from error
             await self.check()
             raise

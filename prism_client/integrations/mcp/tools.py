@@ -18,7 +18,7 @@ from prism_client.aio.forwarding import PortForwarder, create_url
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import SandboxInfo
 from prism_client.aio.options import SandboxOptions
-from prism_client.aio.regions import describe_silence, full_name, list_everywhere
+from prism_client.aio.regions import describe_unreachable, full_name, list_everywhere
 from prism_client.aio.snapshot_files import LETTERS, list_changes, read_patch
 from prism_client.integrations.mcp.output import PAGE_BYTES, describe, read_page, read_summary
 from prism_contract.causes import REQUESTED
@@ -127,7 +127,7 @@ class Tools:
         lines = [f"{name}  {each.state}  {each.image}" for name, each in infos]
         if len(found) > _ENTRIES_MAX:
             lines.append(f"[{len(found) - _ENTRIES_MAX} more]")
-        lines += [f"[{describe_silence(region)}]" for region in silent]
+        lines += [f"[{describe_unreachable(region)}]" for region in silent]
         return "\n".join(lines) or "There are no sandboxes. Create one with create_sandbox."
 
     async def delete_sandbox(self, sandbox: SandboxName) -> str:

@@ -36,7 +36,7 @@ from prism_gateway.e2b.settings import INTERPRETER_TEMPLATE, OWN_TEMPLATES, Sett
 from prism_gateway.e2b.templates.names import to_snapshot
 from prism_gateway.e2b.templates.prepared import prepare, prepared_name
 from prism_gateway.e2b.templates.programs import (
-    Program,
+    TemplateProgram,
     find_program,
     find_template,
     unknown_template,
@@ -150,7 +150,7 @@ async def _start_prepared(
 
 async def _find_start(
     connect: Callable[[str], Connection], region: str, record: Record, settings: Settings
-) -> tuple[Connection, str, str, Program]:
+) -> tuple[Connection, str, str, TemplateProgram]:
     """Return the connection for a new sandbox, its image, its snapshot and its program.
 
     A template is a snapshot or an image that the cluster has, and the sandbox starts in its region.
@@ -165,14 +165,19 @@ async def _find_start(
     named = record.metadata.get(settings.image_key, "") if settings.image_key else ""
     if template in OWN_TEMPLATES:
         image = named or settings.image
-        return connect(region), image, "", await find_program(connect(first), image) or Program()
+        return (
+            connect(region),
+            image,
+            "",
+            await find_program(connect(first), image) or TemplateProgram(),
+        )
     if named:
         raise InvalidArgumentError(
             f"metadata.{settings.image_key}: name either an image or a template", field="metadata"
         )
     name = "" if ":" in template or "/" in template else to_snapshot(template)
     if name and await has_snapshot(connect(first), name):
-        return await _keep_in(connect, region, template, first), HOST_IMAGE, name, Program()
+        return await _keep_in(connect, region, template, first), HOST_IMAGE, name, TemplateProgram()
     for place in dict.fromkeys((first, HERE)):
         with suppress(NotFoundError):
             program = await find_template(connect(place), template)
@@ -180,7 +185,7 @@ async def _find_start(
     else:
         if not name or not (place := await find_snapshot(connect(""), name)):
             raise unknown_template(template)
-        return await _keep_in(connect, region, template, place), HOST_IMAGE, name, Program()
+        return await _keep_in(connect, region, template, place), HOST_IMAGE, name, TemplateProgram()
     return await _keep_in(connect, region, template, place), program.reference, "", program
 
 

@@ -20,7 +20,6 @@ from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
 from prism_contract.regions import HERE
-from prism_gateway.answers import RefusedError, http_status
 from prism_gateway.cluster import Cluster, get_sandbox, may_run_programs
 from prism_gateway.e2b.api import listing, measures
 from prism_gateway.e2b.api.creation import create
@@ -46,11 +45,12 @@ from prism_gateway.e2b.records import read_record, timeout_labels
 from prism_gateway.e2b.schema import NOT_OFFERED
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.templates.builds import Builds
-from prism_gateway.e2b.templates.programs import Program, find_program
+from prism_gateway.e2b.templates.programs import TemplateProgram, find_program
 from prism_gateway.e2b.templates.service import Templates
 from prism_gateway.e2b.templates.snapshots import Snapshots
 from prism_gateway.e2b.volumes.contents import VolumeContents
 from prism_gateway.e2b.volumes.service import Volumes
+from prism_gateway.responses import RefusedError, http_status
 
 _FORKS_MAX: Final = 100
 #: A client that asks for measurements until now may have a slow clock.
@@ -165,7 +165,9 @@ class SandboxApi:
         if sandbox.has_saved_memory and keeps_memory is False:
             await handle.stop()  # saved programs cannot get other limits
         if "cpuCount" in fields or "memoryMB" in fields:
-            program = await find_program(connection.to(sandbox), sandbox.spec.image) or Program()
+            program = (
+                await find_program(connection.to(sandbox), sandbox.spec.image) or TemplateProgram()
+            )
             if sizes := program.check_sizes(fields):
                 await handle.update(cpu=sizes.get("cpu"), memory=sizes.get("memory"))
         has_programs = sandbox.state == pb.SANDBOX_STATE_PAUSED or sandbox.has_saved_memory

@@ -16,8 +16,8 @@ import grpc
 
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.limits import MIB
-from prism_gateway.answers import STATUS_OF_CODE, BodyMemory, RefusedError, grpc_code
 from prism_gateway.e2b.fields import parse_object
+from prism_gateway.responses import STATUS_OF_CODE, BodyMemory, RefusedError, grpc_code
 
 #: Input for a command comes in base64, which is a third larger.
 MESSAGE_BYTES_MAX: Final = 16 * MIB

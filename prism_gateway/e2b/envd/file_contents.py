@@ -12,13 +12,13 @@ from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.limits import KIB
 from prism_contract.names import shorten
-from prism_gateway.answers import Receive, RefusedError, Send, read_chunks, send_answer
 from prism_gateway.e2b.envd import bodies
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.filesystem import METADATA
 from prism_gateway.e2b.envd.owners import give_to_user, make_directories, may_write
 from prism_gateway.e2b.file_streams import send_file, write_file
 from prism_gateway.hosts import Headers
+from prism_gateway.responses import Receive, RefusedError, Send, read_chunks, send_response
 
 #: Files of the kernel must be smaller.
 _KERNEL_FILE_BYTES_MAX: Final = 512 * KIB
@@ -35,7 +35,7 @@ async def download(call: SandboxCall, path: str, receive: Receive, send: Send) -
         if error.reason != "FILE_OF_THE_KERNEL":
             raise
         content = await _read_file_of_kernel(call, request.path)
-        await send_answer(send, 200, content, b"application/octet-stream")
+        await send_response(send, 200, content, b"application/octet-stream")
 
 
 async def _read_file_of_kernel(call: SandboxCall, path: str) -> bytes:

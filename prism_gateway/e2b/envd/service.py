@@ -18,19 +18,6 @@ from prism_contract.errors import (
     SandboxRestoredError,
 )
 from prism_contract.names import validate_user
-from prism_gateway.answers import (
-    Receive,
-    RefusedError,
-    Scope,
-    Send,
-    describe,
-    read_body,
-    read_chunks,
-    send_answer,
-    send_error,
-    send_json,
-    send_stream,
-)
 from prism_gateway.cluster import Cluster, get_sandbox, not_running
 from prism_gateway.e2b.access import SignedUrl
 from prism_gateway.e2b.api.measures import measure
@@ -44,6 +31,19 @@ from prism_gateway.e2b.records import Record
 from prism_gateway.e2b.schema import MESSAGES, check_fields
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.hosts import Headers
+from prism_gateway.responses import (
+    Receive,
+    RefusedError,
+    Scope,
+    Send,
+    describe,
+    read_body,
+    read_chunks,
+    send_error,
+    send_json,
+    send_response,
+    send_stream,
+)
 
 _Message = Mapping[str, Any]
 _CALLS: Final[dict[str, Callable[[SandboxCall, _Message], Awaitable[_Message]]]] = {
@@ -138,7 +138,7 @@ class Envd:
         )
         if path == "/health":
             await _check_running(connection, sandbox_id)
-            await send_answer(send, 204)
+            await send_response(send, 204)
         elif path == "/files":
             if user := query.get("username"):
                 user = validate_user(user, "username")
@@ -182,7 +182,7 @@ class Envd:
 
             # The client gets the answer when all its input has arrived.
             framed = [part async for part in connect.frame_all(answer_once())]
-            await send_answer(send, 200, b"".join(framed), connect.STREAM_TYPE.encode())
+            await send_response(send, 200, b"".join(framed), connect.STREAM_TYPE.encode())
         else:
             raise RefusedError(501, f"{path} is not offered by Prism")
 

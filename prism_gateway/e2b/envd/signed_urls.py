@@ -16,11 +16,11 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.aio.regions import list_everywhere
 from prism_contract.errors import QueueFullError
 from prism_daemon_base.fairness import has_share
-from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import Cluster, public_id
 from prism_gateway.e2b.access import SignedUrl
 from prism_gateway.e2b.records import CREATED_BY_E2B
 from prism_gateway.e2b.settings import Settings
+from prism_gateway.responses import RefusedError
 
 #: Time between two lists of the sandboxes.
 _LIST_S: Final = 1.0

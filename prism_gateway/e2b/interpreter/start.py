@@ -14,12 +14,12 @@ from prism_client.aio.files import AsyncFiles
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.failures import Deadline
 from prism_contract.errors import PrismError
-from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import get_sandbox
 from prism_gateway.e2b.records import read_record
 from prism_gateway.e2b.users import HOME, USER
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.ports.tunnel import Tunnel
+from prism_gateway.responses import RefusedError
 
 #: Port on which the interpreter listens.
 PORT: Final = 49999

@@ -25,7 +25,7 @@ from prism_gateway.e2b.fields import format_time
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import Recipe
-from prism_gateway.e2b.templates.workers import Message, Order, Workers
+from prism_gateway.e2b.templates.workers import BuildJob, Message, Workers
 
 logger = logging.getLogger(__name__)
 
@@ -196,17 +196,17 @@ class Builds:
             del self._running[record.id]
             raise
         stages = {**options, "labels": {_BUILD: build.id}}
-        order = Order(build.id, build.template, build.images, recipe, stages)
-        self._tasks.create_task(self._record(connection, record, build, order))
+        job = BuildJob(build.id, build.template, build.images, recipe, stages)
+        self._tasks.create_task(self._record(connection, record, build, job))
 
     async def _record(
-        self, connection: Connection, record: pb.Sandbox, build: Build, order: Order
+        self, connection: Connection, record: pb.Sandbox, build: Build, job: BuildJob
     ) -> None:
         """Run a build, and write its state to its record, for clients of other gateways."""
         renewed_s = float("-inf")
         try:
             async with asyncio.TaskGroup() as tasks:
-                running = tasks.create_task(self._build(connection, record.project, build, order))
+                running = tasks.create_task(self._build(connection, record.project, build, job))
                 while not running.done():
                     with suppress(PrismError):
                         await records.write_state(connection, record, build.to_state())
@@ -221,10 +221,10 @@ class Builds:
             del self._running[record.id]
 
     async def _build(
-        self, connection: Connection, project: str, build: Build, order: Order
+        self, connection: Connection, project: str, build: Build, job: BuildJob
     ) -> None:
         try:
-            await self._run_worker(connection, project, build, order)
+            await self._run_worker(connection, project, build, job)
         except PrismError as error:
             build.fail(error.message)
         except Exception:
@@ -232,10 +232,10 @@ class Builds:
             build.fail("internal error; see the log of the gateway")
 
     async def _run_worker(
-        self, connection: Connection, project: str, build: Build, order: Order
+        self, connection: Connection, project: str, build: Build, job: BuildJob
     ) -> None:
         try:
-            await self._workers.run(project, connection.config, order, build.receive)
+            await self._workers.run(project, connection.config, job, build.receive)
         finally:
             # A process that was killed has not deleted its sandboxes.
             if not build.is_complete:

@@ -18,7 +18,7 @@ from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import PrismError
 from prism_contract.image_names import PREPARED
-from prism_gateway.e2b.templates.programs import Program
+from prism_gateway.e2b.templates.programs import TemplateProgram
 from prism_gateway.e2b.users import add_user
 
 logger = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ _KEPT_S: Final = 86_400
 _MAKER_TTL_S: Final = 600
 
 
-def prepared_name(program: Program, spec: pb.SandboxSpec) -> str:
+def prepared_name(program: TemplateProgram, spec: pb.SandboxSpec) -> str:
     """Return the name of the snapshot for the sandboxes with a spec; empty: they get none."""
     if not program.has_start or spec.volumes:
         return ""
@@ -38,7 +38,9 @@ def prepared_name(program: Program, spec: pb.SandboxSpec) -> str:
     return PREPARED + hashlib.sha256(content).hexdigest()[:32]
 
 
-async def prepare(connection: Connection, program: Program, first: pb.Sandbox, name: str) -> None:
+async def prepare(
+    connection: Connection, program: TemplateProgram, first: pb.Sandbox, name: str
+) -> None:
     """Make the snapshot, if that is possible. The client has not got `first` yet.
 
     Args:

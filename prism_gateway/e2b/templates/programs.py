@@ -15,11 +15,11 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import parse_image
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
 from prism_contract.names import HOST_IMAGE, shorten
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.fields import get_number
 from prism_gateway.e2b.templates.labels import Details, TemplateImage, read_image
 from prism_gateway.e2b.templates.names import to_image
 from prism_gateway.e2b.users import USER
+from prism_gateway.responses import RefusedError
 
 #: Least and most cores of a sandbox, and the same for its memory in MiB.
 CPU_RANGE: Final = (1, 256)
@@ -31,7 +31,7 @@ _PROBE_MIN_S, _PROBE_MAX_S = 0.05, 1.0
 _WAKER_TTL_S: Final = 600
 
 
-class Program:
+class TemplateProgram:
     """What a template says of its sandboxes. An ordinary image says nothing.
 
     Args:
@@ -112,7 +112,7 @@ def sizes_of(details: Details) -> SandboxOptions:
     return options
 
 
-async def find_program(connection: Connection, image: str) -> Program | None:
+async def find_program(connection: Connection, image: str) -> TemplateProgram | None:
     """Return what an image says of its sandboxes; None if the cluster does not have it.
 
     Raises:
@@ -133,10 +133,10 @@ async def find_program(connection: Connection, image: str) -> Program | None:
             found = await connection.call(lambda stubs: stubs.images.GetImage, request)
     if not found.config_json:
         raise nodes_are_away(image)
-    return Program(read_image(found.config_json), image, found.digest)
+    return TemplateProgram(read_image(found.config_json), image, found.digest)
 
 
-async def find_template(connection: Connection, template: str) -> Program:
+async def find_template(connection: Connection, template: str) -> TemplateProgram:
     """Return the image of a template. No registry is asked.
 
     Raises:

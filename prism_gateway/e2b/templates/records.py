@@ -26,8 +26,8 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import GIB, MIB
 from prism_contract.names import shorten
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.file_streams import read_file, write_file
+from prism_gateway.responses import RefusedError
 
 #: Label with the digest of the template's name, because a label cannot have any name.
 _TEMPLATE: Final = "e2b/build-of"

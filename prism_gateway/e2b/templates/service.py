@@ -18,7 +18,6 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import DOCKER_HUB, parse_image
 from prism_contract.limits import DISK_BYTES_MAX, MIB
 from prism_contract.names import HOST_IMAGE, shorten
-from prism_gateway.answers import RefusedError, read_chunks
 from prism_gateway.cluster import Cluster, may_run_programs, public_id
 from prism_gateway.e2b.fields import (
     get_list,
@@ -45,6 +44,7 @@ from prism_gateway.e2b.templates.names import DEFAULT_TAG, to_image, to_snapshot
 from prism_gateway.e2b.templates.programs import CPU_RANGE, MEMORY_RANGE, find_template, sizes_of
 from prism_gateway.e2b.templates.recipes import check_hash, make_recipe
 from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
+from prism_gateway.responses import RefusedError, read_chunks
 
 _TAGS_MAX: Final = 10
 _BUILD_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")

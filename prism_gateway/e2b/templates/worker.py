@@ -1,6 +1,6 @@
 """The process that builds one template: `python -m prism_gateway.e2b.templates.worker`.
 
-It reads `Setup` and `Order` from its input, each as a line of JSON, and writes a `Message` for each
+It reads `Setup` and `BuildJob` from its input, each as a line of JSON, and writes a `Message` for each
 line of the build's output.
 """
 
@@ -27,8 +27,8 @@ from prism_gateway.e2b.templates.recipes import Recipe
 from prism_gateway.e2b.templates.workers import (
     CPU_S,
     MEMORY_BYTES,
+    BuildJob,
     Message,
-    Order,
     Setup,
 )
 
@@ -109,24 +109,24 @@ def _restrict(gateway: int) -> None:
     end_with_parent(gateway)
 
 
-async def _build(connection: Connection, order: Order, output: Output) -> None:
+async def _build(connection: Connection, job: BuildJob, output: Output) -> None:
     root = Path.cwd()
-    (root / "Dockerfile").write_text(order.recipe.dockerfile, encoding="utf-8")
-    if order.recipe.files:
+    (root / "Dockerfile").write_text(job.recipe.dockerfile, encoding="utf-8")
+    if job.recipe.files:
         # Files that a client has uploaded for another build of the template will do.
-        own = await records.find_record(connection, order.build)
-        others = await records.find_records(connection, order.template)
-        await records.fetch_uploads(connection, [own, *others], order.recipe.files, root)
+        own = await records.find_record(connection, job.build)
+        others = await records.find_records(connection, job.template)
+        await records.fetch_uploads(connection, [own, *others], job.recipe.files, root)
     options: BuildOptions = {
         "on_output": output.write,
-        "cache": order.recipe.uses_cache,
+        "cache": job.recipe.uses_cache,
         # The network of the gateway is not the client's.
         "downloads": False,
     }
-    first, *more = order.images
-    await build_image(connection, root, first, options, order.options)  # type: ignore[arg-type]
+    first, *more = job.images
+    await build_image(connection, root, first, options, job.options)  # type: ignore[arg-type]
     for image in more:
-        await copy_image(connection, first, image, order.options)  # type: ignore[arg-type]
+        await copy_image(connection, first, image, job.options)  # type: ignore[arg-type]
 
 
 def _abort_without_memory(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -136,10 +136,10 @@ def _abort_without_memory(loop: asyncio.AbstractEventLoop, context: dict[str, An
     loop.default_exception_handler(context)
 
 
-async def _run(connection: Connection, order: Order, output: Output) -> None:
+async def _run(connection: Connection, job: BuildJob, output: Output) -> None:
     asyncio.get_running_loop().set_exception_handler(_abort_without_memory)
     try:
-        await _build(connection, order, output)
+        await _build(connection, job, output)
     except PrismError as error:
         output.fail(error)
     except MemoryError:
@@ -157,8 +157,8 @@ def main() -> None:
     connection = Connection(setup.cluster)  # reads the files for TLS
     _restrict(setup.gateway)
     # Everything from the client comes after this.
-    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Order)
-    asyncio.run(_run(connection, order, Output(order.recipe, sys.stdout.buffer)))
+    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=BuildJob)
+    asyncio.run(_run(connection, job, Output(job.recipe, sys.stdout.buffer)))
     os._exit(0)  # gRPC could wait for its threads
 
 

@@ -56,7 +56,7 @@ class Setup(msgspec.Struct, frozen=True):
     gateway: int
 
 
-class Order(msgspec.Struct, frozen=True):
+class BuildJob(msgspec.Struct, frozen=True):
     """What a worker builds.
 
     Attributes:
@@ -101,14 +101,14 @@ class Workers:
         self._slots = SharedSlots(count_max)
 
     async def run(
-        self, project: str, cluster: ClientConfig, order: Order, report: Callable[[Message], None]
+        self, project: str, cluster: ClientConfig, job: BuildJob, report: Callable[[Message], None]
     ) -> None:
         """Build a template.
 
         Args:
             project: The project of the client.
             cluster: Where the cluster is, and the client's token.
-            order: What to build.
+            job: What to build.
             report: Called with each message of the process.
 
         Raises:
@@ -119,7 +119,7 @@ class Workers:
             directory = TemporaryDirectory(prefix="prism-build-", ignore_cleanup_errors=True)
             try:
                 async with asyncio.timeout(TIME_S):
-                    await _run(directory.name, cluster, order, report)
+                    await _run(directory.name, cluster, job, report)
             except TimeoutError:
                 raise _failed(f"it took longer than {TIME_S / 3600:g} hours") from None
             finally:
@@ -127,7 +127,7 @@ class Workers:
 
 
 async def _run(
-    directory: str, cluster: ClientConfig, order: Order, report: Callable[[Message], None]
+    directory: str, cluster: ClientConfig, job: BuildJob, report: Callable[[Message], None]
 ) -> None:
     if os.geteuid() == 0:
         os.chown(directory, NOBODY, NOBODY)
@@ -140,7 +140,7 @@ async def _run(
     try:
         if process.stdin is None or process.stdout is None:
             raise TypeError("the process has no pipes")
-        for part in (Setup(cluster, os.getpid()), order):
+        for part in (Setup(cluster, os.getpid()), job):
             process.stdin.write(msgspec.json.encode(part) + b"\n")
         process.stdin.close()
         message = Message()

@@ -16,13 +16,13 @@ from prism_client.aio.models import to_datetime
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import AlreadyExistsError, InvalidArgumentError, NotFoundError
 from prism_contract.names import shorten
-from prism_gateway.answers import RefusedError, read_chunks
 from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.fields import format_time, get_number, parse_count, read_fields, route
 from prism_gateway.e2b.file_streams import send_file, write_file
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
 from prism_gateway.e2b.volumes.names import find_volume, project_of
+from prism_gateway.responses import RefusedError, read_chunks
 
 _TYPES: Final = {
     pb.FILE_TYPE_REGULAR: "file",

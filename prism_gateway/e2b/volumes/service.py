@@ -11,12 +11,12 @@ from starlette.routing import Route
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.volumes import list_volumes
-from prism_gateway.answers import RefusedError
 from prism_gateway.cluster import get_caller
 from prism_gateway.e2b.fields import get_text, read_fields, route
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.volumes import host
 from prism_gateway.e2b.volumes.names import find_volume, public_id
+from prism_gateway.responses import RefusedError
 
 
 class Volumes:

@@ -8,9 +8,9 @@ import httptools
 from prism_contract.errors import PrismError
 from prism_gateway.hosts import Headers, find_sandbox_port
 from prism_gateway.ports import headers
-from prism_gateway.ports.entry import find_entry
+from prism_gateway.ports.credentials import find_credentials
 from prism_gateway.ports.paths import enter_path
-from prism_gateway.ports.programs import Program
+from prism_gateway.ports.programs import ProgramConnection
 
 _DOMAIN = "example.org"
 
@@ -46,7 +46,7 @@ def _find_port(path: bytes, fields: headers.Pairs) -> None:
     }  # fmt: skip
     with contextlib.suppress(PrismError):
         if target := find_sandbox_port(Headers(fields), _DOMAIN):
-            find_entry(scope, target, "")
+            find_credentials(scope, target, "")
     with contextlib.suppress(PrismError):
         enter_path(scope)
     for name, value in headers.to_program(fields, "http"):
@@ -66,7 +66,7 @@ class _Tunnel:
     async def write(self, data: bytes) -> None: ...
 
 
-async def _forward(program: Program, method: str) -> None:
+async def _forward(program: ProgramConnection, method: str) -> None:
     with contextlib.suppress(PrismError):
         await program.send_head(method, b"/", [])
         status, fields = await program.read_head()
@@ -79,4 +79,4 @@ async def _forward(program: Program, method: str) -> None:
 def _read_answer(data: bytes, method: str) -> None:
     tunnel: Any = _Tunnel(data)
     with contextlib.suppress(StopIteration):  # it waits for nothing
-        _forward(Program(tunnel), method).send(None)
+        _forward(ProgramConnection(tunnel), method).send(None)

@@ -11,8 +11,8 @@ import uvicorn
 import uvloop
 
 from prism_contract.limits import MIB
-from prism_gateway.answers import DisconnectedError, RefusedError, read_body, send_error
 from prism_gateway.protocol import LimitedProtocol, SmallSocketProtocol
+from prism_gateway.responses import DisconnectedError, RefusedError, read_body, send_error
 
 
 async def _answer(scope: Any, receive: Any, send: Any) -> None:

@@ -10,9 +10,9 @@ import pytest
 
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import MIB
-from prism_gateway.answers import BodyMemory, RefusedError, read_body
 from prism_gateway.e2b.envd import bodies, connect, watchers
 from prism_gateway.json_limits import check_json
+from prism_gateway.responses import BodyMemory, RefusedError, read_body
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.access import Access, SignedUrl
+from prism_gateway.responses import RefusedError
 
 ONE, OTHER = "sb-1", "sb-2"
 KEY = "tk-1-1000"

@@ -13,13 +13,13 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import NotFoundError, PrismError, QueueFullError
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.builds import Build, Builds
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import make_recipe
 from prism_gateway.e2b.templates.worker import Output
 from prism_gateway.e2b.templates.workers import Message
+from prism_gateway.responses import RefusedError
 
 
 def test_output_of_a_build_has_a_limit() -> None:

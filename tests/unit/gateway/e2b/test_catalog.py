@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 import pytest
 from prism.image.v1 import image_pb2
 
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.templates import catalog
 from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
+from prism_gateway.responses import RefusedError
 
 
 async def test_a_lost_build_stops_only_the_removal_of_its_template(

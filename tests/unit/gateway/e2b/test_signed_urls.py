@@ -10,10 +10,10 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import QueueFullError
-from prism_gateway.answers import RefusedError
 from prism_gateway.e2b.access import Access, SignedUrl
 from prism_gateway.e2b.envd import signed_urls
 from prism_gateway.e2b.envd.signed_urls import UrlSearch
+from prism_gateway.responses import RefusedError
 
 access = Access(b"secret", cast("Any", None))
 KEYS = {"": ["operator"], "evals": ["evals-key"]}

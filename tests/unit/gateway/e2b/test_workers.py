@@ -17,7 +17,7 @@ from prism_contract.rpc import tls
 from prism_gateway.e2b.templates import workers as workers_module
 from prism_gateway.e2b.templates.labels import Details
 from prism_gateway.e2b.templates.recipes import make_recipe
-from prism_gateway.e2b.templates.workers import Message, Order, Workers
+from prism_gateway.e2b.templates.workers import BuildJob, Message, Workers
 from tests import certificates
 from tests.integration.harness import wait_for
 from tests.rights import assert_has_no_rights
@@ -33,13 +33,13 @@ def program(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PRISM_TOKEN", "secret")
 
 
-def order(what: str) -> Order:
-    return Order("1", "a", (what,), make_recipe("a:1", {}, Details()), {})
+def job(what: str) -> BuildJob:
+    return BuildJob("1", "a", (what,), make_recipe("a:1", {}, Details()), {})
 
 
 async def run(what: str, cluster: ClientConfig | None = None) -> list[Message]:
     found: list[Message] = []
-    await Workers(2).run("", cluster or ClientConfig(), order(what), found.append)
+    await Workers(2).run("", cluster or ClientConfig(), job(what), found.append)
     return found
 
 
@@ -77,7 +77,7 @@ def test_build_ends_with_its_gateway() -> None:
         "import asyncio; from tests.unit.gateway.e2b.test_workers import *;"
         f"workers_module.PROGRAM = {_PROGRAM!r};"
         "report = lambda message: print(message.line, flush=True);"
-        "asyncio.run(Workers(2).run('', ClientConfig(), order('wait'), report))"
+        "asyncio.run(Workers(2).run('', ClientConfig(), job('wait'), report))"
     )
     with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE) as gateway:
         assert gateway.stdout is not None

@@ -9,12 +9,12 @@ from unittest.mock import AsyncMock
 import pytest
 from wsproto.utilities import generate_accept_token
 
-from prism_gateway.answers import RefusedError
 from prism_gateway.ports.headers import to_program
 from prism_gateway.ports.paths import enter_path
-from prism_gateway.ports.programs import Program
+from prism_gateway.ports.programs import ProgramConnection
 from prism_gateway.ports.requests import forward_request
 from prism_gateway.ports.websocket import forward_websocket
+from prism_gateway.responses import RefusedError
 
 #: Browsers and proxies apply these to other hosts, or to a whole host that others may share.
 WIDE = (
@@ -48,7 +48,7 @@ async def test_headers_of_a_page_are_removed_also_in_early_hints_and_trailers() 
     answer += b"Transfer-Encoding: chunked\r\n\r\n2\r\nok\r\n0\r\n%b\r\n" % LINES
     tunnel: Any = SimpleNamespace(write=AsyncMock(), read=AsyncMock(side_effect=[answer]))
     send = AsyncMock()
-    await forward_request(Program(tunnel), request(), asyncio.Event().wait, send)
+    await forward_request(ProgramConnection(tunnel), request(), asyncio.Event().wait, send)
     assert headers_of(send) == OWN
 
 

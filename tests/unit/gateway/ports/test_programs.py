@@ -6,15 +6,15 @@ from typing import Any
 
 import pytest
 
-from prism_gateway.answers import DisconnectedError, RefusedError, Scope
-from prism_gateway.ports.programs import Pool, Program
+from prism_gateway.ports.programs import Pool, ProgramConnection
 from prism_gateway.ports.requests import forward_request
+from prism_gateway.responses import DisconnectedError, RefusedError, Scope
 
 
 class Tunnel:
     """A connection to a program that sends these parts, and then ends or does nothing more."""
 
-    key, has_news = "app", False
+    key, is_readable = "app", False
 
     def __init__(self, *parts: bytes, ends: bool = False) -> None:
         self.parts, self.ends = list(parts), ends
@@ -61,7 +61,7 @@ async def forward(
         return messages.pop() if messages else await asyncio.Event().wait()
 
     pool = Pool()
-    program = Program(tunnel)  # type: ignore[arg-type]
+    program = ProgramConnection(tunnel)  # type: ignore[arg-type]
     await asyncio.wait_for(forward_request(program, scope, receive or wait, send), 10)
     pool.release(program)
     return received.status, received.body, pool.take(tunnel.key) is program

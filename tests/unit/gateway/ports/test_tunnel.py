@@ -15,11 +15,11 @@ from prism_client.aio.connection import Connection
 from prism_client.config import load_config
 from prism_contract.errors import DeadlineError
 from prism_daemon_base.direct_ports import GREETING_BYTES, prove
-from prism_gateway.answers import RefusedError
 from prism_gateway.hosts import SandboxPort
 from prism_gateway.metrics import GatewayMetrics
 from prism_gateway.ports.direct import Permissions
 from prism_gateway.ports.tunnel import Tunnel
+from prism_gateway.responses import RefusedError
 
 TARGET = SandboxPort("sb-0123456789abcdef0123", 8000)
 SECRET = b"DELETE / HTTP/1.1\r\n\r\n"  # chosen by the agent

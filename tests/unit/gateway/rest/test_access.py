@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from prism_gateway.answers import RefusedError
 from prism_gateway.hosts import Headers
+from prism_gateway.responses import RefusedError
 from prism_gateway.rest.access import Access, find_cookie
 
 OWN = "127.0.0.1:8080"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from prism_gateway.answers import RefusedError
+from prism_gateway.responses import RefusedError
 from prism_gateway.rest.routes import Router
 
 

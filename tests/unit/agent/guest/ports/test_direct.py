@@ -22,8 +22,8 @@ from prism_contract.addresses import Address, parse_address
 from prism_contract.rpc import tls
 from prism_contract.rpc.trust import Authorities
 from prism_daemon_base.direct_ports import GREETING_BYTES, agent_name, greet, new_secret, prove
-from prism_gateway.answers import RefusedError
 from prism_gateway.ports.direct import DirectStream, Permission
+from prism_gateway.responses import RefusedError
 from tests import certificates
 
 SANDBOX, PORT = "sb-1", 8000

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from prism_client.errors import ClientError
-from prism_gateway.answers import http_status, run_until_first_ends
+from prism_gateway.responses import http_status, run_until_first_ends
 
 
 def test_a_sandbox_that_no_node_can_run_is_no_error_of_the_gateway() -> None:

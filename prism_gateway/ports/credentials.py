@@ -15,9 +15,9 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_contract.errors import NotFoundError
 from prism_daemon_base import tickets
 from prism_daemon_base.tokens import is_token
-from prism_gateway.answers import NO_STORE, RefusedError, Scope, Send, send_answer
 from prism_gateway.cluster import Cluster, is_public_id, public_id
 from prism_gateway.hosts import Headers, SandboxPort
+from prism_gateway.responses import NO_STORE, RefusedError, Scope, Send, send_response
 
 #: Has a token or a ticket. It is not `Authorization`, which belongs to the program in the sandbox.
 TOKEN: Final = "prism-token"  # noqa: S105 - the name of a header
@@ -49,7 +49,7 @@ class Access:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class Credentials:
     """What a request shows.
 
     Attributes:
@@ -97,7 +97,7 @@ async def replace_name(cluster: Cluster, scope: Scope, target: SandboxPort) -> S
     return SandboxPort(public_id(found), target.port)
 
 
-def find_entry(scope: Scope, target: SandboxPort, ticket: str) -> Entry:
+def find_credentials(scope: Scope, target: SandboxPort, ticket: str) -> Credentials:
     """Return what a request shows, and remove a ticket from its query.
 
     Args:
@@ -115,24 +115,24 @@ def find_entry(scope: Scope, target: SandboxPort, ticket: str) -> Entry:
     if in_query:
         scope["query_string"] = b"&".join(part for part in parts if not part.startswith(_QUERY))
     if secret := headers.get(TOKEN):
-        entry = Entry(secret)
+        credentials = Credentials(secret)
     elif ticket:
-        entry = Entry(ticket, is_link=True)
+        credentials = Credentials(ticket, is_link=True)
     elif in_query:
         text = in_query[0].removeprefix(_QUERY).decode("latin-1")
-        entry = Entry(text, wants_cookie=is_page(scope), is_link=True)
+        credentials = Credentials(text, wants_cookie=is_page(scope), is_link=True)
     elif secret := _find_cookie(headers):
         _refuse_other_sites(scope, headers)
-        entry = Entry(secret, is_link=True)
+        credentials = Credentials(secret, is_link=True)
     else:
-        return Entry("")
-    if not _SECRET.fullmatch(entry.secret):
+        return Credentials("")
+    if not _SECRET.fullmatch(credentials.secret):
         raise bad_link(401, target)
-    if entry.secret.startswith(tickets.PREFIX):
-        found = tickets.parse(entry.secret)
+    if credentials.secret.startswith(tickets.PREFIX):
+        found = tickets.parse(credentials.secret)
         if found is None or (found.sandbox_id, found.port) != (target.sandbox, target.port):
             raise bad_link(403, target)
-    return entry
+    return credentials
 
 
 def bad_link(status: int, target: SandboxPort) -> RefusedError:
@@ -144,9 +144,9 @@ def bad_link(status: int, target: SandboxPort) -> RefusedError:
     )
 
 
-async def send_cookie(scope: Scope, send: Send, entry: Entry) -> None:
+async def send_cookie(scope: Scope, send: Send, credentials: Credentials) -> None:
     """Give a browser the cookie for a ticket, and send it to the same URL without the ticket."""
-    ticket = tickets.parse(entry.secret)
+    ticket = tickets.parse(credentials.secret)
     left_s = ticket.left_s if ticket else 0
     # "//" and "/\" would be the beginning of another host.
     location = b"/" + scope["raw_path"].lstrip(b"/\\")
@@ -154,14 +154,16 @@ async def send_cookie(scope: Scope, send: Send, entry: Entry) -> None:
         location += b"?" + scope["query_string"]
     is_secure = Headers(scope["headers"]).get("x-forwarded-proto") == "https"
     name, secure = (_SECURE_COOKIE, "; Secure") if is_secure else (_COOKIE, "")
-    cookie = f"{name}={entry.secret}; Max-Age={left_s}; Path=/; HttpOnly; SameSite=Lax{secure}"
+    cookie = (
+        f"{name}={credentials.secret}; Max-Age={left_s}; Path=/; HttpOnly; SameSite=Lax{secure}"
+    )
     headers = [
         (b"location", location),
         (b"set-cookie", cookie.encode("latin-1")),
         NO_STORE,
         (b"referrer-policy", b"no-referrer"),
     ]
-    await send_answer(send, 303, headers=headers)
+    await send_response(send, 303, headers=headers)
 
 
 def without_own_cookies(value: bytes) -> bytes:

@@ -169,7 +169,7 @@ async def read_body(receive: Receive, limit: int, *, is_known: bool = False) -> 
     return bytes(body)
 
 
-async def send_answer(
+async def send_response(
     send: Send,
     status: int,
     body: bytes = b"",
@@ -188,7 +188,7 @@ async def send_json(
     send: Send, status: int, value: object, headers: Iterable[tuple[bytes, bytes]] = ()
 ) -> None:
     """Answer a request with JSON."""
-    await send_answer(send, status, json.dumps(value).encode(), headers=headers)
+    await send_response(send, status, json.dumps(value).encode(), headers=headers)
 
 
 async def send_error(send: Send, error: PrismError) -> None:
@@ -262,4 +262,4 @@ async def send_problem_page(send: Send, error: PrismError, page: str, policy: by
     """
     body = page.format(message=html.escape(error.message)).encode()
     headers = [(b"content-security-policy", policy), NO_STORE]
-    await send_answer(send, http_status(error), body, b"text/html; charset=utf-8", headers)
+    await send_response(send, http_status(error), body, b"text/html; charset=utf-8", headers)
