@@ -7,7 +7,7 @@ import click
 from prism_cli.global_options import GLOBAL_OPTIONS, merge_settings
 from prism_cli.groups import CommandGroup, Entry
 
-#: The commands that people need all day. They work with and without the word `sandbox`.
+#: The most common commands. They work with and without the word `sandbox`.
 _SHORT: Final = {
     "run": Entry("Run a command in a new sandbox, and remove it", "sandbox.run"),
     "create": Entry("Create sandboxes", "sandbox.create.command"),

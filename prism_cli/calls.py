@@ -63,6 +63,6 @@ def remove_each(
 
 
 def check_project(client: Client) -> None:
-    """Raise NotFoundError if the chosen project does not exist, and is not just empty."""
+    """Raise NotFoundError if the chosen project does not exist, so that it does not look empty."""
     if client.connection.config.project:
         client.call(lambda stubs: stubs.projects.GetProject, project_pb2.GetProjectRequest())

@@ -17,8 +17,8 @@ from prism_cli.settings import Settings
 
 #: Commands that end with the exit status of a command in a sandbox.
 STATUS_COMMANDS: Final = frozenset({"attach", "exec", "run", "shell"})
-#: Their exit status if Prism fails or its options are wrong, because the other command can end with
-#: 1 or 2 too. It is the same for `docker run` and `podman run`.
+#: The exit status of these commands if Prism fails or its options are wrong, because the command in
+#: the sandbox can end with 1 or 2 too. It is the same for `docker run` and `podman run`.
 EXIT_PRISM_FAILED: Final = 125
 #: The help does not mention maximums from here on, which only protect the protocol.
 _LIMIT_MIN: Final = 1 << 31
@@ -26,7 +26,7 @@ _LIMIT_MIN: Final = 1 << 31
 _SANDBOX_MODULES: Final = ("prism_cli.sandbox.", "prism_cli.snapshot.saving", "prism_cli.history.")
 _PLACE: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+:.*)", re.DOTALL)
 _NAME: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+)")
-#: By parameter: how NAME or REGION/NAME is found in it.
+#: For each parameter, the pattern that finds NAME or REGION/NAME in its value.
 _REFERENCES: Final = {"name": _NAME, "names": _NAME, "sources": _PLACE, "destination": _PLACE}
 #: Key in the metadata of the context for the command line that runs in the sandbox.
 _ARGV: Final = "prism_cli.argv"
@@ -39,7 +39,7 @@ class CommandLine(Enum):
 
     #: After the arguments of prismctl, with or without `--`.
     REQUIRED = "COMMAND [ARG]..."
-    #: The same, but the command line can be missing.
+    #: Like REQUIRED, but the command line can be missing.
     OPTIONAL = "[COMMAND [ARG]...]"
     #: After `--`, because the arguments of prismctl are optional too.
     AFTER_DASHES = "[-- ARG...]"

@@ -27,7 +27,7 @@ _TIMEOUT_S: Final = 1.0
 def _completer(
     method: Callable[[Stubs], Any], request: Any, names: Callable[[Any], Iterable[str]]
 ) -> Callable[[click.Context, str], list[str]]:
-    """Return a function that offers the names in the answer to one call; none after an error."""
+    """Return a completion function that offers the names from one call; none after an error."""
 
     def complete(context: click.Context, incomplete: str) -> list[str]:
         before = context.find_root().params
@@ -123,7 +123,7 @@ def complete_location(context: click.Context, incomplete: str) -> list[str]:
         found = complete(context, incomplete)
     else:
         found = [f"{each}:" for each in complete_sandbox(context, name)]
-    # The shell would add a space after a single match, although the path can go on.
+    # The shell would add a space after a single match, although the path can continue.
     if len(found) == 1 and found[0].endswith("/" if colon else ":"):
         return complete_location(context, found[0]) or found
     return found

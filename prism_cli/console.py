@@ -55,10 +55,10 @@ def make_link(gateway: str, token: str, project: str = "", region: str = "") -> 
 
 
 def check_gateway(gateway: str) -> None:
-    """Check that a gateway of Prism answers. Another program must not get a link with a token.
+    """Check that a Prism gateway responds, so that no other program gets a link with a token.
 
     Raises:
-        CliError: None answers; the message says what to do.
+        CliError: No gateway responds; the message says what to do.
     """
     import ssl
     import urllib.error

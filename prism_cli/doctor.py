@@ -52,7 +52,7 @@ def doctor(settings: Settings) -> None:
     """Check whether this machine can run sandboxes, and whether the cluster answers.
 
     Checks isolation, resource limits, required programs and ports. The exit status is 1 if
-    something is missing that an agent needs.
+    something is missing that prism-agent needs.
     """
     # The API may take seconds to answer, or not to answer, and so do the test sandboxes.
     with spinner("checking this machine"), ThreadPoolExecutor(1) as thread:
@@ -173,7 +173,7 @@ def _cgroup_check() -> Check:
         places = (f"/sys/fs/cgroup{each}/cgroup.procs" for each in ("", own))
         if any(os.access(place, os.W_OK) for place in places):
             return Check("cgroups", "OK", f"v2 with {' '.join(controllers)}")
-        advice = "run the agent as root, or in a cgroup of its own (systemd: Delegate=yes)"
+        advice = "run prism-agent as root, or in a cgroup of its own (systemd: Delegate=yes)"
         return Check("cgroups", "WARNING", f"v2, not writable for this user; {advice}")
     first_version = {
         line.split()[0]
@@ -184,7 +184,9 @@ def _cgroup_check() -> Check:
         writable = os.access("/sys/fs/cgroup/memory", os.W_OK)
         if writable:
             return Check("cgroups", "OK", "v1 with cpu memory pids")
-        return Check("cgroups", "WARNING", "v1, not writable for this user; run the agent as root")
+        return Check(
+            "cgroups", "WARNING", "v1, not writable for this user; run prism-agent as root"
+        )
     missing = " ".join(sorted(wanted - set(controllers) - first_version))
     return Check(
         "cgroups", "WARNING", f"no controller for {missing}; these limits are not enforced"
@@ -243,7 +245,7 @@ def _processes_of(program: str) -> set[int]:
 
 
 def runtime_checks(settings: Settings) -> Iterator[Check]:
-    """Yield a check for each runtime: as an agent on this machine has found it, or by a new test.
+    """Yield a check for each runtime, from the report of the local node or from a new probe.
 
     A new test takes seconds, because it starts sandboxes.
     """
@@ -258,7 +260,7 @@ def runtime_checks(settings: Settings) -> Iterator[Check]:
 
 
 def _unused_vm_check() -> Check:
-    """Say what this machine has for a runtime that agents test only on request."""
+    """Report this machine's support for a runtime that nodes probe only on request."""
     qemu = "QEMU" if shutil.which("qemu-system-x86_64") else "no QEMU"
     kvm = "a /dev/kvm, which is not tested" if os.path.exists("/dev/kvm") else "no /dev/kvm"
     advice = "to offer it, see --vm-accelerator of prism-agent"

@@ -47,8 +47,8 @@ GLOBAL_OPTIONS: Final = (
         ["global_request_timeout", "--request-timeout"],
         metavar="TIME",
         type=quantities.parse_positive_duration,
-        help="Limit for each call and each wait, such as 90s. Commands in sandboxes have "
-        "another one: --timeout.  "
+        help="Timeout for each call and each wait, such as 90s. For commands in sandboxes, use "
+        "--timeout.  "
         f"[default: {TIMEOUT_S_DEFAULT:.0f}s; {CONNECT_TIMEOUT_S_DEFAULT:.0f}s to connect]",
     ),
     click.Option(["global_verbose", "--verbose"], is_flag=True, help="Show details of errors."),

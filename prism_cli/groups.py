@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import click
 
-#: What users of other tools write, and the command of Prism.
+#: Command names of other tools, with the matching Prism command.
 _SYNONYMS: Final = {
     "compose": "create --compose FILE",
     "copy": "cp",
@@ -146,7 +146,7 @@ class CommandGroup(click.Group):
             raise
 
     def _find_meant(self, words: str) -> str:
-        """Return words that begin with a command, after the group that has it; empty: none has."""
+        """Return the command line that the user probably meant; empty if there is none."""
         name = words.partition(" ")[0]
         if name in self._entries:
             return words

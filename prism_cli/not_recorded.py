@@ -16,7 +16,7 @@ def print_not_recorded(recording: pb.Recording) -> None:
 
 
 def check_recording(client: Client, downloads: str) -> None:
-    """Do the same for the option `downloads` of sandboxes that are ending, if they record."""
+    """Print the unrecorded requests of ending sandboxes, if their option `downloads` records."""
     mode, _, name = downloads.partition(":")
     if mode == "record":
         request = pb.GetRecordingRequest(name=name)

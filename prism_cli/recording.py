@@ -59,7 +59,7 @@ def rm(
     settings: Settings,
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names of recordings.")],
 ) -> None:
-    """Remove recordings. Those that a sandbox has are kept."""
+    """Remove recordings. Recordings that a sandbox uses are kept."""
 
     def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
         request = pb.DeleteRecordingRequest(name=name)

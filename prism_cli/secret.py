@@ -137,7 +137,7 @@ def rm(
         ),
     ],
 ) -> None:
-    """Remove secrets. Those that a sandbox uses are kept."""
+    """Remove secrets. Secrets that a sandbox uses are kept."""
 
     def remove(client: Client, name: str) -> tuple[bool, list[NodeFailure]]:
         request = secret_pb2.DeleteSecretRequest(name=name)

@@ -9,7 +9,7 @@ if TYPE_CHECKING:
     from prism_client.config import ClientConfig
 
 
-#: The shell sets it when it asks what can be completed.
+#: The environment variable that the shell sets when it asks for completions.
 COMPLETE_VARIABLE: Final = "_PRISMCTL_COMPLETE"
 
 

@@ -1,4 +1,4 @@
-"""`prismctl completion`, and the answers to the shells that run its script."""
+"""`prismctl completion`, and the handler of the completion requests from its script."""
 
 import os
 import sys
@@ -15,7 +15,7 @@ _WORD_BREAKS: Final = (":", "=")
 
 
 def answer_shell(root: click.Command) -> NoReturn:
-    """Print what the user can mean, as the variables of the script ask, and exit."""
+    """Print the completions that the script's environment variables ask for, and exit."""
     from click.shell_completion import CompletionItem, add_completion_class
     from typer._completion_classes import BashComplete, completion_init
     from typer.completion import shell_complete

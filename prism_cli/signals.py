@@ -1,4 +1,4 @@
-"""The signals of sandboxes, and those of this machine.
+"""Signal numbers in sandboxes and on this machine.
 
 Sandboxes have the signals of Linux. A Mac has other numbers, and Windows lacks most signals.
 """
@@ -17,7 +17,8 @@ _REALTIME_FIRST, _REALTIME_LAST = 34, 64
 SIGKILL: Final = 9
 SIGPIPE: Final = 13
 
-#: The signals of this machine that ask a program to end, besides Ctrl-C. Linux has their numbers.
+#: The signals of this machine that ask a program to end, besides Ctrl-C. They have the same numbers
+#: on Linux.
 ENDING_SIGNALS: tuple[signal.Signals, ...]
 if sys.platform == "win32":
     ENDING_SIGNALS = (signal.SIGTERM,)
@@ -35,7 +36,7 @@ def signal_name(number: int) -> str:
 
 
 def find_signal(text: str) -> int | None:
-    """Return the number of a signal such as 15, TERM, SIGTERM or SIGRTMIN+3; None if it is none."""
+    """Return the number of a signal such as 15, TERM, SIGTERM or SIGRTMIN+3; None if unknown."""
     name = text.upper().removeprefix("SIG")
     if name in _NAMES:
         return _NAMES.index(name) + 1

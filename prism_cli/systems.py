@@ -1,4 +1,4 @@
-"""What `prismctl` cannot do on macOS or Windows."""
+"""Checks for features of `prismctl` that are not available on macOS or Windows."""
 
 import sys
 

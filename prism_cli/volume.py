@@ -82,17 +82,18 @@ def create(
         bool,
         typer.Option(
             "--shared",
-            help="Store the files where all nodes can get at them; needs prism-agent "
-            "--shared-volumes.",
+            help="Store the files on shared storage, so that they survive the loss of a node; "
+            "needs prism-agent --shared-volumes.",
         ),
     ] = False,
 ) -> None:
     """Create a volume, and print its name.
 
-    This is only needed for a size of your choice and for shared volumes: `sandbox create --volume`
-    creates missing volumes. Their files are on the node of the first sandbox with the volume.
+    This is only needed to choose a size, or to use shared storage: `sandbox create --volume`
+    creates missing volumes. The files of such a volume are on the node of the first sandbox that
+    uses it.
 
-    A volume with the same name and size stays as it is, and a message says so.
+    If a volume with the same name and size exists, it is left unchanged, and a message says so.
     """
     request = pb.CreateVolumeRequest(name=name, size_bytes=size or 0, shared=shared)
     with Client(settings.client_config()) as client:

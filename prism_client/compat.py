@@ -1,4 +1,4 @@
-"""What the Python SDK needs of newer versions of Python, also for Python 3.10."""
+"""Backports of newer Python features, so that the SDK also works on Python 3.10."""
 
 import asyncio
 import sys

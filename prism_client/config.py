@@ -1,9 +1,10 @@
-"""Where the cluster is and how to reach it.
+"""The client's configuration: the addresses of the cluster, the token and TLS.
 
 Each setting comes from the first of these that has it: an argument, the environment (PRISM_API,
 PRISM_PROJECT, PRISM_REGION, PRISM_GATEWAY, PRISM_TLS_CA), the context file
 ~/.config/prism/context.toml. The token comes from an argument, PRISM_TOKEN, `prismctl login`, or a
-control node of this machine. It also says whether the cluster uses TLS, and with which authority.
+control node of this machine. The token also says whether the cluster uses TLS, and with which
+authority.
 """
 
 import json
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from prism_contract.rpc.trust import Authorities
 
 DEFAULT_API: Final = "127.0.0.1:8008"
-#: The control nodes of `prismctl up`. Clients go on when the first one has ended.
+#: The control nodes of `prismctl up`. Clients fail over to the others if the first one is down.
 _LOCAL_CLUSTER: Final = (DEFAULT_API, "127.0.0.1:8009", "127.0.0.1:8010")
 #: Before the path of a Unix socket, in place of HOST:PORT.
 SOCKET_PREFIX: Final = "unix:"
@@ -41,19 +42,20 @@ AddressSource = Literal["argument", "PRISM_API", "context file", "default"]
 
 @dataclass(frozen=True, slots=True)
 class ClientConfig:
-    """Where the cluster is and how to reach it; `load_config` makes one.
+    """The addresses of a cluster and the credentials for it; `load_config` creates one.
 
     Attributes:
         addresses: API addresses of control nodes as host:port. The client tries them in order.
         address_source: Where the addresses come from.
         members: Further addresses of the same cluster, for the case that these do not answer.
         tls_ca: Path of the certificates of the authorities to trust; empty: see `fingerprint`.
-        fingerprint: That of the authority to trust. If both are empty, TLS is not used.
-        token: Who the client is; empty if the cluster needs no token.
+        fingerprint: Fingerprint of the certificate authority to trust. If it and `tls_ca` are
+            empty, TLS is not used.
+        token: The access token; empty if the cluster needs no token.
         project: Project of all calls; empty: that of the token, or the default project.
         region: Region that serves all calls; empty: the cluster at the addresses. With `any`, or
             patterns such as `eu-*`, that cluster chooses a region for each new sandbox.
-        timeout_s: Limit for each call, and for each wait for a sandbox.
+        timeout_s: Timeout for each call, and for each wait for a sandbox.
         connect_timeout_s: How long the client looks for a control node that accepts connections.
         gateway: URL of the HTTP gateway, for the URLs of ports.
     """
@@ -116,7 +118,7 @@ def load_config(
         api: Addresses as HOST:PORT, separated by commas. A missing port is 8008. An address can
             also be `unix:` and the path of the socket in the data directory of a control node.
         timeout_s: Limit for each call and each wait, and for finding a control node.
-        token: Who the client is.
+        token: The access token.
         project: Project of all calls.
         region: Region that serves all calls.
 

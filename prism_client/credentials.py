@@ -24,7 +24,7 @@ class Renewal:
 
     Attributes:
         expire_s: When the token expires, in seconds since 1970.
-        refresh_token: Proves the login.
+        refresh_token: The refresh token from the identity provider.
         project: Project of the token; empty: the default project.
     """
 
@@ -125,9 +125,10 @@ def _write(path: Path, known: dict[str, str]) -> None:
 
 @contextmanager
 def renewal_lock(wait: bool) -> Iterator[bool]:
-    """Let one process of the user renew a token at a time, and yield whether it is this one.
+    """Lock the renewal across the user's processes, and yield whether this one got the lock.
 
-    Many providers accept a refresh token only once. If it comes again, they end the login.
+    Many providers accept a refresh token only once. If it is used again, they end the login
+    session.
 
     Args:
         wait: Wait until the other process is done.

@@ -4,7 +4,7 @@ from prism_contract.errors import PrismError
 
 
 class ClientError(PrismError):
-    """The client cannot do what was asked; no server reported the error.
+    """An error that the client detects itself; no server reported it.
 
     The attribute `reason` says which error it is, for programs.
     """

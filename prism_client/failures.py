@@ -26,16 +26,17 @@ _CONNECT_FAILED: Final = "failed to connect"
 
 #: UNAVAILABLE with one of these reasons is final: the sandbox has ended, and a retry cannot help.
 SANDBOX_ENDED_REASONS: Final = frozenset({"SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "LOST"})
-#: The leader has not begun a change of the control nodes, usually because another one is under way.
+#: The leader has not begun a change of the control nodes, usually because another one is in
+#: progress.
 MEMBERS_NOT_READY: Final = "NOT_READY"
-#: After one of these errors the server may have carried out the request: the answer is lost.
+#: After one of these errors the server may have executed the request: the response is lost.
 OUTCOME_UNKNOWN_REASONS: Final = frozenset(
     {
         "UNAVAILABLE", "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "CANCELLED", "UNKNOWN", "INTERNAL",
         "REGION_UNREACHABLE",
     }
 )  # fmt: skip
-#: These statuses of a retry do not tell whether an earlier attempt was carried out.
+#: These statuses of a retry do not tell whether an earlier attempt was executed.
 _INCONCLUSIVE_STATUSES: Final = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
@@ -62,7 +63,7 @@ class Deadline:
 
 
 class Backoff:
-    """Delays between retries. Each is twice as long as the one before, up to a limit."""
+    """Exponential backoff: each delay is twice as long as the one before, up to a limit."""
 
     def __init__(self) -> None:
         self._next_s = limits.RECONNECT_MIN_S
@@ -76,7 +77,7 @@ class Backoff:
 # ── Errors that programs can tell apart by their class ───────────────────────────────────────────
 
 
-#: What a program calls if a sandbox has the wrong state.
+#: The SDK method to suggest if a sandbox has the wrong state.
 _CALL_OF_STATE: Final = {"STOPPED": "start()", "PAUSED": "resume()", "SAVED": "resume()"}
 
 
@@ -99,7 +100,8 @@ def _remote(kind: type[PrismError]) -> type[RemoteError]:
 
 #: The project creates more sandboxes per second than its quota allows.
 _CREATE_RATE_EXCEEDED: Final = "CREATE_RATE_EXCEEDED"
-#: Another control node soon leads. Nodes report their own full disks without a time for a retry.
+#: Another control node soon becomes the leader. Nodes report their own full disks without a retry
+#: delay.
 _LEADER_DISK_FULL: Final = errors.DiskFullError.reason
 _KINDS: Final = [
     kind
@@ -196,7 +198,7 @@ def had_no_effect(error: BaseException) -> bool:
 
 
 def may_have_had_effect(error: PrismError) -> bool:
-    """Return whether the server may have carried out the request although the call failed."""
+    """Return whether the server may have executed the request although the call failed."""
     attempts = (error, error.__cause__)
     return not had_no_effect(error) and any(
         isinstance(attempt, RemoteError) and attempt.reason in OUTCOME_UNKNOWN_REASONS

@@ -23,7 +23,7 @@ def check_not_forked() -> None:
     """Check that this process may use gRPC.
 
     Raises:
-        ClientError: It must not; the reason is FORKED.
+        ClientError: The process was forked after its parent had used gRPC; the reason is FORKED.
     """
     if _is_forked:
         raise ClientError(

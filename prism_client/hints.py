@@ -1,7 +1,7 @@
-"""Errors that say what to write instead of a name from another SDK (docs/adr/0223).
+"""Error hints for names from other SDKs: what to write in Prism instead (docs/adr/0223).
 
-The names are those of E2B, Modal, Daytona, Docker's SDK and `subprocess`. They are no aliases: they
-do not exist for `hasattr`, `dir` or a type checker.
+The names are those of E2B, Modal, Daytona, Docker's SDK and `subprocess`. They are not aliases:
+they do not exist for `hasattr`, `dir` or a type checker.
 """
 
 import inspect
@@ -125,7 +125,7 @@ def _raise_attribute_hint(cls: type, name: str, owner: str) -> None:
 
 
 def _with_hints(subject: str, method: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a method whose errors about its arguments have hints. Its signature stays."""
+    """Wrap a method so that its argument errors have hints. The signature is unchanged."""
 
     @wraps(method)
     def call(*args: Any, **kwargs: Any) -> Any:

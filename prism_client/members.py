@@ -18,7 +18,7 @@ from prism_contract.addresses import parse_address
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.operator_file import config_directory
 
-#: A process asks a cluster for its members once in this time.
+#: The interval at which a process refreshes the members of a cluster.
 ASK_INTERVAL_S: Final = 10.0
 #: A cluster has at most seven voters.
 _ADDRESSES_MAX: Final = 16
@@ -28,7 +28,7 @@ class Members:
     """The API addresses of the members of one cluster. All connections of a process share them.
 
     Args:
-        file: Where they are remembered; None: nowhere.
+        file: The cache file; None: the addresses are not stored.
     """
 
     def __init__(self, file: Path | None) -> None:
@@ -42,11 +42,11 @@ class Members:
 
     @property
     def are_old(self) -> bool:
-        """Whether it is time to ask the cluster again."""
+        """Whether it is time to refresh the addresses."""
         return time.monotonic() - self._confirmed_s > 0.9 * ASK_INTERVAL_S
 
     def update(self, addresses: Sequence[str]) -> None:
-        """Record the answer of the cluster. The client works also if it cannot write files."""
+        """Record the addresses from the cluster. A failure to write the file is ignored."""
         found, self._confirmed_s = _valid(addresses), time.monotonic()
         if not found or found == self.addresses:
             return
@@ -66,7 +66,8 @@ def members_of(given: tuple[str, ...], authority: str) -> Members:
 
     Args:
         given: The addresses that the user has given.
-        authority: Tells its authority from others; empty: it does not use TLS.
+        authority: Identifies the cluster's certificate authority; empty: the cluster does not use
+            TLS.
     """
     name = hashlib.sha256(" ".join((authority, *sorted(given))).encode()).hexdigest()[:32]
     return Members(config_directory() / "members" / name if authority else None)

@@ -12,7 +12,7 @@ from prism_contract.specs import PUBLIC_PORT_LABEL
 
 #: Length of one part of a host name.
 _LABEL_MAX: Final = 63
-#: With this label, a request to a port, or ssh, lets a paused or stopped sandbox run again.
+#: With this label, a request to a port, or ssh, wakes a paused or stopped sandbox.
 WAKE: Final = {"prism/wake": "true"}
 
 
@@ -27,7 +27,7 @@ def make_url(gateway: str, sandbox: pb.Sandbox, port: int, ticket: str = "") -> 
         ticket: Gives access to the port; empty: none.
 
     Raises:
-        InvalidArgumentError: The URL of the gateway is not one.
+        InvalidArgumentError: The URL of the gateway is invalid.
     """
     parts = urlsplit(gateway)
     path = parts.path.rstrip("/")
@@ -72,12 +72,12 @@ def public_ports(labels: Mapping[str, str]) -> frozenset[int]:
 
 
 def wakes(labels: Mapping[str, str]) -> bool:
-    """Return whether requests let the sandbox run again."""
+    """Return whether requests wake the sandbox."""
     return WAKE.items() <= labels.items()
 
 
 def check_port(port: int) -> int:
-    """Return a port.
+    """Check a port number, and return it.
 
     Raises:
         InvalidArgumentError: It is not from 1 to 65535.

@@ -8,7 +8,7 @@ from typing import Final
 _CAPABILITIES: Final = frozenset(
     {"ALL", "BPF", "NET_ADMIN", "PERFMON", "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_RAWIO"}
 )
-#: Devices that need no hardware, so that each machine has its own.
+#: Devices that need no hardware, so each virtual machine has its own.
 _DEVICES: Final = re.compile("/dev/(fuse|kmsg|loop-control|mapper/control|net/tun)")
 DEVICES_TEXT: Final = "/dev/fuse, /dev/net/tun, /dev/loop-control, /dev/mapper/control, /dev/kmsg"
 
@@ -19,5 +19,5 @@ def needs_privileges(capabilities: Iterable[str]) -> bool:
 
 
 def has_device(source: str, target: str) -> bool:
-    """Return whether a privileged sandbox has a device at a path; empty: at its own."""
+    """Return whether a privileged sandbox has a device at a path; empty: at its usual path."""
     return bool(_DEVICES.fullmatch(source)) and target in ("", source)

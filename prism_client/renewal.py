@@ -25,7 +25,7 @@ def renew_token(config: ClientConfig) -> ClientConfig:
     answer, the configuration stays as it is, and the cluster refuses the token when it has expired.
 
     Args:
-        config: Has the stored token of the login.
+        config: The configuration, with the stored token of the login.
     """
     known = find_renewal(config.addresses)
     if known is None:

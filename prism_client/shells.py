@@ -6,9 +6,10 @@ _CHOOSE: Final = 'command -v bash >/dev/null && exec bash "$@"\nexec /bin/sh "$@
 
 
 def bash_or_sh(*arguments: str, before: str = "") -> list[str]:
-    """Return the program and the arguments of a command that becomes bash, or else sh.
+    """Return the argv of a command that executes bash if it exists, and sh otherwise.
 
-    The sandbox chooses at each command, so this needs no other call, and finds a new bash.
+    The choice is made in the sandbox for each command. So it needs no extra call, and finds a bash
+    that was installed later.
 
     Args:
         arguments: For the shell, such as "-c" and a script.

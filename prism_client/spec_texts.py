@@ -50,7 +50,8 @@ _SUFFIXES: Final = {
     pb.TRANSPORT_PROTOCOL_TCP: "/tcp",
     pb.TRANSPORT_PROTOCOL_UDP: "/udp",
 }
-#: No name of an image has a colon before a slash. The mode `ro` says what holds anyway.
+#: No image name has a colon before a slash. The mode `ro` is accepted, although these mounts are
+#: always read-only.
 _IMAGE_MOUNT: Final = re.compile(
     rf"(?P<image>{SNAPSHOT}[^:]+|(?!{SNAPSHOT}).+?):(?P<path>/[^:]*)"
     r"(?::ro|:(?:ro,)?subpath=(?P<subpath>.+))?"
@@ -77,7 +78,7 @@ def parse_network(allow: Sequence[str], allow_dns: Sequence[str]) -> pb.Network:
 
 
 def parse_rules(rules: Sequence[str]) -> pb.Network:
-    """Do what `parse_network` does, for a list that has both addresses and names."""
+    """Like `parse_network`, for a list that has both addresses and names."""
     addresses = [each for each in rules if _ADDRESS.match(each)]
     return parse_network(addresses, [each for each in rules if not _ADDRESS.match(each)])
 

@@ -1,4 +1,4 @@
-"""Finds out what each request is for: a sandbox, one of the APIs, or the gateway itself."""
+"""Routes each request: to a sandbox, to one of the APIs, or to the gateway itself."""
 
 import asyncio
 import logging
@@ -54,7 +54,7 @@ _WITH_KEYS: Final = frozenset({"e2b", "mcp"})
 _CONNECT_STREAM: Final = (b"content-type", connect.STREAM_TYPE.encode())
 #: Time for the error at the end of a stream. A client that reads nothing must not keep its request.
 _END_TIMEOUT_S: Final = 1.0
-#: RFC 6455: the close code for a failure of the server, and the room for its reason.
+#: RFC 6455: the close code for a failure of the server, and the maximum length of its reason.
 _SERVER_ERROR: Final = 1011
 _REASON_BYTES_MAX: Final = 123
 
@@ -100,7 +100,7 @@ class GatewayApp:
 
     @asynccontextmanager
     async def run(self) -> AsyncIterator[None]:
-        """Do the work that is not part of a request, until the end of the block."""
+        """Run the background tasks until the end of the block."""
         async with asyncio.TaskGroup() as tasks:
             workers = (self._mcp, self._builds, Pauser(self._cluster), self._ports, self._keys)
             work = [tasks.create_task(each.run()) for each in workers]
@@ -109,7 +109,7 @@ class GatewayApp:
                 task.cancel()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request, or a WebSocket."""
+        """Serve a request, or a WebSocket."""
         if scope["type"] not in ("http", "websocket"):
             return
         name, span = "none", None
@@ -130,7 +130,7 @@ class GatewayApp:
             try:
                 await send(message)
             except (OSError, RuntimeError) as error:
-                # The server raises them if a WebSocket is closed, by the client or by itself.
+                # The server raises these errors if the client or the server has closed a WebSocket.
                 if scope["type"] == "websocket" and (has_begun or isinstance(error, OSError)):
                     raise DisconnectedError from None
                 raise
@@ -224,7 +224,7 @@ def _begin_request(scope: Scope) -> str:
     headers = Headers(scope["headers"])
     request_id = caller.accept_request_id(headers.get(caller.REQUEST_ID))
     client = scope["client"][0] if scope.get("client") else ""
-    # What proxies before the gateway have seen.
+    # The values that proxies in front of the gateway have seen.
     earlier = headers.get(caller.FORWARDED_FOR)
     addresses = f"{earlier}, {client}" if earlier else client
     if not caller.VALID_ADDRESSES.fullmatch(addresses):
@@ -244,7 +244,7 @@ def _begin_span(scope: Scope, service: str) -> tracing.CallSpan | None:
 
 
 def _add_request_id(message: Message, request_id: str) -> None:
-    """Add the id to the headers of an answer, unless a program in a sandbox has set its own."""
+    """Add the id to the response headers, unless a program in a sandbox has set its own."""
     if not message["type"].endswith("response.start"):
         return
     name, headers = caller.REQUEST_ID.encode(), list(message.get("headers", ()))
@@ -268,10 +268,10 @@ async def _answer_error(send: Send, error: PrismError) -> None:
 
 
 async def _end_stream(send: Send, service: str, first: Message, error: PrismError) -> None:
-    """End an answer that began with the message `first` with an error, if its protocol has one.
+    """Send an error at the end of a response that began with `first`, if its protocol can.
 
-    Other answers are cut. Only so does the client see that a file or the answer of a program is
-    incomplete, and a client of server-sent events then resumes.
+    Other responses are aborted. That is the only way for the client to see that a file or a
+    program's response is incomplete. A client of server-sent events then resumes.
     """
     last: Message
     if first.get("type") == "websocket.accept":

@@ -35,7 +35,7 @@ _GONE: Final = frozenset(
     }
 )
 _READY_TIMEOUT_S: Final = 2.0
-#: How long the gateway remembers whether the cluster needs tokens.
+#: How long the gateway caches whether the cluster needs tokens.
 _POLICY_S: Final = 0.5
 #: Connections of clients that are kept open.
 _CLIENTS_MAX: Final = 200
@@ -117,7 +117,7 @@ class Cluster:
 
     @contextmanager
     def charge(self, connection: Connection) -> Iterator[None]:
-        """Count a request during the block, so that nobody takes all connections of the gateway.
+        """Count a request during the block, so that no client can take all connections.
 
         It is charged to the token of the client. If the gateway's own connection serves it, it is
         charged to the project of the sandbox.
@@ -152,7 +152,7 @@ class Cluster:
             public_id: The id that `public_id` has returned.
 
         Raises:
-            NotFoundError: It is not such an id.
+            NotFoundError: The text is not a public id.
         """
         project, sandbox_id = split_public_id(public_id)
         return self.in_project(project), sandbox_id
@@ -167,7 +167,7 @@ class Cluster:
         """Check that a control node answers.
 
         Raises:
-            PrismError: None does.
+            PrismError: No control node responds.
         """
         request = pb.ListSandboxesRequest(page_size=1, consistency=pb.CONSISTENCY_STALE)
         await self.own.call(lambda stubs: stubs.sandboxes.ListSandboxes, request, _READY_TIMEOUT_S)
@@ -186,7 +186,7 @@ class Cluster:
 
 
 async def get_caller(connection: Connection) -> access_pb2.Caller:
-    """Return who makes the calls of a connection."""
+    """Return the identity behind a connection's token."""
     request = access_pb2.GetCallerRequest()
     me: access_pb2.Caller = await connection.call(lambda stubs: stubs.access.GetCaller, request)
     return me
@@ -198,7 +198,7 @@ async def may_run_programs(connection: Connection) -> bool:
 
 
 def _find(connections: OrderedDict[str, Connection], key: str, config: ClientConfig) -> Connection:
-    """Return a connection. If there are too many, drop the one that was not used for longest."""
+    """Return a cached connection. If there are too many, evict the least recently used one."""
     connection = connections.pop(key, None) or Connection(config)
     connections[key] = connection
     if len(connections) > _CLIENTS_MAX:
@@ -221,7 +221,7 @@ def split_public_id(text: str) -> tuple[str, str]:
     """Return the project and the id in a public id.
 
     Raises:
-        NotFoundError: It is not such an id.
+        NotFoundError: The text is not a public id.
     """
     found = _PUBLIC_ID.fullmatch(text)
     if found is None:
@@ -264,7 +264,7 @@ def check_id(sandbox_id: str) -> None:
     """Check that a text is the id of a sandbox, not its name or the beginning of its id.
 
     Raises:
-        NotFoundError: It is not.
+        NotFoundError: The text is not an id.
     """
     if not _SANDBOX_ID.fullmatch(sandbox_id):
         raise _not_found(sandbox_id)
@@ -276,10 +276,10 @@ def _not_found(sandbox_id: str) -> NotFoundError:
 
 
 class SharedCalls(Generic[Result]):
-    """Runs calls. A call that is in progress is not made again.
+    """Merges concurrent calls with the same key into one call (single flight).
 
-    Otherwise, when the gateway has remembered something for too long, all requests of a busy port
-    would ask for it.
+    Otherwise, when a cache entry expires, all requests to a busy port would refresh it at the same
+    time.
     """
 
     def __init__(self) -> None:
@@ -289,7 +289,7 @@ class SharedCalls(Generic[Result]):
         """Return the result of a call, or raise its error.
 
         Args:
-            key: What is asked.
+            key: Identifies the call.
             call: Is called if no call with this key is in progress.
         """
         task = self._running.get(key)
@@ -302,5 +302,5 @@ class SharedCalls(Generic[Result]):
                     done.exception()  # all who wanted it may have disconnected
 
             task.add_done_callback(forget)
-        # Others wait for it too, so it does not end with this request.
+        # Other requests wait for the call too, so it is not cancelled with this request.
         return await asyncio.shield(task)

@@ -24,7 +24,7 @@ class SandboxPort:
 
 
 class Headers:
-    """The headers of a request. A header that decides something must not come twice.
+    """The headers of a request. Headers that the gateway acts on must not be repeated.
 
     Args:
         raw: Names in lower case, with their values, as ASGI has them.
@@ -99,7 +99,7 @@ def check_port(text: str) -> int:
     """Return the port that a text names.
 
     Raises:
-        InvalidArgumentError: It names none.
+        InvalidArgumentError: The text is not a port number.
     """
     if not _PORT.fullmatch(text) or int(text) > 65535:
         raise InvalidArgumentError(f"{shorten(text)} is not a port: use 1 to 65535")

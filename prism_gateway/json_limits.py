@@ -1,6 +1,6 @@
-"""Refuses JSON that would stop the gateway while it is read.
+"""Refuses JSON whose parsing would block the gateway's event loop.
 
-Python reads a whole text of JSON before it does anything else. A megabyte of text takes a
+Python parses a JSON document without yielding to other tasks. A megabyte of text takes a
 millisecond, but a megabyte of small lists takes 0.3 s, and forty times as much memory.
 """
 
@@ -9,9 +9,10 @@ from typing import Final
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import KIB
 
-#: Reading them takes up to 0.05 s. The largest request, 1,000 new sandboxes, has 50,000.
+#: Parsing this many values takes up to 0.05 s. The largest request, 1,000 new sandboxes, has
+#: 50,000.
 VALUES_MAX: Final = 100_000
-#: Shorter texts cannot have too many.
+#: A shorter document cannot have too many values.
 _SMALL_BYTES: Final = 64 * KIB
 
 
@@ -19,7 +20,7 @@ def check_json(text: bytes | str) -> None:
     """Check that a text of JSON has few enough values.
 
     Raises:
-        InvalidArgumentError: It has too many.
+        InvalidArgumentError: The document has too many values.
     """
     data = text.encode(errors="replace") if isinstance(text, str) else text
     # Most texts need no closer look, such as those with a long string.

@@ -108,8 +108,8 @@ You can also set a flag in the environment (--listen is PRISM_LISTEN) or in the 
 @settings.boolean_option(
     "--e2b-internet",
     False,
-    "Give E2B sandboxes access to the internet, unless the client forbids it. The agents need "
-    "--egress.",
+    "Give E2B sandboxes access to the internet, unless the client forbids it. The nodes need "
+    "prism-agent --egress.",
 )
 @click.option(
     "--e2b-builds",
@@ -179,7 +179,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
         e2b_builds=flags["e2b_builds"],
         secret=read_secret(flags["secret_file"], cluster),
     )
-    # Its tokens and keys are not for the processes that build templates.
+    # The gateway's tokens and keys must not reach the processes that build templates.
     process.hide_memory()
     tracing.configure(flags["traces"], "prism-gateway")
     # Modules are never freed, so the garbage collector need not scan them.

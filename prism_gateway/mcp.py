@@ -26,7 +26,7 @@ _region: Final[ContextVar[str]] = ContextVar("region", default="")
 
 
 class McpService:
-    """Answers requests of MCP clients. It keeps nothing between two requests.
+    """Serves the requests of MCP clients. It is stateless.
 
     Args:
         cluster: Access to the cluster.
@@ -75,7 +75,7 @@ class McpService:
         return server.session_manager
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request. Its token is in the header `Authorization: Bearer TOKEN`."""
+        """Serve a request. Its token is in the header `Authorization: Bearer TOKEN`."""
         headers = Headers(scope["headers"])
         region = headers.get("prism-region")
         _region.set(region and validate_patterns(region, "Prism-Region"))
@@ -92,10 +92,10 @@ class McpService:
             await sessions.handle_request(scope, receive, send)
 
     async def _read(self, receive: Receive) -> Receive:
-        """Read and check the body of a request, and return what reads it again.
+        """Read and check a request body, and return a `receive` function that replays it.
 
         Raises:
-            PrismError: The body is too large, or a large one comes from a stranger.
+            PrismError: The body is too large, or a large one comes from an unauthenticated client.
         """
         body = await read_body(receive, MESSAGE_BYTES_MAX)
         if len(body) > LARGE_BYTES:

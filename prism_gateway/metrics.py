@@ -26,7 +26,7 @@ class GatewayMetrics:
         )
         self.port_connections = Counter(
             "prism_gateway_port_connections",
-            "Connections to ports of sandboxes, by their way: direct, or over a control node.",
+            "Connections to ports of sandboxes, by route: direct, or via a control node.",
             ("way",),
             registry=self.registry,
         )

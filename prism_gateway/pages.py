@@ -51,7 +51,7 @@ class ConsolePages:
         return path == "/" or path.startswith("/assets/")
 
     async def __call__(self, scope: Scope, receive: object, send: Send) -> None:
-        """Answer a request.
+        """Serve a request.
 
         Raises:
             RefusedError: There is no such file, or the method cannot be used.

@@ -1,4 +1,4 @@
-"""The HTTP protocol of the server. It limits what clients can make the gateway keep."""
+"""The HTTP protocol of the server. It limits the memory and connections that clients can hold."""
 
 import asyncio
 from typing import Any, Final
@@ -17,37 +17,38 @@ from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 HEAD_BYTES_MAX: Final = 64 * KIB
 #: Short headers take thirty times as much memory as their text. Browsers send about 20.
 HEADERS_MAX: Final = 200
-#: So clients that send nothing, or very slowly, cannot take all connections.
+#: Timeout for the request headers, so that silent or very slow clients cannot take all connections.
 HEAD_TIMEOUT_S: Final = 30.0
-#: A client that takes no data for so long loses its connection. Programs may pause a download.
+#: A client that reads no data for this long loses its connection. Programs may pause a download.
 BLOCKED_TIMEOUT_S: Final = 3600.0
-#: Requests that a client may send before it has received the answers to earlier ones.
+#: Limit for pipelined requests: those that a client sends before it has received the earlier
+#: responses.
 _WAITING_MAX: Final = 16
-#: Share of the connections that are closed at once to make room, because finding them takes time.
+#: The fraction of the connections that are evicted at once, because finding them takes time.
 _ROOM: Final = 1 / 32
 #: The status with which a WebSocket is closed.
 _TRY_AGAIN_LATER: Final = 1013
 
 
 class _BlockedProtocol(asyncio.Protocol):
-    """Closes a connection whose client takes no data for too long."""
+    """Closes a connection whose client reads no data for too long."""
 
     loop: asyncio.AbstractEventLoop
     transport: asyncio.Transport
     _blocked_timer: asyncio.TimerHandle | None = None
 
     def pause_writing(self) -> None:
-        """Let the sender wait."""
+        """Make the sender wait, and start the timeout."""
         super().pause_writing()
         self._blocked_timer = self.loop.call_later(BLOCKED_TIMEOUT_S, self.transport.abort)
 
     def resume_writing(self) -> None:
-        """Let the sender go on."""
+        """Let the sender continue, and cancel the timeout."""
         super().resume_writing()
         self._stop_blocked_timer()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Expect nothing any more."""
+        """Cancel the timeout."""
         self._stop_blocked_timer()
         super().connection_lost(exc)
 
@@ -70,7 +71,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._head_bytes = 0
         #: Whether a request has begun whose headers are not complete.
         self._is_in_head = False
-        #: Time of the loop at which the last answer has ended.
+        #: Time of the loop at which the last response has ended.
         self._used_s = self.loop.time()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -82,7 +83,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
             self._evict_idle(self.limit_concurrency)
 
     def _evict_idle(self, limit: int) -> None:
-        """Close the connections that have waited longest for a request.
+        """Evict the connections that have been idle for longest.
 
         Otherwise one client could keep all others out with connections that it does not use.
         """
@@ -97,7 +98,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
 
     @property
     def is_idle(self) -> bool:
-        """Whether the client has not sent a complete request since the last answer."""
+        """Whether the client has not sent a complete request since the last response."""
         is_answered = self.cycle is None or self.cycle.response_complete
         return is_answered and not self.transport.is_closing()
 
@@ -163,14 +164,14 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         self._is_in_head, self._head_bytes = True, 0
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Keep a header. Those after the body do not count."""
+        """Store a header. Trailers are ignored."""
         if self._is_in_head:
             if len(self.headers) >= HEADERS_MAX:
                 raise ValueError("there are too many headers")
             super().on_header(name, value)
 
     def on_headers_complete(self) -> None:
-        """Let the application answer."""
+        """Pass the request to the application."""
         self._is_in_head = False
         self._stop_timer()
         self._stored.set(0)
@@ -193,7 +194,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
         super().on_response_complete()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Expect nothing any more."""
+        """Cancel the timeout."""
         self._stop_timer()
         self._stored.set(0)
         super().connection_lost(exc)
@@ -227,7 +228,7 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
         self._has_message = False
 
     def handle_message(self, event: TextMessage | BytesMessage) -> None:
-        """Keep a part of a message, unless clients store too much."""
+        """Buffer a part of a message, unless clients already use too much memory."""
         super().handle_message(event)
         if self._has_message:
             return  # the application has checked the client
@@ -236,7 +237,7 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
             self._refuse()
 
     def _refuse(self) -> None:
-        """Close the connection, because clients store too much."""
+        """Close the connection, because clients use too much memory."""
         if not self.close_sent:
             self.close_sent = True
             self.buffer.clear()  # now: the connection can take long to end
@@ -245,7 +246,7 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
             self.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Expect nothing any more."""
+        """Cancel the timeout."""
         self._stored.set(0)
         super().connection_lost(exc)
 
@@ -279,6 +280,6 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
             self.conn = TurnSocket.of(self.conn.connection)  # type: ignore[assignment]  # it has the same methods
 
     def handle_ping(self, event: Ping) -> None:
-        """Answer a ping. A client that receives nothing must not fill the memory with answers."""
+        """Answer a ping. A client that reads nothing must not fill the memory with pongs."""
         if self.writable.is_set():
             super().handle_ping(event)

@@ -1,4 +1,4 @@
-"""Answers to HTTP requests, and the HTTP status of each error."""
+"""HTTP responses, and the HTTP status of each error."""
 
 import asyncio
 import html
@@ -15,11 +15,12 @@ from prism_gateway.stored_data import StoredData
 
 #: Time for a request of up to some megabytes. Slow clients must not use up the connections.
 _BODY_TIMEOUT_S: Final = 30.0
-#: Of all incomplete bodies at the same time. Small ones do not count, so they always pass.
+#: Limit for the total size of all incomplete request bodies. Small bodies do not count, so they
+#: always pass.
 _BODIES_BYTES_MAX: Final = 128 * MIB
 _SMALL_BODY_BYTES: Final = 16 * KIB
 
-#: The header of answers that nobody may keep.
+#: The header of responses that must not be cached.
 NO_STORE: Final = (b"cache-control", b"no-store")
 
 Scope = MutableMapping[str, Any]
@@ -43,7 +44,7 @@ STATUS_OF_CODE: Final = {
     "UNIMPLEMENTED": 501,
     "UNAVAILABLE": 503,
 }
-#: The same for E2B's REST API, whose clients expect a conflict if the state is wrong.
+#: The HTTP statuses for E2B's REST API, whose clients expect a conflict if the state is wrong.
 _STATUS: Final = {**STATUS_OF_CODE, "FAILED_PRECONDITION": 409, "CANCELLED": 500}
 #: Errors of waits for a new sandbox. The gateway finds them itself, so they have no gRPC status.
 _STATUS_OF_WAIT: Final = {"NO_SUITABLE_NODE": 409, "WAIT_TIMEOUT": 504}
@@ -53,7 +54,7 @@ class RefusedError(PrismError):
     """The gateway itself refuses a request.
 
     Args:
-        status: HTTP status of the answer.
+        status: HTTP status of the response.
         message: What is wrong, and what to do next.
     """
 
@@ -65,7 +66,7 @@ class RefusedError(PrismError):
 
 
 class DisconnectedError(Exception):
-    """The client has disconnected, or a program has dropped it. It gets nothing more."""
+    """The client has disconnected, or the program has closed the connection. Send no more."""
 
 
 def grpc_code(error: PrismError) -> grpc.StatusCode:
@@ -87,12 +88,12 @@ def describe(error: PrismError, status: int) -> dict[str, object]:
 
 
 class BodyMemory:
-    """The memory for the body of one request, while the gateway collects it.
+    """Accounts for the memory of one request body while the gateway buffers it.
 
     Clients can send many large bodies at the same time, and never end them.
     """
 
-    #: Of all requests together.
+    #: The total for all requests.
     _used_bytes = 0
 
     def __init__(self) -> None:
@@ -110,7 +111,7 @@ class BodyMemory:
         """Record how much of the body is there.
 
         Raises:
-            RefusedError: All requests together need too much.
+            RefusedError: The bodies of all requests together need too much memory.
         """
         size = size if size > _SMALL_BODY_BYTES else 0
         BodyMemory._used_bytes += size - self._bytes
@@ -141,7 +142,7 @@ async def read_body(receive: Receive, limit: int, *, is_known: bool = False) -> 
     Args:
         receive: Returns the next event of the request.
         limit: The largest size to accept, in bytes.
-        is_known: Whether the client has proved already that it may make the request.
+        is_known: Whether the client is already authenticated.
 
     Raises:
         RefusedError: The body is larger, does not arrive in time, or there is no memory for it.
@@ -176,7 +177,7 @@ async def send_response(
     content_type: bytes = b"application/json",
     headers: Iterable[tuple[bytes, bytes]] = (),
 ) -> None:
-    """Answer a request. `headers` are further ones, besides the length and the type."""
+    """Send a response. `headers` are added to the length and the content type."""
     fields = [(b"content-length", str(len(body)).encode())] if status != 204 else []
     if body:
         fields.append((b"content-type", content_type))
@@ -187,12 +188,12 @@ async def send_response(
 async def send_json(
     send: Send, status: int, value: object, headers: Iterable[tuple[bytes, bytes]] = ()
 ) -> None:
-    """Answer a request with JSON."""
+    """Send a JSON response."""
     await send_response(send, status, json.dumps(value).encode(), headers=headers)
 
 
 async def send_error(send: Send, error: PrismError) -> None:
-    """Answer with an error, as E2B's API describes it."""
+    """Respond with an error, as E2B's API describes it."""
     status = http_status(error)
     await send_json(send, status, describe(error, status))
 
@@ -203,7 +204,7 @@ async def send_stream(
     chunks: AsyncIterator[bytes],
     headers: list[tuple[bytes, bytes]],
 ) -> None:
-    """Answer with a stream. If the client disconnects, `chunks` is cancelled at once.
+    """Respond with a stream. If the client disconnects, `chunks` is cancelled at once.
 
     If `chunks` fails, the connection is closed, so that the client sees that data is missing.
     """
@@ -229,7 +230,7 @@ async def run_until_first_ends(*work: Coroutine[Any, Any, None]) -> None:
     If several end at the same moment, the first in the list counts.
 
     Raises:
-        BaseException: What the first one has raised.
+        BaseException: The exception of the first coroutine that ended.
     """
     first: BaseException | None = None
     async with asyncio.TaskGroup() as group:
@@ -252,10 +253,10 @@ async def _collect_error(work: Coroutine[Any, Any, None]) -> Exception | None:
 
 
 async def send_problem_page(send: Send, error: PrismError, page: str, policy: bytes) -> None:
-    """Answer a browser with an error.
+    """Send an error page to a browser.
 
     Args:
-        send: Sends the parts of the answer.
+        send: Sends the parts of the response.
         error: The error.
         page: HTML with a place for {message}.
         policy: The content security policy of the page.

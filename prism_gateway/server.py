@@ -81,7 +81,7 @@ class _Server(uvicorn.Server):
 
 
 async def serve(settings: GatewaySettings) -> int:
-    """Answer requests until SIGTERM or SIGINT.
+    """Serve requests until SIGTERM or SIGINT.
 
     Returns:
         The exit status.
@@ -122,8 +122,8 @@ async def serve(settings: GatewaySettings) -> int:
             http=LimitedProtocol,
             ws=SmallSocketProtocol,
             ws_max_size=MESSAGE_BYTES_MAX,
-            # A few compressed bytes could become a message that takes seconds to read, and the
-            # limit is checked afterwards.
+            # With compression, a few bytes could become a message that takes seconds to read, and
+            # the limit is checked afterwards.
             ws_per_message_deflate=False,
             lifespan="off",
             log_config=None,
@@ -155,9 +155,9 @@ async def serve(settings: GatewaySettings) -> int:
 def read_secret(path: str, cluster: ClientConfig) -> bytes:
     """Return the secret from which the access tokens of sandboxes are derived.
 
-    Without a file, it follows from what gives the gateway its rights: its token. If it has none,
-    everybody knows the secret. This is no loss, because then the gateway can do only what everybody
-    can.
+    Without a file, the secret is derived from the gateway's token. If the gateway has no token,
+    everybody knows the secret. That does no harm, because then the gateway has no more permissions
+    than everybody else.
 
     Args:
         path: File with the secret; empty: none.

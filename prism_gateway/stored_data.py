@@ -1,4 +1,4 @@
-"""Limits what clients make the gateway keep before it knows who they are."""
+"""Limits the memory that unauthenticated clients can make the gateway hold."""
 
 import time
 from collections.abc import Callable
@@ -6,25 +6,26 @@ from typing import ClassVar, Final
 
 from prism_contract.limits import MIB
 
-#: What all clients together may store. When there is more, some requests end until the second
-#: number is left. So a few clients cannot keep all others out.
+#: The high and the low watermark for the data of all clients. Above the first, requests are aborted
+#: until the total is below the second. So a few clients cannot lock all others out.
 _ALL_BYTES_MAX, _KEPT_BYTES = 64 * MIB, 48 * MIB
-#: Requests do not count more when they get older than this. An incomplete one ends then.
+#: The age at which a request reaches its maximum weight for eviction. An incomplete request is
+#: aborted at this age.
 _AGE_MAX_S: Final = 30.0
 
 
 class StoredData:
     """Counts the data of one request or WebSocket message that has not arrived completely.
 
-    If all clients store too much, the requests end that have stored most for longest. Ordinary ones
-    are small, or complete after a moment.
+    If all clients together store too much, the gateway aborts the requests that have stored the
+    most data for the longest time. Ordinary requests are small, or complete after a moment.
 
     Args:
         end: Ends the request, because others need the memory.
     """
 
     _all_bytes: ClassVar[int] = 0
-    #: Those that store something.
+    #: The requests that currently store data.
     _used: ClassVar[set["StoredData"]] = set()
 
     def __init__(self, end: Callable[[], None]) -> None:

@@ -8,7 +8,7 @@ from wsproto.events import Event
 
 #: Parts of messages that are read at once, which takes some milliseconds.
 EVENTS_MAX: Final = 100
-#: Time for everything else, before the next parts are read.
+#: The pause that lets other tasks run before the next parts are read.
 PAUSE_S: Final = 0.005
 
 
@@ -24,7 +24,7 @@ class TurnSocket(Connection):
 
     @classmethod
     def of(cls, connection: Connection) -> Self:
-        """Return a connection that takes the place of another one."""
+        """Return a connection of this class that replaces an existing one."""
         made = cls.__new__(cls)
         made.__dict__.update(connection.__dict__)
         return made

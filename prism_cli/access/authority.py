@@ -23,7 +23,7 @@ def create_authority(directory: Path, days: int) -> Path:
     """Create a certificate authority, and return the path of its certificate.
 
     Raises:
-        InvalidArgumentError: The directory has an authority already.
+        InvalidArgumentError: The directory already contains a certificate authority.
         OSError: A file cannot be written.
     """
     if (directory / KEY).exists() or (directory / CERTIFICATE).exists():
@@ -41,7 +41,7 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     """Create a certificate with a new key, and return its path. An earlier one is replaced.
 
     Args:
-        directory: Has the authority, and gets the new files.
+        directory: The directory of the certificate authority. The new files are written there.
         name: A role, such as `control`; for the agent of one node `agent/NODE`; for a node that
             changes its name `agent/OLD/NEW`.
         hosts: Other host names and IP addresses for which the certificate is valid.

@@ -56,8 +56,8 @@ def login(
         typer.Option(
             "--fingerprint",
             metavar="HEX",
-            help="That of the cluster's certificate authority, as `prismctl whoami` shows it. For "
-            "a login with an identity provider, or with a token of another region.",
+            help="Fingerprint of the cluster's certificate authority, as `prismctl whoami` shows "
+            "it. For a login with an identity provider, or with a token of another region.",
         ),
     ] = "",
     is_default: Annotated[
@@ -66,8 +66,8 @@ def login(
 ) -> None:
     """Log in with your identity provider or a token, and store the result for this cluster.
 
-    It is stored for the addresses in --api, or in PRISM_API or the context file, in
-    ~/.config/prism/credentials.json. It is not sent to other addresses.
+    The token is stored in ~/.config/prism/credentials.json, for the addresses in --api, PRISM_API
+    or the context file. It is not sent to other addresses.
     """
     if fingerprint and not FINGERPRINT.fullmatch(fingerprint):
         raise InvalidArgumentError("--fingerprint: must be 32 hexadecimal digits")
@@ -104,8 +104,8 @@ def _try_provider(settings: Settings, config: ClientConfig, way: Way | None) -> 
 def logout(settings: Settings) -> None:
     """Remove the stored token for this cluster.
 
-    A token from your identity provider is also revoked. Others stay valid, because programs may
-    use them: prismctl token revoke.
+    A token from your identity provider is also revoked. Other tokens stay valid, because programs
+    may use them. To revoke one: prismctl token revoke
     """
     config = settings.client_config("")
     token = find_token(config.addresses)

@@ -22,7 +22,7 @@ _WAIT_S: Final = 300.0
 #: Browsers open connections in advance, and send nothing on them.
 _REQUEST_TIMEOUT_S: Final = 5.0
 _PAGE: Final = """<!doctype html><meta charset="utf-8"><title>Prism</title>
-<p style="font: 1.1em sans-serif; margin: 4em">You can close this window, and go on in the terminal.
+<p style="font: 1.1em sans-serif; margin: 4em">Close this window, and continue in the terminal.
 """
 
 
@@ -39,7 +39,7 @@ class _Server(ThreadingHTTPServer):
 
 
 class _Handler(BaseHTTPRequestHandler):
-    """Accepts only the answer to this login: other pages and programs do not know its state."""
+    """Accepts only the callback of this login: other pages do not know its `state` parameter."""
 
     timeout = _REQUEST_TIMEOUT_S
     server: _Server

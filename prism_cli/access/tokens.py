@@ -66,7 +66,7 @@ def create(settings: Settings, name: Name, role: RoleOption, ttl: Ttl = None) ->
 def create_token(
     client: Client, name: str, role: str, ttl: float | None
 ) -> access_pb2.CreateTokenResponse:
-    """Create a token that is valid for `ttl` seconds; None: for ever."""
+    """Create a token that is valid for `ttl` seconds; None: forever."""
     request = access_pb2.CreateTokenRequest(
         name=name, role=access_pb2.Role.Value(f"ROLE_{role.upper()}")
     )
@@ -79,8 +79,8 @@ def create_token(
 def ls(settings: Settings) -> None:
     """List the tokens with their roles and their last use, without the secrets.
 
-    An operator sees those of all projects, or with `--project` those of one. Tokens of other
-    regions are listed too, because they work here.
+    An operator sees the tokens of all projects, or with `--project` the tokens of one project.
+    Tokens of other regions are listed too, because they work here.
     """
     config = settings.client_config()
     with Client(config) as client:
@@ -126,8 +126,8 @@ def rotate(settings: Settings, token: _Token, ttl: Ttl = None) -> None:
 def revoke(settings: Settings, token: _Token) -> None:
     """Revoke a token. All control nodes refuse it within a second, and end its calls.
 
-    It can be a token of another region. If that region is away, it removes the token when it is
-    back.
+    The token can belong to another region. If that region is unreachable, it removes the token when
+    it is reachable again.
     """
     request = access_pb2.RevokeTokenRequest(token=token)
     call(settings, lambda stubs: stubs.access.RevokeToken, request)
@@ -138,7 +138,7 @@ def _is_in_project(project: str, token: access_pb2.Token) -> bool:
     """Return whether a token belongs to a project; "" means all projects."""
     if not project:
         return True
-    # Tokens of the default project name none, as those of operators.
+    # Tokens of the default project have no project name, like the tokens of operators.
     return token.role != access_pb2.ROLE_OPERATOR and (token.project or "default") == project
 
 

@@ -101,7 +101,7 @@ def measure(
     """Run workloads, and print the results, also those of an interrupted run.
 
     Args:
-        settings: They have the output format.
+        settings: The global options, which include the output format.
         parts: All workloads, with the clusters that they need.
         names: Names of the chosen workloads, or `list`; if empty, all.
         rounds: Number of rounds.

@@ -1,4 +1,4 @@
-"""Sends creates as load, like many clients together.
+"""Generates a load of create requests, like many concurrent clients.
 
 One Python process with the SDK could not create sandboxes as fast as the control plane can. So the
 load makes only the calls that create, with the retries of the SDK.
@@ -34,7 +34,8 @@ class Load:
 
     Attributes:
         ids: Ids of the acknowledged sandboxes.
-        successes: For each, the seconds from the start of the load to the answer, and the latency.
+        successes: For each, the seconds from the start of the load to the response, and the
+            latency.
         errors: Number of failed creates by reason.
     """
 

@@ -86,7 +86,7 @@ class Target:
         return {**self.usual_options(runtime), "cpu": 0.25, "memory": "32Mi", "disk": "8Mi"}
 
     def usual_options(self, runtime: str) -> SandboxOptions:
-        """Return the same with the default limits. A project's default must not record them."""
+        """Like `options`, but with the default limits. Overrides a project's default history."""
         return {"runtime": runtime, "labels": self.labels, "history": 0}
 
     def list_ids(self) -> list[str]:
@@ -95,7 +95,7 @@ class Target:
         return [each.id for each in run(list_sandboxes(self.client.connection, request))[0]]
 
     def count_errors(self, acknowledged: Sequence[str], failed: int = 0) -> dict[str, int]:
-        """Return how many acknowledged sandboxes are LOST, and how many creates made two.
+        """Count the acknowledged sandboxes that are LOST, and the creates that made duplicates.
 
         Args:
             acknowledged: Ids of all sandboxes that the cluster has acknowledged in this workload.

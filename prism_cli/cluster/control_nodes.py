@@ -48,8 +48,8 @@ def add(
     """Add a control node to the cluster.
 
     Use this for a control node that was started with --join, but without the token of `prismctl
-    invite control-node`, and so waits. Whoever answers at this address gets the key of the
-    cluster's certificate authority and a copy of the state, and then becomes a voter.
+    invite control-node`, and so waits. The server at this address gets the key of the cluster's
+    certificate authority and a copy of the state, and then becomes a voter.
     """
     request = cluster_pb2.AddControlNodeRequest(raft_address=address)
     node = call(settings, lambda stubs: stubs.cluster.AddControlNode, request)

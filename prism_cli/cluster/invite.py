@@ -36,7 +36,7 @@ def control_node(settings: Settings, ttl: _JoinTtl = None) -> None:
 def agent(settings: Settings, ttl: _JoinTtl = None) -> None:
     """Print the command that adds a node for sandboxes. Run it on each new machine, as root.
 
-    The agent gets a certificate of its own, and renews it. It needs the token only at its first
+    prism-agent gets a certificate of its own, and renews it. It needs the token only at its first
     start.
     """
     _invite(settings, ttl, for_control_nodes=False)
@@ -56,12 +56,12 @@ def laptop(settings: Settings, name: Name, role: RoleOption = "user", ttl: Ttl =
             raise CliError(f"this cluster needs no tokens; on the laptop: export PRISM_API={api}")
         secret = create_token(client, name, role, ttl).secret
     line = f"echo {secret} | prismctl login --api={shlex.quote(api)} --default"
-    _write(settings, line, secret, f"To take it back: prismctl token revoke {name}")
+    _write(settings, line, secret, f"To revoke it: prismctl token revoke {name}")
 
 
 @command("revoke", examples=["prismctl invite revoke"])
 def revoke(settings: Settings) -> None:
-    """Revoke all invitations for control nodes and agents. Machines that have joined stay."""
+    """Revoke all invitations for control nodes and nodes. Machines that have joined stay."""
     with Client(settings.client_config()) as client:
         request = join_pb2.RevokeJoinTokensRequest()
         client.call(lambda stubs: stubs.joining.RevokeJoinTokens, request)

@@ -46,14 +46,14 @@ def join(
     here: Annotated[
         str,
         typer.Option(
-            "--here", metavar="NAME", help="Name of this cluster. Needed if it is no region yet."
+            "--here", metavar="NAME", help="Name of this cluster. Needed if it is not a region yet."
         ),
     ] = "",
 ) -> None:
     """Let this cluster and another one work together, with all regions that both know.
 
-    Each cluster stays on its own: if the others cannot be reached, it goes on. Tokens and projects
-    of each region work in all of them.
+    Each cluster stays independent, and keeps working if the others are unreachable. Tokens and
+    projects of each region work in all of them.
     """
     parts = [part.strip() for part in addresses.split(",") if part.strip()]
     request = pb.JoinRegionRequest(name=name, api_addresses=parts, token=token, here=here)
@@ -73,7 +73,7 @@ def ls(settings: Settings) -> None:
         Column("API", lambda region: ",".join(region.api_addresses)),
     ]
     regions = _list(settings)
-    empty = "this cluster is no region; connect it with another one: prismctl region join"
+    empty = "this cluster is not a region; connect it with another one: prismctl region join"
     write_list(settings.format, regions, columns, lambda region: region.name, empty)
 
 
@@ -105,7 +105,7 @@ def info(settings: Settings, name: Name) -> None:
 
 @command("leave", examples=["prismctl region leave", "prismctl --region west region leave"])
 def leave(settings: Settings) -> None:
-    """Let this cluster leave the regions. Its sandboxes go on.
+    """Let this cluster leave the regions. Its sandboxes keep running.
 
     It keeps the projects of the other regions, but their tokens do not work here any more.
     """

@@ -22,7 +22,7 @@ from prism_contract.limits import CHUNK_BYTES_MAX
 
 
 class AnonymousVolume:
-    """A volume that exists as long as a container has it.
+    """A volume that exists as long as a container uses it.
 
     Attributes:
         users: Ids of the containers that have it.
@@ -31,7 +31,8 @@ class AnonymousVolume:
     def __init__(self, name: str) -> None:
         self.name, self.create_ns = name, time.time_ns()
         self.users: set[str] = set()
-        #: The sandbox and the path for each user that has got the files. The last one counts.
+        #: The sandbox and the path of each container that has received the files. The last entry
+        #: has the current files.
         self._places: dict[str, tuple[Box, str]] = {}
         #: The files, while they are in no sandbox.
         self._archive: IO[bytes] | None = None
@@ -70,7 +71,7 @@ class AnonymousVolume:
             self.close()
 
     async def save(self, user: str) -> None:
-        """Get the files of a container that will be removed, if another one waits for them.
+        """Download the files of a container that will be removed, if another one needs them.
 
         Raises:
             DockerError: They cannot be read, so the container must stay.

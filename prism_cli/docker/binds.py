@@ -1,4 +1,4 @@
-"""Bind mounts, as copies: what has changed on one side is copied to the other one."""
+"""Emulates bind mounts by copying changed files between this machine and a sandbox."""
 
 import asyncio
 import os
@@ -20,11 +20,12 @@ from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError
 from prism_formats.archive.parts import Part
 
-#: Calls at the same time for one mount.
+#: Maximum number of concurrent calls for one mount.
 _CALLS_MAX: Final = 8
 #: A sandbox has no users with higher numbers.
 _USER_ID_MAX: Final = 65_534
-#: Characters of all paths of a mount. A container chooses them, and the engine keeps them in memory.
+#: Limit for the total length of all paths of a mount. A container chooses the paths, and the engine
+#: keeps them in memory.
 _PATHS_LENGTH_MAX: Final = 128 * FILES_MAX
 _TOO_MANY: Final = f"there are more than {FILES_MAX:,} files, or long paths; use a volume"
 
@@ -33,14 +34,14 @@ _Problems = dict[str, str]
 
 
 class Bind:
-    """One file or directory of this machine in a sandbox. Callers make one call at a time.
+    """A bind mount of one local file or directory. Callers must make one call at a time.
 
     Args:
         connection: The connection to the sandbox.
         sandbox: The sandbox. The mount may have as many bytes on this machine as its disk.
         source: The path on this machine, without symbolic links.
         target: The path in the sandbox.
-        others: The targets of all mounts. Those below this one hide a part of it.
+        others: The targets of all mounts. A mount below this mount hides a part of it.
     """
 
     def __init__(
@@ -63,11 +64,11 @@ class Bind:
         self._there: Tree = {}
 
     def forget(self) -> None:
-        """Begin again, because the sandbox has a new disk: what it lacks was not deleted."""
+        """Reset the sync state for a new disk, whose missing files must not count as deleted."""
         self._here, self._there = {}, {}
 
     def _is_hidden(self, path: str) -> bool:
-        # The disk of a Mac has one name for .git and .GIT.
+        # The file system of macOS is case-insensitive: .git and .GIT are the same file.
         return any(path.casefold() == each.casefold() for each in self._hidden)
 
     def _remote(self, path: str) -> str:
@@ -80,7 +81,7 @@ class Bind:
     # ── To the sandbox ───────────────────────────────────────────────────────────────────────────
 
     async def push(self) -> None:
-        """Copy what has changed on this machine. What fails is tried again by the next call."""
+        """Copy local changes to the sandbox. The next call retries files that have failed."""
         here = await asyncio.to_thread(self._local.scan, self._is_hidden)
         if "" not in here or here[""].kind != self._kind:
             raise ClientError("it was removed or replaced")
@@ -141,20 +142,21 @@ class Bind:
     # ── From the sandbox ─────────────────────────────────────────────────────────────────────────
 
     async def pull(self, is_same_disk: Callable[[], Awaitable[bool]]) -> None:
-        """Copy what has changed in the sandbox. What fails is tried again by the next call."""
+        """Copy changes in the sandbox to this machine. The next call retries failed files."""
         there, problems = await self._scan_there()
         if not await is_same_disk():
             raise ClientError("the sandbox has lost its disk")
         if "" not in self._there:
-            raise ClientError("the sandbox has not got the files of this machine")
+            raise ClientError("the sandbox has not received the files of this machine")
         if "" not in there or there[""].kind != self._kind:
             return  # a real mount can be neither removed nor replaced
         gone, changed = await asyncio.to_thread(_compare, self._there, there, problems)
-        # What is in the way comes first. Other files may have been moved: they stay until all
-        # copies have arrived.
+        # First remove the files that block new paths. Other deleted files may have been renamed, so
+        # they stay until all copies have arrived.
         replaced = gone & there.keys()
         await self._remove_here(each for each in gone if _is_below(each, replaced))
-        # After a failure the moved files stay for good. So they may take only as much again.
+        # After a failure, the renamed files stay permanently. So they may at most double the space
+        # that is used.
         moved_bytes = sum(self._here[each].size_bytes for each in gone & self._here.keys())
         room = self._bytes_max + min(moved_bytes, self._bytes_max)
         room -= sum(each.size_bytes for each in self._here.values())
@@ -186,7 +188,7 @@ class Bind:
         return found
 
     async def _scan_there(self) -> tuple[Tree, _Problems]:
-        """Return all entries, and the directories that could not be listed."""
+        """Return all entries in the sandbox, and the directories that could not be listed."""
         try:
             tree = {"": _to_entry(await self._call("StatFile", path=self._target))}
         except NotFoundError:
@@ -321,7 +323,7 @@ def _outermost(paths: Collection[str]) -> list[str]:
 async def _for_each(
     paths: Iterable[str], work: Callable[[str], Awaitable[None]], at_once: int = _CALLS_MAX
 ) -> _Problems:
-    """Do work for all paths, some at the same time. One that fails does not stop the others."""
+    """Run a function for all paths, with limited concurrency. A failure does not stop the rest."""
     waiting = iter(paths)
     problems: _Problems = {}
 

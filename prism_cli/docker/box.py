@@ -22,7 +22,7 @@ from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError, WrongStateError
 from prism_contract.limits import MIB
 
-#: How long a container waits for room in the cluster. Docker's clients wait without a limit.
+#: How long a container waits for capacity in the cluster. Docker's clients wait without a limit.
 _START_TIMEOUT_S: Final = 3600.0
 #: A link in a sandbox with bind mounts. If it is missing, the sandbox has got a new disk.
 MARK: Final = "/.prism-mounts"
@@ -43,9 +43,9 @@ class Box:
     Attributes:
         connection: The connection to its region.
         sandbox: The sandbox as it was created.
-        handle: The same in the SDK.
+        handle: The SDK object for the sandbox.
         targets: The paths of all its mounts.
-        disk_bytes: The space of its own files at the end of its last run.
+        disk_bytes: The disk usage of its own files at the end of its last run.
     """
 
     def __init__(
@@ -172,7 +172,7 @@ class Box:
             except WrongStateError:
                 sandbox = await self.call("GetSandbox", pb.GetSandboxRequest())
             if sandbox.state == pb.SANDBOX_STATE_STOPPING:
-                # A sandbox that gives way to another one is QUEUED afterwards.
+                # A sandbox that is preempted is QUEUED afterwards.
                 await wait_until(
                     self.connection,
                     sandbox,
@@ -228,7 +228,7 @@ class Box:
         return problems
 
     async def pull_last(self) -> list[str]:
-        """Do the same at the end of a run. After a failure, try again when nothing runs."""
+        """Like `pull`, at the end of a run. After a failure, retry when no process runs."""
         if not await self.pull():
             return []
         await self.stop()

@@ -1,4 +1,4 @@
-"""A container: its life, from `create` to `rm`, as Docker's clients see it."""
+"""The lifecycle of a container, from `create` to `rm`, as Docker's clients see it."""
 
 import asyncio
 import io
@@ -35,7 +35,7 @@ _Result = TypeVar("_Result")
 #: daemon has lost one.
 EXIT_LOST: Final = 255
 _EXIT_NOT_STARTED: Final = 128
-#: First and longest time before a restart, and the run after which it is the first again.
+#: Minimum and maximum backoff before a restart, and the run time after which the backoff is reset.
 _RESTART_MIN_S, _RESTART_MAX_S, _RESTART_RESET_S = 0.1, 60.0, 10.0
 #: Execs of a container that can still be inspected.
 _EXECS_MAX: Final = 1000
@@ -50,7 +50,7 @@ class Context:
     Attributes:
         template: The request for a sandbox without the settings of a container.
         spawn: Runs work until it ends, or the engine closes.
-        warn: Tells the user of the engine.
+        warn: Shows a warning to the user.
         forget: Takes a container that was removed out of the engine's lists.
     """
 
@@ -74,7 +74,7 @@ class Container:
 
     Args:
         context: What all containers share.
-        name: Its name; empty: one is made.
+        name: The container's name; empty: a name is generated.
         settings: What the client has asked for.
         image: The reference, the id and the size of its image.
 
@@ -113,7 +113,7 @@ class Container:
         self._lock = asyncio.Lock()
         #: Whether a client has stopped it, so that no restart policy applies.
         self._is_stopped = False
-        #: Whether a restart or a removal by a client is under way.
+        #: Whether a restart or a removal by a client is in progress.
         self._keeps = self._removes = False
         #: Copies and commits that have begun during a run. The sandbox runs until they end.
         self._copies = 0
@@ -236,7 +236,7 @@ class Container:
             await volume.copy_to(box, path)
 
     async def _unless_removed(self, work: Coroutine[Any, Any, _Result]) -> _Result:
-        """Return the result of work that can wait long for room. A removal ends the wait."""
+        """Return the result of work that may wait long for capacity. A removal cancels it."""
         try:
             async with asyncio.timeout(0 if self._removes else None) as self._waiting:
                 return await work
@@ -329,7 +329,7 @@ class Container:
         stream: ExecStream,
         listeners: list[tuple[socket.socket, int]],
     ) -> None:
-        """Serve one run of the command, and do what follows its end."""
+        """Supervise one run of the command, and handle its exit."""
         forwarder = PortForwarder(box.connection, box.sandbox)
         forwarding = self._context.spawn(_forward(forwarder, listeners))
         checking = self._context.spawn(self._check_health(box))
@@ -468,7 +468,7 @@ class Container:
         self.emit_event("restart")
 
     async def set_paused(self, is_paused: bool) -> None:
-        """Freeze the processes, or let them go on."""
+        """Pause or resume the processes."""
         async with self._lock:
             if not is_paused and self.status != "paused":
                 raise DockerError(409, f"Container {self.id} is not paused")

@@ -30,9 +30,10 @@ logger = logging.getLogger(__name__)
 
 #: Label of all sandboxes of an engine, with its id.
 ENGINE_LABEL: Final = "docker-engine"
-#: If the engine is killed or its machine is lost, the cluster deletes its sandboxes after this time.
+#: If the engine is killed or its machine is lost, the cluster deletes its sandboxes after this
+#: time.
 LEASE_S: Final = 900.0
-#: Renewals in the time of a lease: several may fail.
+#: Number of renewals per lease period, so that several renewals may fail.
 _RENEWALS: Final = 6
 #: Different warnings that are remembered, so that each is shown once.
 _WARNINGS_MAX: Final = 1000
@@ -58,7 +59,7 @@ _MISSING: Final = (
 
 
 def route(methods: str, path: str) -> Callable[[_Handler], _Handler]:
-    """Let a function answer a path. It gets the engine, the call, and each {} of the path."""
+    """Register the handler for a path. It gets the engine, the call, and each {} of the path."""
 
     def add(handler: _Handler) -> _Handler:
         _ROUTES.append((methods.split(), re.compile(path.replace("{}", "(.+)")), handler))
@@ -89,7 +90,7 @@ class Exec:
 
 
 class Engine:
-    """Answers Docker's API with sandboxes. Its containers and networks end with it.
+    """Serves Docker's Engine API with sandboxes. Its containers and networks end with it.
 
     Args:
         connection: The connection to the cluster.
@@ -102,7 +103,7 @@ class Engine:
         volumes: Docker's name and the labels of volumes, by their names in the cluster.
         anonymous: The anonymous volumes of its containers, by their names.
         created: The volume ids and the untagged image references that this engine has created.
-        parents: For the id of each image that it has committed, that of the container's image.
+        parents: Maps the id of each committed image to the id of the container's image.
     """
 
     def __init__(
@@ -149,7 +150,7 @@ class Engine:
             logger.error("prismctl has a bug", exc_info=error)
 
     def warn(self, *messages: str) -> None:
-        """Show warnings once. Many clients do not show those in their answers."""
+        """Show each warning once. Many clients do not show the warnings in responses."""
         for message in [each for each in messages if each not in self._warnings]:
             if len(self._warnings) < _WARNINGS_MAX:
                 self._warnings.add(message)
@@ -212,7 +213,7 @@ class Engine:
                 self.anonymous.pop(volume.name, None)
 
     async def handle(self, call: Call) -> Any:
-        """Answer a request."""
+        """Dispatch a request to its handler."""
         asked = ".".join(map(str, call.version))
         if call.version > tuple(map(int, API_VERSION.split("."))):
             text = f"is too new. Maximum supported API version is {API_VERSION}"
@@ -248,7 +249,8 @@ class Engine:
         running = (each.box for each in self.containers.values() if each.box and each.is_running)
         for problems in await asyncio.gather(*(box.pull_last() for box in running)):
             self.warn(*problems)
-        # The list also has those of builds, and those whose creation was just interrupted.
+        # The list also has the sandboxes of builds, and sandboxes whose creation was just
+        # interrupted.
         request = pb.ListSandboxesRequest(label_selector={ENGINE_LABEL: self.id})
         errors: list[PrismError] = []
         for connection in {self.connection, *(each.connection for each in boxes)}:

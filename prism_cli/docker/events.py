@@ -58,7 +58,7 @@ class Events:
         return list(islice(reversed(self._kept), self.count - seen))[::-1]
 
     async def follow(self, seen: int) -> AsyncIterator[dict[str, Any]]:
-        """Yield the events that follow the first `seen` of all, for ever."""
+        """Yield the events that follow the first `seen` of all, forever."""
         while True:
             if seen == self.count:
                 await self._changed.wait()

@@ -45,7 +45,7 @@ _STATUS_OF: Final = (
 
 
 class DockerError(errors.PrismError):
-    """An answer with Docker's status for this case. Clients also look for some of its words."""
+    """An error response with Docker's status code. Clients also match parts of its message."""
 
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
@@ -104,7 +104,7 @@ class Call:
         return self._query.get(name, [])
 
     def flag(self, name: str, *, default: bool = False) -> bool:
-        """Return a parameter of the query as Docker reads a truth value."""
+        """Return a query parameter as a boolean, by Docker's rules."""
         text = self.text(name).lower()
         return text not in ("0", "no", "false", "none") if text else default
 
@@ -138,7 +138,7 @@ class Call:
         return _parse_object(bytes(data), "the body")
 
     async def skip_body(self) -> None:
-        """Read the rest of the body. Many clients read no answer before they have sent it."""
+        """Drain the request body. Many clients read no response before they have sent it."""
         async for _ in self.body():
             pass
 
@@ -170,7 +170,7 @@ class Call:
         self._send(h11.Response(status_code=status, headers=fields, reason=reason))
 
     async def hijack(self, kind: str) -> None:
-        """Answer that the connection is now a raw stream, for `read` and `write`."""
+        """Upgrade the connection to a raw stream, for `read` and `write`."""
         await self.skip_body()
         self.has_begun = self.is_hijacked = True
         upgrade = "101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp"
@@ -211,7 +211,7 @@ class Call:
         """Send a part of the body or of the raw stream.
 
         Raises:
-            ConnectionError: The client has left.
+            ConnectionError: The client has disconnected.
         """
         self.write_now(data)
         await self._writer.drain()
@@ -225,10 +225,10 @@ class Call:
         await self.write(json.dumps(value).encode() + b"\r\n")
 
     async def cancel_on_disconnect(self, work: Coroutine[Any, Any, _Result]) -> _Result:
-        """Return the result of work that can take for ever. Cancel it if the client leaves.
+        """Return the result of work that may never end. Cancel it if the client disconnects.
 
         Raises:
-            ConnectionError: The client has left.
+            ConnectionError: The client has disconnected.
         """
         await self.skip_body()
         loop = asyncio.get_running_loop()
@@ -249,7 +249,7 @@ class Call:
         self._writer.write(self._parser.send(event) or b"")
 
     async def answer(self, handler: Callable[["Call"], Awaitable[Any]]) -> bool:
-        """Let a handler answer. Return whether the connection can serve another request."""
+        """Run a handler. Return whether the connection can serve another request."""
         try:
             value, status = await handler(self), 200
         except errors.PrismError as error:
@@ -278,7 +278,7 @@ async def serve_connection(
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
 ) -> None:
-    """Answer the requests of one connection, until the client or a response ends it."""
+    """Serve the requests of one connection, until the client or a response ends it."""
     parser = h11.Connection(h11.SERVER, max_incomplete_event_size=_JSON_BYTES_MAX)
     try:
         with suppress(ConnectionError, h11.RemoteProtocolError, UnicodeError):

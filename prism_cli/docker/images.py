@@ -20,7 +20,7 @@ from prism_contract.image_names import BUILD_CACHE, parse_image, short_name
 #: Each image of the cluster has a reference. Those that Docker would leave untagged get one here.
 _UNTAGGED: Final = "localhost/prism/untagged"
 _ID: Final = re.compile(r"(?:sha256:)?([0-9a-f]{4,64})")
-#: How long an answer is used again. A lookup asks all nodes, and containers come in bursts.
+#: How long a lookup is cached. A lookup asks all nodes, and containers come in bursts.
 _KEPT_S: Final = 2.0
 
 
@@ -52,7 +52,7 @@ def configuration_of(image: pb.Image) -> dict[str, Any]:
 
 @dataclass(slots=True)
 class _Lookup:
-    """The answer for one name, which all callers share until `end_s`."""
+    """The cached result for one name, which all callers share until `end_s`."""
 
     end_s: float
     found: tuple[str, pb.Image] | None = None
@@ -67,7 +67,7 @@ class Images:
         self._lookups: dict[str, _Lookup] = {}
 
     def forget(self) -> None:
-        """Forget the earlier answers, because an image has changed."""
+        """Invalidate the cache, because an image has changed."""
         self._lookups.clear()
 
     async def all(self) -> list[pb.Image]:

@@ -29,7 +29,7 @@ _PASS: Final = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLL
 
 
 class Entry(NamedTuple):
-    """What is compared of a file. For a directory it is only the kind and the mode."""
+    """The attributes by which files are compared. For a directory, only kind and mode."""
 
     kind: int
     mode: int
@@ -127,9 +127,10 @@ class LocalTree:
     def put(self, path: str, entry: Entry, content: IO[bytes] | None = None) -> None:
         """Create or change a directory, a link, or a file with this content.
 
-        As with a real mount, a file keeps its inode, since programs may have it open. One with
-        several names does not: the others can be outside of the mount. It gets no owner and no
-        special permission bits. A device, pipe or socket is never opened.
+        As with a real mount, a file keeps its inode, since programs may have it open. A file with
+        several hard links gets a new inode, because the other links can be outside of the mount.
+        The file gets no owner and no special permission bits. A device, pipe or socket is never
+        opened.
         """
         old = self.find(path)
         if old is not None and (old.kind != entry.kind or self._is_shared(path)):

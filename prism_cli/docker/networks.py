@@ -1,4 +1,4 @@
-"""Docker's networks. The containers of one are the sandboxes of a private network."""
+"""Docker's networks. Each one maps to a private network of sandboxes."""
 
 import time
 from collections.abc import Iterable

@@ -13,7 +13,7 @@ from prism_contract.limits import MIB
 STDOUT, STDERR = 1, 2
 #: Bytes of the log of one container, as many as a node keeps of an exec.
 _LOG_BYTES_MAX: Final = 16 * MIB
-#: What a piece costs beside its data.
+#: The memory overhead of a piece, in addition to its data.
 _PIECE_BYTES: Final = 150
 #: Pieces that wait for one client. Then the container waits, as it does in Docker.
 _WAITING_MAX: Final = 8
@@ -84,7 +84,7 @@ class Reader:
             await self._has_room.wait()
 
     def disable_back_pressure(self) -> None:
-        """Never make `put` wait again."""
+        """Turn off back-pressure: `put` never waits again."""
         self._holds_back = False
         self._has_room.set()
 
@@ -127,7 +127,7 @@ class Output:
             await reader.put(piece)
 
     def disable_back_pressure(self) -> None:
-        """Wait for no reader any more, because the command is killed."""
+        """Turn off back-pressure for all readers, because the command is being killed."""
         for reader in self._readers:
             reader.disable_back_pressure()
 

@@ -34,7 +34,7 @@ from prism_cli.terminal.errors import CliError, print_message
 from prism_client.aio.connection import Connection
 
 #: Variables that let the usual clients work with the engine: Prism has its own builder, and no
-#: container may have the socket, as the cleaner of Testcontainers would.
+#: container may have the socket, as Ryuk, the cleanup container of Testcontainers, would.
 _VARIABLES: Final = {
     "DOCKER_BUILDKIT": "0",
     "COMPOSE_BAKE": "false",
@@ -42,7 +42,8 @@ _VARIABLES: Final = {
     "TESTCONTAINERS_HOST_OVERRIDE": "127.0.0.1",
     "TESTCONTAINERS_CONNECTION_MODE": "docker_host",
 }
-#: They would send a client to another daemon, or make it expect TLS.
+#: Variables that are removed, because they would send a client to another daemon, or make it expect
+#: TLS.
 _REMOVED: Final = ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 #: Builds at the same time: the slow download or clone of one must not delay the others.

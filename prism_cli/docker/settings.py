@@ -1,4 +1,4 @@
-"""What a request to create a container asks for. Each field is used, refused, or has a warning."""
+"""Parses a request to create a container. Each field is used, refused, or causes a warning."""
 
 import hashlib
 import os
@@ -19,11 +19,11 @@ from prism_client.quantities import parse_bytes
 from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX
 from prism_formats.archive import links
 
-_OF_NODE: Final = "a sandbox gets nothing of its node"
+_OF_NODE: Final = "a sandbox shares nothing with its node"
 _OF_OTHERS: Final = "sandboxes share only volumes and networks"
 #: Why fields are refused. All others that nobody reads are refused too, except `_HARMLESS`.
 _REFUSED: Final = {
-    "privileged": "a command has the rights of its container: create that with --privileged",
+    "privileged": "a command has the privileges of its container: create it with --privileged",
     "pidmode": _OF_OTHERS,
     "volumesfrom": "mount the same named volume in both containers",
     "links": "put both containers on one network",
@@ -142,7 +142,7 @@ class ContainerSettings:
         spec: What differs from the engine's defaults for sandboxes.
         networks: The aliases on each network that the request names.
         new_volumes: The names that its new anonymous volumes have got.
-        warnings: What has no effect.
+        warnings: Warnings about settings that have no effect.
 
     Raises:
         DockerError: The request is invalid, or asks for what a sandbox cannot do.
@@ -190,7 +190,8 @@ class ContainerSettings:
         if size := host.part("StorageOpt").get("size", ""):
             spec.limits.disk_bytes = parse_bytes(re.sub("([KMGT])B?$", r"\1i", size.upper()))
         for request in host.parts("DeviceRequests"):
-            # "All" is one: a sandbox has its devices for itself, and its node is not known yet.
+            # "All" means one device: a sandbox has exclusive use of its devices, and its node is
+            # not known yet.
             count = len(request.texts("DeviceIDs")) or max(request.get("Count", 0), 1)
             if request.get("Driver", "") not in ("", "nvidia"):
                 raise refuse("this driver of devices", "use `prismctl docker --device KIND`")
@@ -213,7 +214,7 @@ class ContainerSettings:
         return spec
 
     def _read_privileges(self, host: Fields) -> bool:
-        """Return whether the container needs all rights over a kernel, which is then its own."""
+        """Return whether the container needs full kernel privileges, and so its own kernel."""
         devices, added = host.parts("Devices"), host.texts("CapAdd")
         for each in devices:
             if not has_device(path := each.get("PathOnHost", ""), each.get("PathInContainer", "")):

@@ -1,4 +1,4 @@
-"""Docker's words for a command that cannot start. Clients recognise the failure by them."""
+"""Docker's error messages for a command that cannot start. Clients match these messages."""
 
 import json
 import re
@@ -8,7 +8,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import PrismError
 
-#: The error of the system that each of these reasons of an exit usually stands for.
+#: The errno that each of these exit reasons usually stands for.
 REASONS: Final = {"NOT_FOUND": "no such file or directory", "NOT_EXECUTABLE": "permission denied"}
 EXEC_FAILED: Final = "OCI runtime exec failed: exec failed: unable to start container process"
 _REPORT: Final = re.compile(rb"prism: (working directory )?(.+): ([A-Z][\w /]+)\r?\n")

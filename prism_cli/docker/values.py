@@ -67,7 +67,7 @@ class Fields:
         return {key: str(value or "") for key, value in self.part("Labels").raw.items()}
 
     def unread(self) -> Iterator[str]:
-        """Yield the names of the fields that were not read, and ask for something."""
+        """Yield the names of the fields that are set but were not read."""
         for name, value in self.raw.items():
             if name.lower() not in self._read and not _is_empty(value):
                 yield name

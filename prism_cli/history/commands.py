@@ -108,7 +108,7 @@ def _get(client: Client, name: str) -> pb.History:
 def _read_steps(
     client: Client, history: pb.History, request: pb.ListStepsRequest
 ) -> Iterator[pb.Step]:
-    # By the id, because another sandbox can get the name between two pages.
+    # Use the id, because another sandbox can take the name between two pages.
     request.sandbox = history.sandbox_id
     for page in iterate(list_steps(client.connection, request)):
         if page.warning and not page.next_page_token:
@@ -170,7 +170,7 @@ def _list(client: Client, label: list[str] | None) -> list[pb.History]:
 
 @command("ls", examples=["prismctl history ls", "prismctl history ls --label run=7"])
 def ls(settings: Settings, label: options.Selector = None) -> None:
-    """List the histories, the latest first. Those of running sandboxes can be 30 seconds behind."""
+    """List the histories, newest first. Entries of running sandboxes can be 30 seconds behind."""
     with Client(settings.client_config()) as client:
         found = _list(client, label)
     hint = "has these labels" if label else "exists; to record one: prismctl create --history 7d"

@@ -1,4 +1,4 @@
-"""Texts for histories and their steps. A sandbox has chosen most of them, so none is trusted."""
+"""Formats histories and their steps. Most of the text comes from a sandbox, so it is untrusted."""
 
 import posixpath
 import re

@@ -53,7 +53,8 @@ _Secrets = Annotated[
     ),
 ]
 _NoCache = Annotated[
-    bool, typer.Option("--no-cache", help="Perform all instructions, also those of earlier builds.")
+    bool,
+    typer.Option("--no-cache", help="Run all instructions, without the cache of earlier builds."),
 ]
 _RunTimeout = Annotated[
     float | None, time_option("--run-timeout", "Limit for each RUN, such as 30m.  [default: 2h]")
@@ -126,7 +127,7 @@ def _read_argument(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals and name not in os.environ:
         raise typer.BadParameter(
-            f"{name} has no value, and is no environment variable", param_hint="'--build-arg'"
+            f"{name} has no value, and is not an environment variable", param_hint="'--build-arg'"
         )
     return name, value if equals else os.environ[name]
 

@@ -122,9 +122,9 @@ def ls(
 ) -> None:
     """List the images with their sizes, copies and nodes.
 
-    COPIES is set for images that were built, committed, imported or shared. They are listed also
-    while their nodes are away. The others are a cache of their registries. An image without a
-    name was removed or replaced, and is deleted after its last sandbox or snapshot.
+    COPIES is set for images that were built, committed, imported or shared. These images are listed
+    even while their nodes are unreachable. Other images are a cache of their registries. An image
+    without a name was removed or replaced, and is deleted after its last sandbox or snapshot.
     """
     with Client(settings.client_config()) as client:
         images, failures = run(list_images(client.connection, node, with_unnamed=True))
@@ -228,7 +228,7 @@ def import_(
         typer.Option("--dir", help="FILE is a directory with a data set, which sandboxes mount."),
     ] = False,
     node: Annotated[
-        str, node_option("The node that stores the first copy.  [default: one with room]")
+        str, node_option("The node that stores the first copy.  [default: one with free space]")
     ] = "",
     shared: Shared = False,
 ) -> None:
@@ -236,14 +236,14 @@ def import_(
 
     One node stores it, and another one gets a second copy. Others fetch it when they need it.
 
-    Of a data set, only what differs from its last version is sent, and an import that was
-    interrupted goes on. S3 is read on this machine, with your AWS credentials.
+    For a data set, only the changes since its last version are sent, and an interrupted import
+    resumes. S3 is read on this machine, with your AWS credentials.
     """
     if image and name:
         raise typer.BadParameter("the image has a name already: leave out --name")
     if is_directory or file.startswith(S3):
         if rootfs:
-            raise typer.BadParameter("a data set is no tar file: leave out --rootfs")
+            raise typer.BadParameter("a data set is not a tar file: leave out --rootfs")
         if not image and not name:
             raise typer.BadParameter("a data set needs a name: add it after the directory")
         _import_data_set(settings, file, image or name, node, shared=shared)

@@ -1,4 +1,4 @@
-"""Texts about the copies of images, snapshots and volumes."""
+"""Formats the replica counts of images, snapshots and volumes."""
 
 from typing import Final, TypeAlias
 
@@ -12,7 +12,7 @@ _Stored: TypeAlias = image_pb2.Image | snapshot_pb2.Snapshot | volume_pb2.Volume
 
 
 def describe_copies(stored: _Stored) -> str:
-    """Return how safe something is, such as "1 of 2"; "-" if the cluster keeps no copies of it."""
+    """Return the replica count, such as "1 of 2"; "-" if the object is not replicated."""
     if not stored.HasField("redundancy"):
         return "-"
     found = stored.redundancy
@@ -20,7 +20,7 @@ def describe_copies(stored: _Stored) -> str:
 
 
 def node_of(copy: image_pb2.ImageCopy | snapshot_pb2.SnapshotCopy) -> str:
-    """Return the name of the node of a copy, and whether it is away."""
+    """Return the name of a replica's node, and whether that node is unreachable."""
     return f"{copy.node_name} (unreachable)" if copy.is_unreachable else copy.node_name
 
 

@@ -68,7 +68,7 @@ def login(
     `prismctl image pull`.
 
     In the project `default`, this needs the role operator: all projects can use the images that
-    these credentials open. Only operators push images with them.
+    these credentials give access to. Only operators push images with them.
 
     In another project, this needs the role admin. The credentials are only for this project, which
     pulls and pushes with them.
@@ -122,7 +122,7 @@ def logout(
 ) -> None:
     """Remove the credentials of the project for a registry. Images on the nodes stay there.
 
-    Those of the project `default` are for all projects; only operators can remove them.
+    The credentials of the project `default` apply to all projects; only operators can remove them.
     """
     registry = parse_registry(registry, "REGISTRY")
     call(
@@ -135,7 +135,7 @@ def logout(
 def logins(settings: Settings) -> None:
     """List the registries for which there are credentials, without the passwords.
 
-    Those of the project come first. The others are for all projects.
+    The credentials of the project come first. The other credentials apply to all projects.
     """
     response = call(
         settings, lambda stubs: stubs.registries.ListLogins, image_pb2.ListLoginsRequest()

@@ -125,7 +125,7 @@ def push(
 ) -> None:
     """Send an image from a node to a registry.
 
-    The node uses the project's credentials of prismctl image login, which must allow to push. For
+    The node uses the project's credentials from prismctl image login, which must allow pushing. For
     operators, it also uses those of the project `default`.
     """
     with Client(settings.client_config()) as client, spinner(f"pushing {target or image}"):

@@ -67,7 +67,7 @@ def warm(
         ),
     ] = None,
     jobs: Annotated[
-        int, typer.Option("--jobs", "-j", min=1, max=JOBS_MAX, help="Pulls at the same time.")
+        int, typer.Option("--jobs", "-j", min=1, max=JOBS_MAX, help="Number of concurrent pulls.")
     ] = JOBS,
     node_selector: Annotated[
         list[str] | None,
@@ -76,9 +76,9 @@ def warm(
 ) -> None:
     """Prepare the images of a whole suite, so that their sandboxes start within a second.
 
-    Each image is pulled on one node. All other nodes then get from there only what their sandboxes
-    read. Layers that images share count once on each node. If you run the command again, it
-    downloads only what is missing or has changed.
+    Each image is pulled on one node. Other nodes then fetch from that node only the data that their
+    sandboxes read. Layers that images share count once on each node. If you run the command again,
+    it downloads only what is missing or has changed.
 
     The exit status is 0 if all images are ready, 1 if a pull has failed, 2 if the list is invalid,
     and 3 if the only problem is that some images did not fit.

@@ -300,7 +300,7 @@ def stop_node_group() -> None:
     """Stop the agents that the cluster has started itself."""
     names = [path.name for path in NODES.glob("*-????????")]
     if names:
-        print("  stopping the agents of a node group")
+        print("  stopping the nodes of a node group")
         given = {"group": "local", "options": {}, "names": names}
         done = run(PYTHON, "-m", "prism_control.scaling.providers.local", "stop",
                    timeout_s=START_TIMEOUT_S, text=json.dumps(given))  # fmt: skip
@@ -309,7 +309,7 @@ def stop_node_group() -> None:
 
 
 def down() -> None:
-    """Stop all daemons and delete their files. If one cannot be stopped, go on with the others."""
+    """Stop all daemons and delete their files. A failure to stop one does not skip the others."""
     kept = read_settings()
     if kept is None:
         print("No cluster is running.")

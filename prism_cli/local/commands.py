@@ -18,13 +18,13 @@ from prism_contract.errors import InvalidArgumentError
 def up(settings: Settings) -> None:
     """Start a cluster on this machine, and run code in a sandbox.
 
-    It has three control nodes, two agents and a gateway, which only this machine can reach. They
-    run in the background until `prismctl down`. If some have ended, `up` starts them again.
-    Without root, sandboxes have no limits for memory, CPU and disk.
+    It has three control nodes, two nodes and a gateway, which only this machine can reach. They run
+    in the background until `prismctl down`. If some have ended, `up` starts them again. Without
+    root, sandboxes have no limits for memory, CPU and disk.
 
-    Variables change the cluster: PRISM_EGRESS=1 lets sandboxes ask for a network, PRISM_VM=kvm adds
-    virtual machines, and PRISM_AGENTS is the number of agents. For a second cluster, set
-    PRISM_RUN_DIR and PRISM_PORT_BASE.
+    Environment variables configure the cluster: PRISM_EGRESS=1 lets sandboxes ask for a network,
+    PRISM_VM=kvm adds virtual machines, and PRISM_AGENTS is the number of nodes. For a second
+    cluster, set PRISM_RUN_DIR and PRISM_PORT_BASE.
     """
     _require_linux()
     check_daemons()
@@ -65,7 +65,7 @@ def _require_linux() -> None:
 
 
 def _change(settings: Settings, action: Callable[[], None]) -> None:
-    """Start or stop the cluster. People get the steps, and programs the processes at the end."""
+    """Start or stop the cluster. Print progress for people, or the final processes for programs."""
     if settings.api:  # Who names a cluster does not mean this one.
         raise InvalidArgumentError(
             "this command is only for the cluster on this machine; remove --api"

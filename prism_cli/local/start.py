@@ -251,7 +251,7 @@ def up() -> None:
         write_settings(settings)
     create_secrets_key()
     if not missing:
-        print(f"The cluster already runs: {CONTROL_NODES} control nodes, {agents} agents.")
+        print(f"The cluster already runs: {CONTROL_NODES} control nodes, {agents} nodes.")
     # The gateway needs the token that a control node stores before it is ready.
     gateway = [daemon for daemon in all_daemons if daemon.name == "gateway"]
     timeout_s = START_TIMEOUT_S if vm == "off" else VM_START_TIMEOUT_S

@@ -234,9 +234,9 @@ def rm(
 ) -> None:
     """Remove a LOST node from the cluster, and lock it out.
 
-    Its certificate is refused from now on, and so is the invitation with which it has joined. To
-    add the machine again: prismctl invite agent. Its sandboxes stay LOST; to delete them: prismctl
-    rm. The machine of a node group is stopped, with all its data.
+    Its certificate is refused from now on, and so is the invitation that it used to join. To add
+    the machine again: prismctl invite agent. Its sandboxes stay LOST; to delete them: prismctl rm.
+    The machine of a node group is stopped, with all its data.
     """
     request = node_pb2.DeleteNodeRequest(node=node, force=force)
     with Client(settings.client_config()) as client:

@@ -38,8 +38,8 @@ def sandboxes_on(client: Client, node: str) -> Sequence[pb.Sandbox]:
     """Return the sandboxes of all projects on a node that is about to be drained.
 
     Raises:
-        PermissionDeniedError: The caller is no operator. The message names the drain, because the
-            user has not asked for a list.
+        PermissionDeniedError: The caller is not an operator. The message names the drain, because
+            the user has not asked for a list.
     """
     request = pb.ListSandboxesRequest(node=node, all_projects=True)
     try:

@@ -28,14 +28,14 @@ Option = Annotated[
     typer.Option(
         "--option",
         metavar="KEY=VALUE",
-        help="What the provider needs to know, such as the type of machine; repeatable.",
+        help="A setting for the provider, such as the type of machine; repeatable.",
     ),
 ]
 Idle = Annotated[
     float | None,
     time_option(
         "--idle",
-        "For how long a node must be superfluous before it leaves.  [default: 1m]",
+        "How long a node must be unneeded before it is removed.  [default: 1m]",
         may_be_zero=True,
     ),
 ]
@@ -43,7 +43,7 @@ StartTimeout = Annotated[
     float | None,
     time_option(
         "--start-timeout",
-        "A machine whose agent does not register in this time is replaced.  [default: 10m]",
+        "Replace a machine that does not join the cluster in this time.  [default: 10m]",
         may_be_zero=True,
     ),
 ]
@@ -52,8 +52,8 @@ Schedule = Annotated[
     typer.Option(
         "--schedule",
         metavar="TEXT",
-        help="When it has more nodes than --min, such as 'mon-fri 8-20 Europe/Berlin min 5'; "
-        "repeatable. Without a time zone: UTC. '': never.",
+        help="Times at which the group has a higher minimum than --min, such as 'mon-fri 8-20 "
+        "Europe/Berlin min 5'; repeatable. Without a time zone: UTC. '': never.",
     ),
 ]
 Price = Annotated[
@@ -99,9 +99,9 @@ def create(
 ) -> None:
     """Create a group of nodes that the cluster starts when sandboxes wait.
 
-    When the others have room for what runs on a node, the node takes no new sandboxes, and is
-    stopped when the last one has ended. A node that has the only copy of a volume, a snapshot or
-    an image stays.
+    When the other nodes have capacity for the sandboxes of a node, that node gets no new sandboxes,
+    and is stopped when its last sandbox has ended. A node that has the only copy of a volume, a
+    snapshot or an image is not stopped.
     """
     group = pb.NodeGroup(name=name, provider=provider, nodes_max=maximum)
     _create_or_update(group, None, minimum, option, idle, start_timeout, price, schedule)
@@ -132,7 +132,7 @@ def change(
         typer.Option("--remove-option", metavar="KEY", help="Remove an --option; repeatable."),
     ] = None,
 ) -> None:
-    """Change a node group. What you do not give stays as it is."""
+    """Change a node group. Settings that you omit stay unchanged."""
     changes = (maximum, minimum, option, idle, start_timeout, price, schedule)
     if all(each is None for each in (*changes, remove_option)):
         raise nothing_to_change()

@@ -44,7 +44,7 @@ def _in_use(node: pb.Node, kind: str) -> str:
 
 
 def _most_reserved(node: pb.Node) -> str:
-    """Return the resource that has the least room for new sandboxes, such as `75% memory`."""
+    """Return the resource with the least unreserved capacity, such as `75% memory`."""
     shares = {
         kind.partition("_")[0]: getattr(node.allocated, kind) / max(1, getattr(node.capacity, kind))
         for kind in (*_SHOW, "slots")
@@ -75,7 +75,7 @@ COLUMNS: Final = (
     Column("SEEN", lambda node: format_age(node.last_seen_time)),
     Column("VERSION", lambda node: node.version, is_minor=True),
 )
-#: Only shown if a node has one.
+#: This column is shown only if a node has a shortage.
 SHORTAGE_COLUMN: Final = Column(
     "PROBLEM", lambda node: f"takes no new sandboxes: it {node.shortage}" if node.shortage else ""
 )
@@ -139,7 +139,7 @@ def health_facts(health: pb.GetHealthResponse) -> list[tuple[str, str]]:
 async def ask_all(
     connection: Connection, nodes: Sequence[pb.Node]
 ) -> list[pb.GetResourcesResponse | str]:
-    """Ask all nodes for their usage. Returns the answer or an error message of each."""
+    """Ask all nodes for their usage. Returns the response or an error message of each."""
     link = await connection.connect(Deadline(connection.timeout_s))
     limit = asyncio.Semaphore(_IN_FLIGHT_MAX)
 

@@ -50,8 +50,8 @@ _Placement = Annotated[
     Literal["here", "nearest", "cheapest", "most-free"] | None,
     typer.Option(
         "--placement",
-        help="Which region with room gets a sandbox whose request names none. With here, it stays "
-        "in the region that gets the request.",
+        help="How to choose a region with capacity if a request names no region. With here, the "
+        "sandbox stays in the region that gets the request.",
     ),
 ]
 _Downloads = Annotated[
@@ -76,7 +76,8 @@ _Isolation = Annotated[
     Literal["any", "gvisor", "vm"] | None,
     typer.Option(
         "--isolation",
-        help="The weakest runtime that its sandboxes may have. Those without --runtime get it.",
+        help="The weakest isolation that the project's sandboxes may have. Sandboxes without "
+        "--runtime get this runtime.",
     ),
 ]
 
@@ -213,13 +214,13 @@ def usage(
     last_day: Annotated[
         str, typer.Option("--to", metavar="DAY", help="Last day.  [default: today]")
     ] = "",
-    daily: Annotated[bool, typer.Option("--daily", help="Show each day for itself.")] = False,
+    daily: Annotated[bool, typer.Option("--daily", help="Show each day separately.")] = False,
     file_format: Annotated[
         Literal["csv", "json"] | None,
         typer.Option("--format", help="Write all numbers, in seconds and bytes, for programs."),
     ] = None,
 ) -> None:
-    """Show what the sandboxes of projects have used, for bills.
+    """Show the resource usage of projects, for billing.
 
     Days begin at 00:00 UTC. The cluster knows the last 400 days, up to about two minutes ago.
     Operators see all projects, and others their own.

@@ -28,7 +28,7 @@ _AMOUNTS: Final = (
     ("Devices", _used("devices")),
     ("Volumes", _used("volumes")),
 )
-#: What only GetProject returns.
+#: The fields that only GetProject returns.
 _STORED: Final = (
     ("Images", _used("images")),
     ("Image size", _used("image_bytes", format_bytes)),

@@ -30,7 +30,7 @@ _FORWARDED_SIGNALS: Final = (signal.SIGINT, *ENDING_SIGNALS)
 _READ_BYTES: Final = 64 * 1024
 #: Limit for telling a command that nobody reads its output.
 _SIGPIPE_TIMEOUT_S: Final = 2.0
-#: How to get back to the command after these errors, by their code.
+#: Hints on how to attach to the command again after these errors, by error code.
 _ATTACH_HINTS: Final = {
     "CONNECTION_LOST": "attach again",
     "INPUT_INCOMPLETE": "the command is still running; attach again",
@@ -137,7 +137,7 @@ class AttachedExec:
         return self._stream.exec_id
 
     def network_hint(self, *, is_removed: bool) -> str:
-        """Return how to allow what the command may have missed; empty if that is not known.
+        """Return a hint on how to allow the command's refused connections; empty if unknown.
 
         Args:
             is_removed: Whether the sandbox ends with the command. Then only options can help.
@@ -327,7 +327,7 @@ def run_attached(
 ) -> int:
     """Follow a command to its end, and return its exit status.
 
-    If Prism ended the command, or it lacked a shell or something that an option gives, print that.
+    If Prism has ended the command, or the command needed a shell or an option, print a hint.
 
     Args:
         attached: The command.

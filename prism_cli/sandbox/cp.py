@@ -91,9 +91,9 @@ def cp(
 ) -> None:
     """Copy files and directories into a sandbox, out of a sandbox, or between two sandboxes.
 
-    Write NAME:PATH for a path in the sandbox NAME. A relative PATH begins where commands do: in the
-    working directory of the image, and in /workspace without an image. For a path on this machine
-    that has a colon, write ./a:b. On Windows, one letter before a colon is a drive.
+    Write NAME:PATH for a path in the sandbox NAME. A relative PATH starts in the working directory
+    of the image, or in /workspace without an image. For a path on this machine that has a colon,
+    write ./a:b. On Windows, one letter before a colon is a drive.
 
     If DST is a directory, SRC is copied into it. Otherwise SRC is copied as DST, and the parent
     directory must exist. With several SRC, DST must be a directory. If SRC ends with /. only the
@@ -101,9 +101,9 @@ def cp(
 
     SRC can be in a stopped sandbox.
 
-    Names, permissions, times, symbolic links, hard links, holes in files and the extended
-    attributes user.* are kept. Without -a, the copies belong to the sandbox's user, or to you.
-    Devices, pipes and sockets are left out.
+    Names, permissions, timestamps, symbolic links, hard links, holes in sparse files and the
+    extended attributes user.* are kept. Without -a, the copies belong to the sandbox's user, or to
+    you. Devices, pipes and sockets are left out.
 
     A file appears when it is complete. If some files cannot be copied, the errors are listed, the
     others are copied, and the exit status is 1.
@@ -128,7 +128,7 @@ def _check_ends(sources: list[Location], destination: Location) -> None:
     """Check that a copy is possible, as far as its arguments tell.
 
     Raises:
-        BadParameter: It is not.
+        BadParameter: The copy is not possible.
     """
     if not destination.sandbox and not all(source.sandbox for source in sources):
         raise typer.BadParameter(
@@ -181,7 +181,7 @@ def _write_result(settings: Settings, result: CopyResult, *, is_stdout_used: boo
     """Write numbers as JSON or YAML, warnings and errors. Exit with status 1 if there were errors.
 
     Args:
-        settings: Of the command.
+        settings: The global options of prismctl.
         result: What was copied.
         is_stdout_used: Whether an archive was written to standard output, where nothing else may
             be.

@@ -68,8 +68,8 @@ def diff(
 ) -> None:
     """List the paths that a sandbox has added (A), changed (C) and deleted (D) since its start.
 
-    Its node compares the files, so no program in the sandbox can hide a change. Times do not count,
-    and neither do volumes.
+    Its node compares the files, so no program in the sandbox can hide a change. Timestamps and
+    volumes are not compared.
     """
     write_diff(settings, {"sandbox": name, "since": since, "path": path}, patch, text, tar)
 

@@ -258,7 +258,7 @@ def execs(
     settings: Settings,
     name: Name,
     with_all: Annotated[
-        bool, typer.Option("--all", "-a", help="Also list the commands that tools run themselves.")
+        bool, typer.Option("--all", "-a", help="Also list the internal commands of tools.")
     ] = False,
 ) -> None:
     """List the commands of a sandbox, including those that have ended."""
@@ -326,8 +326,8 @@ def kill(
 ) -> None:
     """End one command of a sandbox, with all processes that it has started.
 
-    Without EXEC_ID, this is the image's own command. The sandbox and its other commands go on; to
-    end them all: prismctl stop. With --signal, send another signal.
+    Without EXEC_ID, this is the image's own command. The sandbox and its other commands keep
+    running; to end them all: prismctl stop. With --signal, send another signal.
     """
     request = sandbox_pb2.KillExecRequest(
         sandbox=name, exec_id=exec_id, signal=signal_number or SIGKILL

@@ -53,7 +53,7 @@ def change_each(
     time.
 
     Args:
-        settings: Of the command.
+        settings: The global options of prismctl.
         names: Names or ids.
         activity: Text for the progress, such as "starting".
         method: Returns the method to call for each sandbox.
@@ -152,8 +152,8 @@ def pause(
         bool,
         typer.Option(
             "--to-disk",
-            help="Save the processes, and free the memory. The sandbox wakes at the next command, "
-            "on any node. Needs the runtime vm.",
+            help="Checkpoint the processes to disk, and free the memory. The sandbox wakes at the "
+            "next command, on any node. Needs the runtime vm.",
         ),
     ] = False,
     wait: Wait = True,
@@ -219,8 +219,8 @@ def rm(
 ) -> None:
     """Remove sandboxes and their files: by name, by label, or all.
 
-    If some cannot be removed, the errors are listed and the exit status is 1. One that is gone
-    already is no error, unless you have given its name without --force.
+    If some cannot be removed, the errors are listed and the exit status is 1. A sandbox that is
+    already gone is an error only if you give its name without --force.
     """
     choices = [bool(names), bool(selector), remove_all]
     if sum(choices) != 1:
@@ -272,7 +272,7 @@ def _remove(
     """Remove sandboxes and write the results.
 
     Args:
-        settings: Of the command.
+        settings: The global options of prismctl.
         chosen: For each sandbox the name to print, and the name or id to send.
         force: Whether to kill the processes without a grace period.
         wait: Whether to wait until the sandboxes are removed.

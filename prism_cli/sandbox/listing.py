@@ -57,7 +57,7 @@ class Listing:
         states: Only sandboxes in one of these states; empty: in any.
         node: Only sandboxes on this node, by name or id; empty: on any.
         sort: A key of `SORT_KEYS`.
-        stale: Whether an outdated copy is good enough.
+        stale: Whether a stale read is acceptable.
         all_projects: Whether to list the sandboxes of all projects.
     """
 
@@ -176,7 +176,8 @@ class Listing:
         """Yield all sandboxes, and then each one that changes.
 
         A sandbox that no longer matches the filters is yielded once more. After a new list, only
-        the differences are yielded. The sandboxes of a silent region keep their last known state.
+        the differences are yielded. The sandboxes of an unreachable region keep their last known
+        state.
 
         Args:
             on_list: Called after each time the sandboxes were listed.

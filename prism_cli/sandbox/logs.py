@@ -67,7 +67,7 @@ def logs(
         typer.Option(
             "--exec",
             metavar="EXEC_ID",
-            help="Show only the output of this command; `main` is that of the image.",
+            help="Show only the output of this command; `main` is the image's own command.",
             autocompletion=complete_exec,
         ),
     ] = "",

@@ -57,12 +57,13 @@ AllOrNothing = Annotated[
     bool,
     typer.Option(
         "--all-or-nothing",
-        help="With --count: start the sandboxes only when there is room for all at once.",
+        help="With --count: start the sandboxes only when the cluster has capacity for all at "
+        "once.",
     ),
 ]
 Spread = Annotated[
     Literal["node"] | None,
-    typer.Option("--spread", help="With --count: place each sandbox on another node."),
+    typer.Option("--spread", help="With --count: place each sandbox on a different node."),
 ]
 SpecFile = Annotated[
     str | None,
@@ -112,9 +113,7 @@ Memory = Annotated[
 ]
 Disk = Annotated[
     int | None,
-    size_option(
-        "--disk", "Limit for the files of the sandbox, without those of its image.  [default: 10Gi]"
-    ),
+    size_option("--disk", "Disk limit for the sandbox; its image does not count.  [default: 10Gi]"),
 ]
 Env = Annotated[
     list[str] | None,
@@ -161,7 +160,10 @@ Downloads = Annotated[
 ]
 Wait = Annotated[bool, typer.Option("--wait/--no-wait", help="Wait until the change is complete.")]
 AllRegions = Annotated[
-    bool, typer.Option("--all-regions", help="Those of all regions, with names such as west/web.")
+    bool,
+    typer.Option(
+        "--all-regions", help="Include the sandboxes of all regions, with names such as west/web."
+    ),
 ]
 Stale = Annotated[
     bool,

@@ -27,7 +27,7 @@ from prism_contract.regions import tag_of_region, tag_of_sandbox
 
 _PORT_MAX = 65_535
 _PORTS_MAX = 64
-#: Limit for the question whether a program listens on a port. It normally takes milliseconds.
+#: Timeout for checking whether a program listens on a port. The check normally takes milliseconds.
 _CHECK_TIMEOUT_S = 1.0
 
 
@@ -106,7 +106,7 @@ def url(
         bool | None,
         typer.Option(
             "--public/--private",
-            help="Let everybody reach the port without a signature, or end that.",
+            help="Make the port public, so that it needs no signed URL, or private again.",
         ),
     ] = None,
 ) -> None:

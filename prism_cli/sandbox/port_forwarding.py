@@ -33,7 +33,7 @@ def forward_ports(
     """Forward local ports to a sandbox until a signal arrives.
 
     Args:
-        settings: Of the command.
+        settings: The global options of prismctl.
         name: The sandbox's exact name or id.
         ports: Pairs of a local port and a port of the sandbox. Local port 0: any free port.
         address: The local address to listen on; empty: 127.0.0.1 and, if there is IPv6, ::1.

@@ -20,7 +20,7 @@ _RULES_MAX: Final = 5
 
 
 def missing_options(connections: Iterable[pb.Connection], network: pb.Network) -> list[list[str]]:
-    """Return flag and rule of the first options that would allow refused connections.
+    """Return the flag and the rule of the first options that would allow refused connections.
 
     Args:
         connections: Entries of a sandbox's log.

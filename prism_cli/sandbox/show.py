@@ -67,7 +67,9 @@ def ls(
     ] = "age",
     all_projects: Annotated[
         bool,
-        typer.Option("--all-projects", "-A", help="Those of all projects; only for operators."),
+        typer.Option(
+            "--all-projects", "-A", help="List the sandboxes of all projects; only for operators."
+        ),
     ] = False,
     all_regions: AllRegions = False,
     stale: Stale = False,

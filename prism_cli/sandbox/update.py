@@ -21,12 +21,12 @@ _ReservedCpu = Annotated[
     int | None,
     cpu_option(
         "--reserved-cpu",
-        "CPU time that it gets even if all others want more, such as 500m; 1m gives it back.",
+        "CPU time guaranteed to the sandbox on a busy node, such as 500m; 1m releases it.",
     ),
 ]
 _ReservedMemory = Annotated[
     int | None,
-    size_option("--reserved-memory", "Memory that its node keeps for it, such as 512Mi."),
+    size_option("--reserved-memory", "Memory reserved for the sandbox, such as 512Mi."),
 ]
 _Disk = Annotated[
     int | None,
@@ -84,9 +84,9 @@ def update(
 ) -> None:
     """Change the limits, labels, network rules or expiration time of sandboxes while they run.
 
-    New limits apply without a restart, except that of the disk, that of processes with gvisor, and
-    those of memory and processes with vm. The node must have enough free capacity for what the
-    sandbox reserves.
+    New limits apply without a restart. The exceptions are the disk limit, the process limit with
+    gvisor, and the memory and process limits with vm. The node must have enough free capacity for
+    the reservations of the sandbox.
 
     The new memory limit can be below the current usage. With cgroup v2, the kernel then frees
     memory, and kills processes if that is not enough. With cgroup v1, the old limit stays in force,

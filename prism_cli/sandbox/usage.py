@@ -39,7 +39,7 @@ from prism_client.failures import Deadline
 _MEASURE_TIMEOUT_S: Final = 5.0
 #: Time between the two measurements that give the first CPU usage.
 _FIRST_INTERVAL_S: Final = 1.0
-#: Calls at the same time.
+#: Maximum number of concurrent calls.
 _CALLS_MAX: Final = 64
 #: The server accepts at most 1,000 ids in one call.
 _IDS_MAX: Final = 1000
@@ -200,7 +200,7 @@ class Meter:
             raise CliError(f"no READY or PAUSED sandbox has this name: {listed}")
 
     def _note(self, region: Region, found: list[Measured] | None) -> None:
-        """Record the measurements of a region; None: it is silent, or was removed."""
+        """Record the measurements of a region; None if it is unreachable or was removed."""
         self._notices.note(region)
         known = self._latest.pop(region.name, [])
         if found is not None:

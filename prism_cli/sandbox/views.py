@@ -73,7 +73,7 @@ COLUMNS: Final = (
 
 
 class RegionNotices:
-    """Says on standard error when a region stops to answer, and when it is back.
+    """Reports on standard error when a region becomes unreachable, and when it is back.
 
     Attributes:
         silent: Names of the regions that do not answer.
@@ -212,7 +212,7 @@ def _limits(limits: pb.Limits, in_force: pb.Limits) -> str:
 
     Args:
         limits: The limits that it should have.
-        in_force: Those that its node has measured; empty if it does not run.
+        in_force: The limits in force, as measured by its node; empty if the sandbox does not run.
     """
     parts = []
     if limits.cpu_millicores:

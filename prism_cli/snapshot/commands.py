@@ -41,7 +41,7 @@ def ls(
         ),
     ] = None,
 ) -> None:
-    """List the snapshots with their sizes, copies and nodes, also those of nodes that are away."""
+    """List the snapshots with their sizes, copies and nodes, even if a node is unreachable."""
     labels = parse_selector(selector)
     with Client(settings.client_config()) as client:
         snapshots, failures = run(list_snapshots(client.connection, labels=labels))

@@ -36,7 +36,7 @@ def diff(
 ) -> None:
     """List the paths that a snapshot has added (A), changed (C) and deleted (D).
 
-    Without --since, it is compared with its image.
+    Without --since, the snapshot is compared with its image.
     """
     write_diff(settings, {"snapshot": name, "since": since, "path": path}, patch, text, tar)
 

@@ -56,9 +56,10 @@ def snapshot(
 ) -> None:
     """Save a running, paused or stopped sandbox, and print the snapshot's name.
 
-    `sandbox create --snapshot` starts a new sandbox from it. With the runtime vm, the running
-    programs are saved too, and go on there. Otherwise the snapshot has what a power failure would
-    leave, with all files that were written before.
+    `sandbox create --snapshot` starts a new sandbox from it. With the runtime vm, the snapshot is
+    also a checkpoint of the running programs, which continue in the new sandbox. Otherwise the
+    snapshot is crash-consistent, as after a power failure, and has all files that were written
+    before.
     """
     labels = quantities.parse_pairs(label, "--label", "step=3")
     with Client(settings.client_config()) as client, spinner("saving the disk"):
@@ -97,7 +98,8 @@ def restore(
     """Replace all files of a sandbox by those of a snapshot, and start it again.
 
     The sandbox may be running, paused or stopped. It keeps its name, node, settings and volumes.
-    Its programs are killed when its node has the snapshot; if that fails, nothing changes.
+    Its programs are killed only after its node has fetched the snapshot. If the fetch fails,
+    nothing changes.
     """
     with Client(settings.client_config()) as client, spinner(f"restoring {name}"):
         restored = run(restore_sandbox(client.connection, name, snapshot_name))
@@ -139,9 +141,9 @@ def fork(
 ) -> None:
     """Create copies of a sandbox, and print their names when they are ready.
 
-    They have the limits, environment, labels and network access of the original, unless options
-    say otherwise. With the runtime vm, the running programs go on in each copy. That is not
-    possible if the original has a volume, or uses the default image `host`.
+    The copies have the limits, environment, labels and network access of the original, unless
+    options say otherwise. With the runtime vm, the running programs continue in each copy. That is
+    not possible if the original has a volume, or uses the default image `host`.
     """
     request = make_request(new_name, **given)
     client = Client(settings.client_config())

@@ -2,5 +2,5 @@
 
 import warnings
 
-# cryptography says so when asyncssh is imported, and users cannot change it.
+# cryptography prints this warning when asyncssh is imported, and users cannot fix it.
 warnings.filterwarnings("ignore", "DSA is deprecated")

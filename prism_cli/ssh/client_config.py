@@ -13,7 +13,7 @@ from prism_cli.ssh.hosts import DEFAULT_USER, DOMAIN, load_host_key, ssh_directo
 from prism_cli.terminal.errors import CliError
 
 _COMMENT: Final = "# Added by `prismctl ssh setup`. To remove it: prismctl ssh setup --remove"
-#: Known under this name, so that all sandboxes share the host key.
+#: ssh stores the host key under this alias, so that all sandboxes share one host key.
 _KEY_ALIAS: Final = f"sandboxes.{DOMAIN}"
 
 
@@ -143,7 +143,7 @@ def _read(path: Path) -> str:
 
 
 def _write(path: Path, text: str) -> None:
-    """Replace a file at once, and keep its mode. If it is a link, replace its target."""
+    """Replace a file atomically, and keep its mode. If it is a link, replace its target."""
     with errors_of(path):
         target = path.resolve()
         mode = target.stat().st_mode & 0o777 if target.exists() else 0o600

@@ -34,7 +34,7 @@ class FileCalls:
     Args:
         connection: The connection to the cluster.
         sandbox: The sandbox's id.
-        user: Whose permissions count, and who owns new files; empty: root.
+        user: The user whose permissions apply, and who owns new files; empty: root.
     """
 
     def __init__(self, connection: Connection, sandbox: str, user: str) -> None:
@@ -102,7 +102,7 @@ class FileCalls:
 
 @contextlib.contextmanager
 def as_sftp_errors() -> Iterator[None]:
-    """Raise errors of the API as those that an SFTP client understands."""
+    """Convert errors of the API to SFTP errors."""
     try:
         yield
     except NotFoundError as error:

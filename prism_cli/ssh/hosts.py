@@ -28,10 +28,11 @@ def to_user(username: str) -> str:
 def parse_host(host: str) -> tuple[str, str | None, str | None]:
     """Return the sandbox, the project and the region in a host name; None: that of the settings.
 
-    In NAME.WORD.prism, the word is returned as the project. `is_region` says what it is.
+    In NAME.WORD.prism, WORD is returned as the project. Call `is_region` to find out whether it is
+    a region instead.
 
     Raises:
-        InvalidArgumentError: It has another form.
+        InvalidArgumentError: The host name has another form.
     """
     match host.removesuffix(f".{DOMAIN}").split("."):
         case [str(name)] if name:
@@ -50,7 +51,8 @@ async def is_region(config: "ClientConfig", name: str, word: str) -> bool:
     """Return whether the word in NAME.WORD.prism is a region, and not a project.
 
     Raises:
-        CliError: It is both. A guess could open a shell in the wrong sandbox.
+        CliError: The word is both a region and a project. A guess could open a shell in the wrong
+            sandbox.
     """
     from prism.project.v1 import project_pb2
 
@@ -75,7 +77,7 @@ async def is_region(config: "ClientConfig", name: str, word: str) -> bool:
 
 
 def ssh_directory() -> Path:
-    """Return the directory of what `prismctl ssh setup` writes, which need not exist."""
+    """Return the directory for the files of `prismctl ssh setup`. It need not exist."""
     return config_directory() / "ssh"
 
 

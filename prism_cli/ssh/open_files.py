@@ -10,14 +10,16 @@ from prism_client.aio.streams.requests import RequestStream
 from prism_contract.limits import CHUNK_BYTES_MAX
 
 _ZEROS: Final = bytes(CHUNK_BYTES_MAX)
-#: For files without any permission: 0 means the default to the API, which lets everybody read.
+#: The mode for files without any permission bits. To the API, 0 means the default mode, which lets
+#: everybody read.
 _MODE_MIN: Final = 0o400
 
 
 class FileWriter:
     """Writes a file in one pass, from its beginning to its end. It appears when it is closed.
 
-    What a client skips comes from the old file. So it can also append data, or change a part.
+    Ranges that the client skips are copied from the old file. So a client can also append data, or
+    change a part of the file.
 
     Args:
         calls: The calls for the sandbox.
@@ -34,7 +36,8 @@ class FileWriter:
         self.modified_s: int | None = None
         #: Numbers of the user and the group that own the file; None: those of the session.
         self.owner: tuple[int, int] | None = None
-        #: Whether the client has set the owner. Otherwise it stays if the user may give files away.
+        #: Whether the client has set the owner. Otherwise the old owner is kept, if the user has
+        #: permission to set it.
         self.has_new_owner = False
         self._old_size = old_size
         self._buffer = bytearray()
@@ -43,7 +46,7 @@ class FileWriter:
 
     @property
     def position(self) -> int:
-        """Where the next data belongs. Everything before is final."""
+        """The offset of the next write. All data before it is final."""
         return self._sent + len(self._buffer)
 
     @property
@@ -55,7 +58,7 @@ class FileWriter:
         """Write data at an offset, which must not be before the end of the last data.
 
         Raises:
-            SFTPOpUnsupported: It is.
+            SFTPOpUnsupported: The offset is before the end of the last data.
         """
         if offset < self.position:
             raise asyncssh.SFTPOpUnsupported(
@@ -68,7 +71,7 @@ class FileWriter:
         """Set the size of the file.
 
         Raises:
-            SFTPOpUnsupported: More data than that was written.
+            SFTPOpUnsupported: More than `size` bytes were already written.
         """
         if size < self.position:
             raise asyncssh.SFTPOpUnsupported(f"{self.path}: written data cannot be cut off")
@@ -130,7 +133,7 @@ class FileWriter:
 
 
 class FileReader:
-    """Turns requests in ascending order into one stream. Others begin a new stream.
+    """Serves sequential reads from one stream. A read at another offset opens a new stream.
 
     Args:
         calls: The calls for the sandbox.

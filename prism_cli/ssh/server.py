@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 class SandboxServer(asyncssh.SSHServer):
-    """Answers what a client asks for: commands, files and connections to ports.
+    """Handles a client's requests: commands, file transfers and connections to ports.
 
     Args:
         connection: The connection to the cluster.
@@ -43,7 +43,7 @@ class SandboxServer(asyncssh.SSHServer):
         self._user = ""
 
     def begin_auth(self, username: str) -> bool:
-        """Let everybody in: only the user's own ssh has the pipe to this process."""
+        """Require no authentication: only the user's own ssh has the pipe to this process."""
         self._user = to_user(username)
         return False
 
@@ -70,7 +70,7 @@ async def serve(config: ClientConfig, name: str) -> None:
     """Serve the SSH client at standard input and output until it disconnects.
 
     Args:
-        config: Where the cluster is.
+        config: The addresses and credentials of the cluster.
         name: Id or exact name of the sandbox.
 
     Raises:
@@ -81,8 +81,9 @@ async def serve(config: ClientConfig, name: str) -> None:
     streams = StandardStreams()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-        # Commands must be told that their client has left. It has if ssh sends SIGHUP, but not if
-        # Ctrl-C reaches all programs of the terminal: then ssh decides, and closes its pipe.
+        # Commands must be told when their client has disconnected. SIGHUP from ssh means that it
+        # has. Ctrl-C does not, because it reaches all programs of the terminal: in that case ssh
+        # decides, and closes its pipe.
         loop.add_signal_handler(number, streams.close if number != signal.SIGINT else _ignore)
     async with asyncio.TaskGroup() as group:
         server = SandboxServer(connection, sandbox, group)

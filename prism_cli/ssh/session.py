@@ -22,7 +22,8 @@ from prism_client.shells import bash_or_sh
 from prism_contract.errors import PrismError
 
 #: As with sshd, a shell runs the command, and knows the names of the user and of the user's shell.
-#: It is no login shell, because /etc/profile of many images replaces the PATH that the image sets.
+#: It is not a login shell, because /etc/profile of many images replaces the PATH that the image
+#: sets.
 _START: Final = """
 _id=$(id -u) && while IFS=: read -r _name _x _user _x _x _x _shell; do
   [ "$_user" = "$_id" ] || continue
@@ -34,7 +35,8 @@ done 2>/dev/null </etc/passwd
 _READ_BYTES: Final = 256 * 1024
 #: Output that waits for the client, while the next output is received.
 _WRITE_AHEAD_BYTES: Final = 1024 * 1024
-#: Exit status of a command that could not start or whose end is not known, as of ssh itself.
+#: Exit status of a command that could not start or whose result is unknown. ssh uses the same
+#: status for its own errors.
 _FAILED: Final = 255
 #: Time in which a command may end by itself after its client has left, and after SIGHUP.
 _LEAVE_S: Final = 1.0
@@ -119,7 +121,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         return await self._files(channel)
 
     async def _keep_in_use(self) -> None:
-        """Run a command that only waits, so that an open sftp counts as use, as a shell does."""
+        """Run an idle command, so that an open SFTP session keeps the sandbox from being idle."""
         with contextlib.suppress(PrismError):
             async with self._sandbox.start_exec(
                 "read line", stdin=True, on_disconnect="kill", helper=True
@@ -228,9 +230,9 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
                     await process.kill(self._signals.popleft())
 
     async def _hang_up(self, process: AsyncExec, limit: asyncio.Timeout) -> None:
-        """End a command whose client has left, but not what runs in tmux or with nohup.
+        """End a command whose client has disconnected. Processes in tmux or under nohup stay.
 
-        It gets the end of its input, and then SIGHUP.
+        The command gets end of file on its input, and then SIGHUP.
         """
         await self._left.wait()
         loop = asyncio.get_running_loop()

@@ -47,18 +47,19 @@ async def open_files(
             if home := await find_home(calls, path):
                 homes[path.partition("/")[0]] = home
     except asyncssh.SFTPError as error:
-        # The requests will fail too, but most clients do not show why. They do show this.
+        # The requests will fail too, but most clients do not show the reason. They do show this
+        # message.
         print_message(error.reason)
         directory = "/"
         if isinstance(error.__context__, SandboxRestoredError):
-            # Only this call fails, so the client would go on, and in the wrong directory.
+            # Only this call would fail, so the client would continue in the wrong directory.
             channel.exit(1)
     offer_expand_path()
     return SandboxFiles(channel, calls, directory, homes)
 
 
 class SandboxFiles(asyncssh.SFTPServer):
-    """Answers the requests of an SFTP client.
+    """Serves the requests of an SFTP client.
 
     Each method of the base class works on local files, so this class must override all of them.
 
@@ -206,7 +207,8 @@ class SandboxFiles(asyncssh.SFTPServer):
             name = self._absolute(path)
             parent = posixpath.dirname(name)
             if parent != self._parent:
-                # Otherwise the client would learn only after it has sent everything.
+                # Fail early. Otherwise the client would see the error only after it has sent
+                # everything.
                 await self._existing(parent.encode())
                 self._parent = parent
             mode = 0o666 if attrs.permissions is None else attrs.permissions & 0o777
@@ -237,7 +239,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         """Do nothing: a file that is written appears when it is closed."""
 
     async def close(self, file_obj: object) -> None:
-        """Close a file. One whose client was lost does not replace the old file."""
+        """Close a file. If the client was disconnected, the old file is not replaced."""
         if isinstance(file_obj, FileReader):
             await file_obj.close()
         elif isinstance(file_obj, FileWriter):
@@ -330,11 +332,11 @@ class SandboxFiles(asyncssh.SFTPServer):
         await self._calls.run("ln", self._absolute(oldpath), self._absolute(newpath))
 
     def statvfs(self, path: bytes) -> asyncssh.SFTPVFSAttrs:
-        """Refuse a question for free space."""
+        """Refuse a request for file system statistics."""
         raise asyncssh.SFTPOpUnsupported("the free space is not known; run df in the sandbox")
 
     def fstatvfs(self, file_obj: object) -> asyncssh.SFTPVFSAttrs:
-        """Refuse a question for free space."""
+        """Refuse a request for file system statistics."""
         return self.statvfs(b"")
 
     # ── Paths ────────────────────────────────────────────────────────────────────────────────────

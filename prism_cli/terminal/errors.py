@@ -30,7 +30,7 @@ _LISTED_MAX: Final = 100
 
 
 class CliError(PrismError):
-    """An error that prismctl finds itself."""
+    """An error that prismctl detects itself, without a server."""
 
     reason = "FAILED"
 
@@ -40,7 +40,7 @@ class SignalExitError(Exception):
 
     Attributes:
         exit_status: The exit status of prismctl.
-        latest: The last one that was raised during this command.
+        latest: The last SignalExitError that was raised during this command.
     """
 
     latest: ClassVar[SignalExitError | None] = None
@@ -56,7 +56,7 @@ def exit_on_error(settings: Settings, failed: int | None = None) -> Iterator[Non
     """Run a command. If it fails, print the error and raise typer.Exit with the exit status.
 
     Args:
-        settings: Of the command.
+        settings: The global options of prismctl.
         failed: The exit status after any error; None: it depends on the error.
     """
     try:
@@ -83,7 +83,7 @@ def exit_on_error(settings: Settings, failed: int | None = None) -> Iterator[Non
 
 
 def exit_status(errors: Iterable[PrismError]) -> int:
-    """Return 2 if all errors are about wrong values, whoever has found them; otherwise 1."""
+    """Return 2 if all errors are invalid values, found by client or server; otherwise 1."""
     # Errors of files and archives are about what is in a sandbox, and not about the command line.
     is_usage = all(
         isinstance(error, InvalidArgumentError)
@@ -94,7 +94,7 @@ def exit_status(errors: Iterable[PrismError]) -> int:
 
 
 def fail_if_any(settings: Settings, failures: Sequence[tuple[str, PrismError]]) -> None:
-    """If there are failures, print each with what it is about, and raise typer.Exit."""
+    """If there are failures, print each with its subject, and raise typer.Exit."""
     if failures:
         sys.stdout.flush()
         print_failures(settings, failures)
@@ -170,7 +170,7 @@ def print_error(error: PrismError, settings: Settings, about: str = "") -> None:
 
     Args:
         error: The error.
-        settings: Of the command.
+        settings: The global options of prismctl.
         about: What the error is about, such as the name of a sandbox. The line begins with it,
             unless the message names it already. Empty: nothing is added.
     """
@@ -186,7 +186,7 @@ def print_failures(settings: Settings, failures: Sequence[tuple[str, PrismError]
     """Write a line for each failure; after the first 100 only their numbers by reason.
 
     Args:
-        settings: Of the command.
+        settings: The global options of prismctl.
         failures: What each error is about, such as a sandbox's name, and the error.
     """
     for about, error in failures[:_LISTED_MAX]:

@@ -1,4 +1,4 @@
-"""What the user can do about an error, and which option sets a field of a request."""
+"""Hints for errors, and the mapping from request fields to command-line options."""
 
 import os
 import re
@@ -10,8 +10,9 @@ import click
 
 from prism_contract.errors import PrismError, SandboxRestoredError
 
-#: The option or argument that sets a field of a request. Fields of `spec` that are missing here
-#: have the option of the same field without `spec.`, or else the option with their own name.
+#: Maps each request field to the option or argument that sets it. A field of `spec` that is missing
+#: here uses the entry of the same field without `spec.`, or else the option with the field's own
+#: name.
 _FLAG_OF_FIELD: Final = {
     "api": "--api",
     "name": "NAME",
@@ -109,9 +110,9 @@ _HINT_OF_CODE: Final = {
 _COMMAND_OF_STATE: Final = {
     "STOPPED": "start it: prismctl start",
     "FAILED": "it cannot start again: create another one; to see why: prismctl sandbox info",
-    "QUEUED": "it starts when its node has room; to see more: prismctl sandbox info",
-    "PAUSED": "let it go on: prismctl sandbox resume",
-    "SAVED": "let it go on: prismctl sandbox resume",
+    "QUEUED": "it starts when its node has capacity; to see more: prismctl sandbox info",
+    "PAUSED": "to resume it: prismctl sandbox resume",
+    "SAVED": "to resume it: prismctl sandbox resume",
 }
 #: Commands that list what exists, by the first word of a NOT_FOUND message without "no".
 _LIST_COMMANDS: Final = {
@@ -220,7 +221,7 @@ def find_hint(error: PrismError, code: str) -> str:
     if code == "OUT_OF_RANGE":
         return "repeat the command"
     if code == "DEADLINE_EXCEEDED":
-        return "wait longer with --request-timeout; the server may still carry out the request"
+        return "wait longer with --request-timeout; the server may still execute the request"
     if error.retry_after_s is not None:
         return f"try again in {max(error.retry_after_s, 0.1):.1f} s"
     return ""
@@ -232,7 +233,7 @@ def hint_of_state(state: str, sandbox: str) -> str:
 
 
 def with_shell(argv: Sequence[str]) -> str:
-    """Return how to run a command in a shell, if its program exists only there; else ""."""
+    """Return the command as `sh -c …` if it is a builtin or has shell syntax; else nothing."""
     if not argv:
         return ""
     program, *arguments = argv

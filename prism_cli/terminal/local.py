@@ -38,7 +38,7 @@ _INTERPRETERS: Final = frozenset({"bash", "cat", "node", "perl", "python", "pyth
 
 
 def misses_input(argv: list[str]) -> bool:
-    """Return whether a command reads standard input, and data waits here that it did not get."""
+    """Return whether a command would read standard input, while piped data is not sent to it."""
     if argv[-1:] != ["-"] and (len(argv) != 1 or os.path.basename(argv[0]) not in _INTERPRETERS):
         return False
     if sys.platform != "win32":
@@ -115,7 +115,7 @@ class ScreenModes:
     """The modes that a command has set in the terminal. A shell cannot be used with them."""
 
     def __init__(self) -> None:
-        #: By the mode: the sequence that takes it back.
+        #: For each mode, the escape sequence that resets it.
         self._undo: dict[bytes, bytes] = {}
         #: The end of the last output, which can be the beginning of a sequence.
         self._end = b""
@@ -132,7 +132,7 @@ class ScreenModes:
                 self._undo[number] = b"" if action == usual else b"\x1b[?" + number + usual
 
     def undo(self) -> bytes:
-        """Return the output that takes the modes back."""
+        """Return the escape sequences that reset the modes."""
         undo, self._undo = self._undo, {}
         leave = undo.pop(_ALTERNATE_SCREEN, b"")
         # Each of the two screens has its own keyboard protocol.

@@ -165,7 +165,7 @@ def write_list(
 
 
 def name_order(name: str) -> list[tuple[int, str]]:
-    """Return a key that sorts names as people count: `w-2` before `w-10`."""
+    """Return a key for natural sort order: `w-2` before `w-10`."""
     parts = re.split(r"(\d+)", name, flags=re.ASCII)
     return [(int(part), part) if part.isdecimal() else (-1, part) for part in parts]
 
@@ -386,7 +386,7 @@ def write_rounds(
     columns: Sequence[Column],
     name: Callable[[Any], str],
 ) -> None:
-    """Write one list of measurements after the other. On a terminal, each replaces the last."""
+    """Write a series of measurement tables. On a terminal, each replaces the previous one."""
     if output is Format.TABLE and sys.stdout.isatty():
         from rich.live import Live
 

@@ -18,7 +18,7 @@ Value = TypeVar("Value")
 
 
 def _for_options(parse: Callable[[Any], Value]) -> Callable[[Any], Value]:
-    """Return a parser of the SDK with the errors of click, which then names the option."""
+    """Wrap a parser of the SDK so that it raises click's errors, which name the option."""
 
     def parse_option(text: Any) -> Value:
         try:

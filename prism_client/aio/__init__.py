@@ -1,1 +1,1 @@
-"""The client library for asyncio. The classes in `prism_client/sync` call these from other code."""
+"""The client library for asyncio. `prism_client/sync` wraps it for synchronous code."""

@@ -28,15 +28,15 @@ Request = TypeVar("Request", pb.CreateSandboxRequest, pb.DeleteSandboxRequest)
 #: Sends several requests with one call and returns a result for each.
 SendChunk: TypeAlias = Callable[[Sequence[Request]], Awaitable[Sequence[pb.ItemResult]]]
 
-#: Requests a call. The server allows 1,000; with fewer, progress is visible sooner.
+#: Requests per call. The server allows 1,000; with fewer, progress is visible sooner.
 _CHUNK_ITEMS: Final = 500
-#: Requests a call that also waits for the sandboxes: the slowest one delays all results.
+#: Requests per call if the call also waits for the sandboxes: the slowest one delays all results.
 _WAITING_CHUNK_ITEMS: Final = 100
-#: Bytes a call. The server allows 3 MiB, which includes the encoding of the list itself.
+#: Bytes per call. The server allows 3 MiB, which includes the encoding of the list itself.
 _CHUNK_BYTES: Final = 2 * 2**20
-#: Calls at the same time. With one call the server would be idle between two of them.
+#: Concurrent calls. With one call the server would be idle between two of them.
 _CALLS: Final = 4
-#: After a cancellation: how long to wait for calls under way. Most take less than a second.
+#: After a cancellation: how long to wait for calls in flight. Most take less than a second.
 _GRACE_S: Final = 3.0
 _OK: Final = grpc.StatusCode.OK.value[0]
 _BUSY: Final = frozenset(
@@ -79,11 +79,11 @@ class Batch(Generic[Request]):
 
     @property
     def unanswered(self) -> int:
-        """The number of requests that the server may have carried out without an answer."""
+        """The number of requests that the server may have executed, but has not answered."""
         return len(self._unanswered)
 
     async def send(self, on_result: Callable[[], None] = lambda: None) -> None:
-        """Send all requests. After a cancellation, wait a short time for calls under way.
+        """Send all requests. After a cancellation, wait a short time for calls in flight.
 
         Args:
             on_result: Called for each request that has succeeded or failed.
@@ -165,16 +165,17 @@ def create_sandboxes(
     Args:
         connection: The connection to the cluster.
         requests: One for each sandbox.
-        all_or_nothing: Whether they start only if there is room for all.
-        spread: "node": each is on another node.
+        all_or_nothing: Whether the sandboxes start only if the cluster has capacity for all of them
+            (gang scheduling).
+        spread: "node" places each sandbox on a different node.
 
     Raises:
-        InvalidArgumentError: There are more than a gang can have.
+        InvalidArgumentError: There are too many requests for one gang.
     """
     is_gang = all_or_nothing or bool(spread)
     if is_gang and len(requests) > BATCH_ITEMS_MAX:
         raise InvalidArgumentError(
-            f"count: sandboxes that belong together can be at most {BATCH_ITEMS_MAX}",
+            f"count: a gang can have at most {BATCH_ITEMS_MAX} sandboxes",
             field="count",
         )
 
@@ -202,11 +203,12 @@ def fork_sandbox(
 
     Args:
         connection: The connection to the cluster.
-        sandbox: Id or exact name of the original.
-        request: The request id, the name, and what is to be different from the original.
+        sandbox: Id or exact name of the source sandbox.
+        request: The request id, the name, and the options that differ from those of the source
+            sandbox.
         count: How many, at least 1.
-        only_disk: Take nothing else from the original.
-        memory: Let its programs go on in each fork, if they can be saved.
+        only_disk: Copy only the disk, not the settings of the source sandbox.
+        memory: Copy the running processes into each fork, if they can be checkpointed.
 
     Raises:
         InvalidArgumentError: The count or an option is not possible for forks.
@@ -286,15 +288,15 @@ async def create_copies(
     all_or_nothing: bool = False,
     spread: str = "",
 ) -> list[pb.Sandbox]:
-    """Create equal sandboxes, and wait until all accept commands. If one fails, delete all.
+    """Create identical sandboxes, and wait until they accept commands. If one fails, delete all.
 
     Args:
         connection: The connection to the cluster.
-        request: The request for each. Its name gets the numbers from 1 on.
+        request: The request for each sandbox. The names get numbers, starting at 1.
         count: How many.
         timeout_s: The wait ends when none of them has changed for this time.
         all_or_nothing: As for `create_sandboxes`.
-        spread: The same.
+        spread: As for `create_sandboxes`.
     """
     if count < 0:
         raise InvalidArgumentError("count must not be negative", field="count")
@@ -338,7 +340,7 @@ async def start_all(
 
 
 async def delete_all(connection: Connection, ids: Iterable[str]) -> Iterable[PrismError]:
-    """Delete sandboxes with few calls, and return the errors. One that is gone is none."""
+    """Delete sandboxes with few calls, and return the errors. Missing sandboxes are ignored."""
     requests = [pb.DeleteSandboxRequest(sandbox=each, force=True) for each in ids]
     batch = delete_sandboxes(connection, requests)
     await batch.send()

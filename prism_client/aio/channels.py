@@ -20,7 +20,7 @@ from prism_contract.rpc.channels import (
 from prism_contract.rpc.trust import Authorities, UntrustedError, fetch_authority
 
 _HEAD_START_S: Final = 0.25
-#: By their fingerprints.
+#: The cache of certificate authorities, by fingerprint.
 _authorities: dict[str, Authorities] = {}
 
 
@@ -75,7 +75,7 @@ async def first_reachable(
 
     Args:
         addresses: The preferred ones come first.
-        timeout_s: Limit for each one.
+        timeout_s: Timeout for each address.
         problems: Gets the reason for each address that has failed.
     """
     loop, waiting = asyncio.get_running_loop(), list(addresses)
@@ -104,7 +104,7 @@ async def first_reachable(
 
 
 async def find_authority(address: str, fingerprint: str, timeout_s: float) -> Authorities:
-    """Return the authority with a fingerprint. A process asks a server for it only once.
+    """Return the certificate authority with a fingerprint. The result is cached per process.
 
     Raises:
         UntrustedError: The server does not have it, or does not answer.
@@ -122,7 +122,7 @@ async def find_authority(address: str, fingerprint: str, timeout_s: float) -> Au
 def open_channel(
     address: str, authorities: Authorities | None, metadata: tuple[tuple[str, str], ...]
 ) -> grpc.aio.Channel:
-    """Return a channel whose calls have some metadata; with TLS, if there are authorities."""
+    """Return a channel that adds metadata to its calls. It uses TLS if authorities are given."""
     # A pool of its own: a new channel does not share the broken connection of an old one.
     options: tuple[tuple[str, Any], ...] = (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
     is_socket = address.startswith(SOCKET_PREFIX)

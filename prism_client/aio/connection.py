@@ -52,11 +52,12 @@ Response = TypeVar("Response")
 _CONNECT_ATTEMPT_S: Final = limits.CONNECT_TIMEOUT_S
 #: Limit for the first contact with a server that may be far away, with the handshakes.
 _DIRECT_TIMEOUT_S: Final = 5.0
-#: There is no notice about a stream that is back within this time.
+#: The user is not notified if a stream reconnects within this time.
 _NOTICE_AFTER_S: Final = 3.0
-#: How long a connection that is closed waits for the members, so that the next program has them.
+#: How long `close` waits for the list of control nodes, so that the list is stored for the next
+#: program.
 _LAST_ANSWER_S: Final = 0.1
-#: Connections to regions that are kept. In a gateway, clients choose the names.
+#: Maximum number of cached connections to regions. In a gateway, clients choose the region names.
 _REGIONS_MAX: Final = 128
 #: Restored sandboxes that a connection remembers. A gateway runs for months.
 _RECOVERIES_MAX: Final = 100_000
@@ -99,7 +100,8 @@ class Link:
     an old link lasts until its last call has ended.
 
     Attributes:
-        authorities: Those that vouch for the daemons of its cluster; None without TLS.
+        authorities: The certificate authorities that sign the certificates of the cluster's
+            daemons; None without TLS.
     """
 
     address: str
@@ -114,12 +116,13 @@ class Connection:
     When its event loop has ended, as after `asyncio.run`, it can be used in another one.
 
     Args:
-        config: Where the cluster is.
+        config: The addresses and credentials of the cluster.
 
     Attributes:
-        config: Where the cluster is.
-        timeout_s: Limit for each call.
-        recoveries: By the id of a sandbox: the `Sandbox.recoveries` of which the program knows.
+        config: The addresses and credentials of the cluster.
+        timeout_s: Timeout for each call.
+        recoveries: For each sandbox id, the value of `Sandbox.recoveries` that this program has
+            seen.
 
     Raises:
         ClientError: A TLS file is missing or invalid.
@@ -130,16 +133,17 @@ class Connection:
         self.timeout_s = config.timeout_s
         self.recoveries: dict[str, int] = {}
         self._authorities = config.load_authorities()
-        #: The one to try next comes first.
+        #: The addresses of the control nodes. The address to try next comes first.
         self._addresses = list(dict.fromkeys((*config.addresses, *config.members)))
         self._members = members_of(config.addresses, config.tls_ca or config.fingerprint)
-        #: Starts the next question for the members, and the one that is in progress.
+        #: The timer for the next refresh of the list of control nodes, and the refresh in progress.
         self._timer: asyncio.TimerHandle | None = None
         self._asking: asyncio.Task[None] | None = None
         self._address_source: AddressSource = config.address_source
         self._connect_timeout_s = config.connect_timeout_s
         self._link: Link | None = None
-        #: Looks for a direct way to the region. The link before it still has its calls.
+        #: The task that looks for a direct route to the region. The previous link keeps its calls
+        #: in flight.
         self._search: asyncio.Task[None] | None = None
         self._former_link: Link | None = None
         #: Connections to other regions through the same addresses.
@@ -160,7 +164,7 @@ class Connection:
         return _shared[loop]
 
     def in_region(self, name: str) -> "Connection":
-        """Return a connection to another region, which ends with this one."""
+        """Return a connection to another region. It is closed together with this connection."""
         if name not in self._regions:
             if len(self._regions) >= _REGIONS_MAX:  # its calls keep its channel open
                 del self._regions[next(iter(self._regions))]
@@ -211,9 +215,8 @@ class Connection:
 
         Raises:
             RemoteError: The server reported an error, or the time is up.
-            UnreachableError: No control node accepts a connection.
-                Both errors have an earlier attempt's error as `__cause__`, if the server may have
-                carried out that attempt.
+            UnreachableError: No control node accepts a connection. Both errors have an earlier
+                attempt's error as `__cause__`, if the server may have executed that attempt.
         """
         deadline = Deadline(self.timeout_s if timeout_s is None else timeout_s)
         #: A port that accepts connections but is not gRPC will not become one: give up early.
@@ -239,7 +242,8 @@ class Connection:
                 raise error from unknown_outcome
             if error.reason in OUTCOME_UNKNOWN_REASONS:
                 unknown_outcome = error
-            # These come from the leader, and all control nodes have the same one.
+            # These errors come from the leader, so another control node would report the same
+            # error.
             if error.reason not in (OverloadedError.reason, MEMBERS_NOT_READY):
                 self.leave(link)
             await asyncio.sleep(delay_s)
@@ -250,7 +254,7 @@ class Connection:
         request: Any,
         timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
-        """Yield all pages of a list. Each is a call like those of `call`."""
+        """Yield all pages of a list. Each page is requested with retries, as in `call`."""
         request = copy.copy(request)
         request.page_size = limits.PAGE_SIZE_MAX
         while True:
@@ -273,7 +277,8 @@ class Connection:
             method: Returns the method to call.
             request: The request.
             timeout_s: Limit for the whole call; None: no limit.
-            silence_s: Limit for each wait for a response. The caller's own time does not count.
+            silence_s: Timeout for each response. The time that the caller spends between responses
+                does not count.
 
         Raises:
             RemoteError: The server reported an error, or the stream broke.
@@ -315,7 +320,8 @@ class Connection:
         async with self._connecting:
             if self._link is None:
                 self._link = await self._open(deadline)
-                # Without TLS the answer is not stored, so a short program has no use for it.
+                # Without TLS the list of control nodes is not stored, so a short program has no use
+                # for it.
                 self._ask_later(0.0 if self.config.uses_tls else 1.0)
                 if self.region and self._search is None:
                     self._search = asyncio.get_running_loop().create_task(
@@ -324,7 +330,7 @@ class Connection:
             return self._link
 
     def _ask_later(self, delay_s: float) -> None:
-        """Ask the cluster for its members after a time. That does not keep this object alive."""
+        """Schedule a refresh of the list of control nodes. The timer holds no strong reference."""
         loop, me = asyncio.get_running_loop(), ref(self)
 
         def ask() -> None:
@@ -350,14 +356,15 @@ class Connection:
                 request, timeout=ASK_INTERVAL_S, metadata=metadata
             )
             addresses = [node.api_address for node in answer.control_nodes]
-            # Behind a tunnel or a proxy, these addresses may lead to strangers.
+            # Behind a tunnel or a proxy, these addresses may belong to unrelated servers.
             if link.authorities is not None or link.address in addresses:
                 self._members.update(addresses)
 
     async def _go_direct(self, link: Link) -> None:
         """Send later calls straight to the region, if this machine can reach it.
 
-        Meanwhile, and if that way fails later, the given control nodes pass the calls on.
+        Until then, and if the direct route fails later, the configured control nodes forward the
+        calls.
         """
         request = region_pb2.ListRegionsRequest()
         with suppress(grpc.RpcError):
@@ -365,11 +372,13 @@ class Connection:
             region = next((each for each in answer.regions if each.is_here), region_pb2.Region())
             if link.address in region.api_addresses or link.address.startswith(SOCKET_PREFIX):
                 return
-            # Who names the authorities in a file trusts no others.
+            # If the user has configured a file with certificate authorities, trust no other
+            # authorities.
             shown = Authorities(region.authority.encode()) if region.authority else None
             authority = self._authorities or shown
             for address in region.api_addresses:
-                # From here, the address may lead to a stranger, who must not get the token.
+                # From this machine, the address may belong to an unrelated server, which must not
+                # get the token.
                 if authority is None and not (is_local(address) and is_local(link.address)):
                     continue
                 direct = self._new_link(address, authority)
@@ -430,7 +439,7 @@ class Connection:
             await asyncio.sleep(delay_s)
 
     async def _authorities_at(self, address: str) -> Authorities | None:
-        """Return whom to trust at an address; None without TLS.
+        """Return the certificate authorities to trust at an address; None without TLS.
 
         Raises:
             UntrustedError: The server does not have the authority that the token names.
@@ -479,7 +488,8 @@ class Connection:
         timeout_s = timeout_s or self.timeout_s
         error = explain(rpc_error, link.address, timeout_s, uses_tls=self.config.uses_tls)
         if count := error.metadata.get("recoveries"):
-            # After two recoveries, the second step says nothing about what the first has lost.
+            # After two recoveries, the step of the second recovery does not tell what the first one
+            # has lost.
             key, steps = error.metadata["sandbox_id"], error.metadata["steps"].split(",")
             missed = max(1, int(count) - self.recoveries.get(key, 0))
             if (first := min(steps[-missed:], key=int)) != steps[-1]:
@@ -489,7 +499,7 @@ class Connection:
         return error
 
     def note_recoveries(self, sandbox_id: str, count: int) -> None:
-        """Remember of how many recoveries of a sandbox the program knows."""
+        """Record how many recoveries of a sandbox this program has seen."""
         self.recoveries[sandbox_id] = count
         if len(self.recoveries) > _RECOVERIES_MAX:  # at worst, an error is told twice
             del self.recoveries[next(iter(self.recoveries))]
@@ -537,7 +547,7 @@ class Reconnection:
         self.reset()
 
     def reset(self) -> None:
-        """Record that a response arrived: the time limit and the delays start again."""
+        """Record that a response arrived: reset the timeout and the backoff."""
         self._backoff = Backoff()
         self._deadline: Deadline | None = None
 

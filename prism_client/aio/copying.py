@@ -42,7 +42,8 @@ OnProgress: TypeAlias = Callable[[int, int | None], None]
 _LINKS_MAX: Final = 40
 #: Problems that are kept. A hostile sandbox could send any number.
 _PROBLEMS_MAX: Final = 1000
-#: Copies of `run_copy` at the same time. Each has some open files; more copies wait.
+#: Maximum number of concurrent `run_copy` calls. Each one holds some open files; further copies
+#: wait.
 _COPIES_MAX: Final = 32
 
 
@@ -55,7 +56,7 @@ class CopyResult:
         bytes: Bytes that were copied.
         failed: The number of files that could not be copied.
         failures: The path and the error of these files; at most about 1,000.
-        warnings: The path of what was left out or changed on purpose, and the reason.
+        warnings: The path and the reason for each file that was skipped or changed on purpose.
     """
 
     files: int = 0
@@ -118,7 +119,7 @@ class Copier:
 
     Names, permissions, times, links and holes in files are kept. A file appears at its destination
     when it is complete. A file that fails does not stop the others; it is in the result. All
-    methods raise PrismError if nothing could be copied, or if the copy could not go on.
+    methods raise PrismError if nothing could be copied, or if the copy could not continue.
 
     Args:
         connection: The connection to the cluster.
@@ -410,7 +411,7 @@ def resolve_local(path: str | os.PathLike[str]) -> str:
     """Return a path of this machine without symbolic links.
 
     Raises:
-        ClientError: It leads through a link that a sandbox has made.
+        ClientError: The path goes through a symbolic link that a sandbox has created.
     """
     try:
         return links.resolve(path)
@@ -469,7 +470,7 @@ def _threads(_pid: int) -> ThreadPoolExecutor:
 
 
 class _LocalDestination:
-    """Where a copy goes on this machine.
+    """Where a copy continues this machine.
 
     Args:
         path: The path that the user gave.
@@ -495,7 +496,7 @@ class _LocalDestination:
         self.directory = self.directory or "."
 
     def check(self, *, is_directory: bool) -> None:
-        """Raise ClientError if a file, or a directory, cannot be copied to here."""
+        """Raise ClientError if a file or directory cannot be copied to this destination."""
         if self._is_directory:
             return
         if is_directory and os.path.exists(self._path) and not os.path.isdir(self._path):

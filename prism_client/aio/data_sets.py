@@ -21,20 +21,21 @@ from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.rpc.status import RemoteError
 from prism_formats.archive.entry import END
 
-#: Called with the bytes of the archive that are done, and with its size.
+#: Called with the number of bytes of the archive that are done, and with its total size.
 OnProgress = Callable[[int, int], None]
-#: Bytes of the archive, or where the node has them.
+#: A part of the archive: either its bytes, or a reference to data that the node already has.
 _Piece = bytes | pb.ImportCopy
 
 #: Size of one read, at most. With the readers of S3, 128 MiB can be in memory.
 _READ_BYTES: Final = 4 * MIB
-#: The node has removed a base, or has not got data for minutes. The next attempt goes on.
+#: Errors that are retried: the node has removed a base version, or has received no data for
+#: minutes. The next attempt resumes the import.
 _RETRIED_REASONS: Final = ("IMPORT_BASE_GONE", "IMPORT_BROKEN")
 _REPEATS_MAX: Final = 3
 
 
 class Imported(NamedTuple):
-    """A data set, the bytes of its archive that were sent, and those that its node had already."""
+    """The result of an import: the data set, the bytes sent, and the bytes that were reused."""
 
     image: pb.Image
     sent_bytes: int
@@ -50,7 +51,7 @@ async def import_data_set(
     *,
     shared: bool = False,
 ) -> Imported:
-    """Do what `AsyncImages.import_dir` describes. A broken connection is resumed."""
+    """Implement `AsyncImages.import_dir`. The import resumes after a broken connection."""
     parse_image(image)
     files = await asyncio.to_thread(open_source, source)
     is_cancelled = threading.Event()

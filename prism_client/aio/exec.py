@@ -19,7 +19,7 @@ from prism_contract.limits import MIB
 
 #: Bytes of each output stream that a result holds. More would fill the memory of this process.
 OUTPUT_LIMIT_BYTES: Final = 64 * MIB
-#: Limit for ending a command whose call was cancelled.
+#: Timeout for killing a command whose call was cancelled.
 _KILL_TIMEOUT_S: Final = 5.0
 #: The module `signal` does not have it on Windows.
 _SIGKILL: Final = 9
@@ -29,9 +29,9 @@ class AsyncExec(Hinted):
     """A command that runs in a sandbox.
 
     Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the
-    output, the command goes on, and the last 16 MiB are kept. During an iteration, it waits up to
-    10 s for a slow reader. If the connection breaks, the object attaches to the command again, and
-    no output is missing.
+    output, the command keeps running, and the last 16 MiB are kept. During an iteration, the
+    command waits up to 10 s for a slow reader. If the connection breaks, the object attaches to the
+    command again, and no output is missing.
 
     `async with` kills the command at the end of the block, if it still runs. Without it, the
     command runs until it ends, or as `on_disconnect` says.
@@ -58,7 +58,7 @@ class AsyncExec(Hinted):
 
     @property
     def id(self) -> str:
-        """Id of the command. `Sandbox.attach` takes it, also in another program."""
+        """Id of the command. Pass it to `Sandbox.attach`, in this program or in another one."""
         return self._stream.exec_id
 
     @property
@@ -76,7 +76,7 @@ class AsyncExec(Hinted):
                 yield output
 
     async def lines(self) -> AsyncIterator[str]:
-        """Yield the output line by line, without the ends of the lines.
+        """Yield the output line by line, without line endings.
 
         Example:
             async for line in server.lines():
@@ -101,7 +101,7 @@ class AsyncExec(Hinted):
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
-        """Let the command wait for this program in the block, if that reads slowly."""
+        """Apply back-pressure during the block: the command waits if this program reads slowly."""
         self._readers += 1
         self._stream.set_reading(True)
         try:
@@ -129,11 +129,11 @@ class AsyncExec(Hinted):
     async def wait(self, *, output_limit: int = OUTPUT_LIMIT_BYTES) -> Result:
         """Wait for the end of the command, and return how it ended.
 
-        The result has the output that no iteration has read.
+        The result contains the output that was not already read by iterating.
 
         Args:
-            output_limit: Bytes that the result holds of standard output, and of standard error. If
-                there is more, the beginning is missing.
+            output_limit: Maximum number of bytes to keep of standard output, and of standard error.
+                If there is more output, its beginning is dropped.
 
         Raises:
             SandboxGoneError: The sandbox ended during the command.
@@ -234,7 +234,7 @@ class AsyncExec(Hinted):
                 raise
 
     def disconnect(self) -> None:
-        """Close the connection to the command, which goes on, or ends as `on_disconnect` says."""
+        """Disconnect from the command. It keeps running or is killed, as `on_disconnect` says."""
         self._stream.close()
 
     async def __aenter__(self) -> "AsyncExec":

@@ -25,7 +25,8 @@ class FileEventStream:
         self._reconnection = Reconnection(connection)
         #: The call in progress, with its link; None: the next event needs a new call.
         self._call: tuple[Any, Link] | None = None
-        #: The read in progress. If the caller stops waiting, it goes on, so no event is lost.
+        #: The read in progress. If the caller stops waiting, the read continues, so no event is
+        #: lost.
         self._reading: asyncio.Future[tuple[Any]] | None = None
         #: Whether an earlier call was active. Changes between two calls may be missing.
         self._was_active = False
@@ -50,7 +51,7 @@ class FileEventStream:
         return [FileEvent.from_proto(each) for each in response.events]
 
     async def _read(self) -> Any:
-        """Return the next response, of a new call if there is none."""
+        """Return the next response. Start a new call if none is active."""
         if self._call is None:
             link = await self._connection.connect(Deadline(self._connection.timeout_s))
             stub: Any = link.stubs.sandboxes

@@ -27,10 +27,10 @@ _WRITE_ATTEMPTS: Final = 5
 
 
 class AsyncFiles(Hinted):
-    """The files of a sandbox. A relative path begins where commands do: `run("pwd")` shows it.
+    """The files of a sandbox. Relative paths start in the default working directory of commands.
 
-    Errors are `NotFoundError` if there is no such file, and `PrismError` with the reason of the
-    kernel otherwise, such as FILE_EACCES.
+    Methods raise `NotFoundError` if the file does not exist. For other failures they raise
+    `PrismError`, whose reason names the errno, such as FILE_EACCES.
     """
 
     def __init__(self, connection: Connection, sandbox: str) -> None:
@@ -87,7 +87,7 @@ class AsyncFiles(Hinted):
                 await reconnection.wait(error)
 
     async def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> None:
-        """Write a file when all data has arrived. Missing parent directories are created.
+        """Write a file, and create missing parents. Nothing changes until all data has arrived.
 
         An existing file keeps its owner, permissions and links.
 
@@ -162,7 +162,7 @@ class AsyncFiles(Hinted):
         return True
 
     async def make_directory(self, path: str, *, mode: int = 0o755) -> None:
-        """Create a directory with its parents. An existing directory is no error."""
+        """Create a directory with its parents. It is not an error if the directory exists."""
         request = pb.MakeDirectoryRequest(
             sandbox=self._sandbox, path=check_text("path", path), parents=True, mode=mode
         )
@@ -212,16 +212,19 @@ class AsyncFiles(Hinted):
     ) -> CopyResult:
         """Copy a file or a directory of this machine into the sandbox.
 
-        Permissions, times, links and holes are kept. Missing parent directories are created.
+        Permissions, timestamps, links and holes in sparse files are preserved. Missing parent
+        directories are created.
 
         Args:
             source: Path on this machine. If it ends with `/.`, only the directory's contents are
                 copied.
             path: Path in the sandbox. If it is a directory, the copy goes into it.
-            check: Raise an error if some files could not be copied. The others are there.
+            check: Raise an error if some files could not be copied. The other files are copied in
+                any case.
 
         Returns:
-            How much was copied, and what was left out on purpose.
+            The number of files and bytes that were copied, and the files that were skipped on
+            purpose.
 
         Raises:
             NotFoundError: There is nothing to copy.
@@ -251,10 +254,12 @@ class AsyncFiles(Hinted):
             path: Path in the sandbox. If it ends with `/.`, only the directory's contents are
                 copied.
             destination: Path on this machine. If it is a directory, the copy goes into it.
-            check: Raise an error if some files could not be copied. The others are there.
+            check: Raise an error if some files could not be copied. The other files are copied in
+                any case.
 
         Returns:
-            How much was copied, and what was left out on purpose.
+            The number of files and bytes that were copied, and the files that were skipped on
+            purpose.
 
         Raises:
             NotFoundError: There is nothing to copy.
@@ -267,7 +272,7 @@ class AsyncFiles(Hinted):
 
 
 def _checked(result: CopyResult) -> CopyResult:
-    """Return the result of a copy that is complete.
+    """Return the result of a copy, after checking that no file has failed.
 
     Raises:
         CopyError: Some files are missing.

@@ -23,15 +23,16 @@ from prism_client.ports import check_port, make_url, public_labels
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import RemoteError, from_rpc_error
 
-#: Bytes a message: few for the window of a connection, many for the overhead of a message.
+#: Bytes per message: small compared with the flow-control window, and large compared with the
+#: overhead of a message.
 _READ_BYTES: Final = 64 * 1024
 #: Bytes that are read from a local connection before they can be sent.
 _READ_AHEAD_BYTES: Final = 128 * 1024
 #: A value of SO_LINGER: closing the socket resets the connection.
 _LINGER_RESET: Final = struct.pack("ii", 1, 0)
-#: First and longest time between two attempts to find a program that listens.
+#: Minimum and maximum backoff between two checks whether a program listens on the port.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.5
-#: Time for a program to close a connection that has brought no data.
+#: Time that a program gets to close a connection on which no data was sent.
 _LEAVE_S: Final = 0.5
 
 
@@ -62,7 +63,7 @@ class PortStream:
             await self._call.done_writing()
 
     async def receive(self) -> bytes | None:
-        """Return the next data; b"" after the program's last one; None when both sides have ended.
+        """Return the next data; b"" at the program's end of file; None when both sides closed.
 
         Raises:
             RemoteError: The connection broke.
@@ -83,7 +84,7 @@ class PortStream:
         self._call.cancel()
 
     async def leave(self) -> None:
-        """Close the connection without a reset, if the program ends it soon too."""
+        """Close the connection gracefully: without a reset, if the program also closes soon."""
         try:
             await wait_for(self._end_both(), _LEAVE_S)
         except (RemoteError, asyncio.TimeoutError):

@@ -1,7 +1,8 @@
 """Takes the allowed changes out of a model's sandbox, and puts them into a clean one.
 
-The model controls the list of changes and the archives. So nothing of them is passed on: this
-module writes a new archive, which has only checked paths and the data of files (docs/adr/0211).
+The model controls the list of changes and the archives, so they are never passed on. Instead this
+module writes a new archive, which has only validated paths and the contents of files
+(docs/adr/0211).
 """
 
 import posixpath
@@ -32,15 +33,17 @@ from prism_formats.archive.reader import ArchiveReader
 
 #: Default limit for the files of a submission, which is in the memory of this process.
 SUBMISSION_BYTES_MAX: Final = 64 * MIB
-#: Limit for its paths. Each removal can be a call.
+#: Limit for the number of paths in a submission. Each removal can need a call.
 _PATHS_MAX: Final = 10_000
-#: What an archive may have beside the data of the files.
+#: Limit for the bytes of an archive that are not file contents.
 _HEADERS_BYTES_MAX: Final = 32 * MIB
-#: What would connect a grader with the model's sandbox or the world, or start it without the files.
+#: Settings that a grader does not inherit: they would connect it to the model's sandbox or to the
+#: network, or start it without the submitted files.
 _NOT_INHERITED: Final = (
     "network", "downloads", "volumes", "secrets", "on_node_loss", "on_preemption",
 )  # fmt: skip
-#: The errors of files that are the node's. A model can cause the others, such as FILE_E2BIG.
+#: File errors that are the fault of the node. A model can cause all other file errors, such as
+#: FILE_E2BIG.
 _NODE_FAULTS: Final = ("FILE_EIO", "FILE_EMFILE", "FILE_ENFILE", "FILE_ENOMEM", "FILE_ETIMEDOUT")
 _FILE: Final = sandbox_pb2.FILE_TYPE_REGULAR
 
@@ -89,7 +92,7 @@ async def take_submission(
     exclude: Sequence[str],
     limit: int,
 ) -> Submission:
-    """Do what `AsyncSandbox.submission` says."""
+    """Implement `AsyncSandbox.submission`."""
     if not check_text("since", since):
         raise InvalidArgumentError("since: name the snapshot of the task", field="since")
     allowed, patterns = _checked_paths(paths), _checked_patterns(exclude)
@@ -148,7 +151,8 @@ def _choose(
 ) -> list[pb.Change]:
     """Return the changes that a grader gets. Each directory is listed before its contents."""
     taken: list[pb.Change] = []
-    #: The directories that must stay, because a removal in them is not taken.
+    #: The directories that must not be removed, because the removal of something inside them is
+    #: ignored.
     staying: set[str] = set()
     excluded: dict[str, bool] = {}
     for change in reversed(changes):
@@ -173,7 +177,7 @@ def _is_new_directory(change: pb.Change) -> bool:
 def _is_excluded(path: str, patterns: Sequence[str], known: dict[str, bool]) -> bool:
     """Return whether a pattern matches a path or a directory above it.
 
-    `known` keeps the answers. Otherwise deep directories would block the event loop for minutes.
+    `known` caches the results. Otherwise deep directories would block the event loop for minutes.
     """
     unknown = []
     while path and path not in known:
@@ -208,7 +212,8 @@ class _FileReader:
     def __init__(self, wanted: Collection[str], limit: int) -> None:
         self.files: dict[str, SubmittedFile] = {}
         self._wanted, self._limit, self._size = wanted, limit, 0
-        #: Of the current archive: the directory of its names, and its files, for hard links.
+        #: For the current archive: the directory to which its names are relative, and its files,
+        #: for hard links.
         self._directory = ""
         self._named: dict[bytes, SubmittedFile] = {}
         self._entry, self._data = Entry(b"", Kind.OTHER), bytearray()
@@ -272,7 +277,7 @@ class _FileReader:
 async def start_grader(
     connection: Connection, submission: Submission, options: SandboxOptions
 ) -> tuple[Connection, sandbox_pb2.Sandbox]:
-    """Do what `AsyncPrism.create_grader` says. Return the arguments of `AsyncSandbox`."""
+    """Implement `AsyncPrism.create_grader`. Return the arguments for `AsyncSandbox`."""
     if options.get("snapshot"):
         raise InvalidArgumentError("snapshot: the submission names it already", field="snapshot")
     request = make_request("host", options)
@@ -303,7 +308,8 @@ async def _write(
     connection: Connection, sandbox: str, submission: Submission, hidden: Collection[str]
 ) -> None:
     """Write the files and directories. The node follows no link on the way to them."""
-    # With the time of now, `make` and Python see that their earlier results are out of date.
+    # With the current time as the modification time, `make` and Python see that their earlier
+    # results are out of date.
     pieces, now_ns = list[bytes](), time.time_ns()
     for path in sorted((*submission.directories, *submission.files), key=lambda it: it.split("/")):
         if _is_in(path, hidden):

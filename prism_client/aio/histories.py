@@ -18,7 +18,7 @@ from prism_contract.image_names import step_name
 logger = logging.getLogger(__name__)
 
 StepKind = Literal["command", "file_call", "start", "end"]
-#: What stands between a shell and its script. E2B and Inspect ask for a login shell.
+#: The options between a shell and its script, such as -c. E2B and Inspect ask for a login shell.
 _SCRIPT_OPTIONS: Final = (("-c",), ("-lc",), ("-l", "-c"), ("--login", "-c"))
 
 
@@ -28,7 +28,7 @@ def kind_of(step: pb.Step) -> StepKind:
 
 
 def command_of(step: pb.Step) -> str:
-    """Return the command of a step as one text; of `sh -c` only the script. Empty: it has none."""
+    """Return the command of a step as a string, or "". For `sh -c`, return only the script."""
     argv = step.argv
     is_script = tuple(argv[1:-1]) in _SCRIPT_OPTIONS and argv[0].endswith("sh")
     return argv[-1] if is_script else shlex.join(argv)
@@ -49,7 +49,7 @@ async def read_history(
 ) -> "list[AsyncStep]":
     """Return the steps of a sandbox with an id or a name."""
     request = pb.GetHistoryRequest(sandbox=check_text("sandbox", sandbox))
-    # By its id from here on, because another sandbox can get the name between two pages.
+    # Use the id from here on, because another sandbox can take the name between two pages.
     history = await connection.call(lambda stubs: stubs.histories.GetHistory, request)
     wanted = pb.ListStepsRequest(
         sandbox=history.sandbox_id, first_step=first, search=check_text("search", search)
@@ -61,7 +61,7 @@ async def read_history(
 
 
 class AsyncStep:
-    """A step of a sandbox: a command, a file call that writes, a start or an end.
+    """A step in a sandbox's history: a command, a file operation that writes, a start or an end.
 
     Example:
         for step in await prism.history(sandbox.id):
@@ -79,12 +79,12 @@ class AsyncStep:
 
     @property
     def number(self) -> int:
-        """Its number. The start of the sandbox has 0. A missing number is a lost step."""
+        """The step number. The start of the sandbox is 0. A missing number means a lost step."""
         return self._step.number
 
     @property
     def kind(self) -> StepKind:
-        """What it is: "command", "file_call", "start" or "end"."""
+        """The kind of step: "command", "file_call", "start" or "end"."""
         return kind_of(self._step)
 
     @property
@@ -94,7 +94,7 @@ class AsyncStep:
 
     @property
     def argv(self) -> list[str]:
-        """The same as a program with its arguments."""
+        """The command as a program with its arguments."""
         return [*self._step.argv]
 
     @property
@@ -119,44 +119,44 @@ class AsyncStep:
 
     @property
     def start_time(self) -> datetime:
-        """When it began."""
+        """When the step began."""
         return to_datetime(self._step.start_time)
 
     @property
     def end_time(self) -> datetime:
-        """When it ended."""
+        """When the step ended."""
         return to_datetime(self._step.end_time)
 
     @property
     def usage(self) -> Usage | None:
-        """What the sandbox has used during the command; None if that is not known."""
+        """The sandbox's resource usage during the command; None if it is not known."""
         return Usage.from_exit(self._step.exit)
 
     @property
     def changed_paths(self) -> list[str]:
-        """Up to 100 of the files that it has written or removed. `diff` has all."""
+        """Up to 100 of the paths that the step wrote or removed. `diff` returns all of them."""
         return [*self._step.changed_paths]
 
     @property
     def overlaps(self) -> bool:
-        """Whether other commands ran at the same time, so that its files have their changes too."""
+        """Whether other commands ran at the same time, so that the step includes their changes."""
         return self._step.overlaps
 
     @property
     def gap(self) -> str:
-        """Why it has no files, such as a full quota. Empty: it has them."""
+        """Why the step's files were not saved, such as a full quota. Empty if they were saved."""
         return self._step.gap
 
     @property
     def snapshot(self) -> AsyncSnapshot:
-        """All files after this step: to create a sandbox from, to restore one, or to read.
+        """The snapshot after this step. Read its files, or create or restore a sandbox from it.
 
-        If there is a `gap`, each use of it fails with the reason STEP_HAS_GAP.
+        If the step has a `gap`, every use of the snapshot fails with the reason STEP_HAS_GAP.
         """
         return AsyncSnapshot(step_name(self._sandbox_id, self.number), self._connection)
 
     async def diff(self, *, path: str = "/") -> AsyncDiff:
-        """Return what has changed since the last step before it that has files.
+        """Return the changes since the most recent earlier step whose files were saved.
 
         Args:
             path: Compare only this directory or file.
@@ -180,10 +180,10 @@ class AsyncHistories:
         return f"<{type(self).__name__}>"
 
     async def list(self, *, labels: Mapping[str, str] | None = None) -> list[HistoryInfo]:
-        """Return the histories, the latest first. Those of running sandboxes can be behind.
+        """Return the histories, newest first. The entry of a running sandbox can be out of date.
 
         Args:
-            labels: Return only those whose sandboxes have had all of these labels.
+            labels: Return only the histories of sandboxes that had all of these labels.
         """
         request = pb.ListHistoriesRequest(label_selector=check_texts("labels", labels))
         pages = self._connection.pages(lambda stubs: stubs.histories.ListHistories, request)
@@ -193,7 +193,7 @@ class AsyncHistories:
         """Return the history of the sandbox with an id or a name.
 
         Raises:
-            NotFoundError: It has none, or that has expired.
+            NotFoundError: The sandbox has no history, or its history has expired.
         """
         request = pb.GetHistoryRequest(sandbox=check_text("sandbox", sandbox))
         found = await self._connection.call(lambda stubs: stubs.histories.GetHistory, request)
@@ -203,7 +203,7 @@ class AsyncHistories:
         """Remove the history of a deleted sandbox. Sandboxes that started from its steps stay.
 
         Raises:
-            NotFoundError: It has none.
+            NotFoundError: The sandbox has no history.
             WrongStateError: The sandbox still exists.
         """
         request = pb.DeleteHistoryRequest(sandbox=check_text("sandbox", sandbox))

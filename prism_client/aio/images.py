@@ -138,7 +138,7 @@ async def commit_sandbox(
     request = pb.CommitSandboxRequest(
         sandbox=sandbox, image=check_text("image", image), changes=changes
     )
-    # A repetition makes the same image again.
+    # A retry creates the same image again, so it is safe.
     committed: pb.Image = await connection.call(
         lambda stubs: stubs.images.CommitSandbox, request, _TRANSFER_TIMEOUT_S
     )
@@ -201,8 +201,8 @@ async def create_snapshot(
         sandbox: Id or exact name of the sandbox.
         request_id: Idempotency key.
         name: Name of the snapshot; empty: the cluster chooses one.
-        memory: Save its programs too, if that is possible.
-        ttl: Time after which it is removed; None: it stays.
+        memory: Also checkpoint the running processes, if that is possible.
+        ttl: Time after which the snapshot is deleted; None: never.
         labels: Labels of the snapshot.
     """
     request = snapshot_pb2.CreateSnapshotRequest(
@@ -250,7 +250,7 @@ async def list_snapshots(
 async def get_snapshot(
     connection: Connection, name: str, timeout_s: float | None = None, *, here_only: bool = False
 ) -> snapshot_pb2.Snapshot:
-    """Return a snapshot, with the nodes that have it. Without `here_only`, of any region."""
+    """Return a snapshot with its nodes. Other regions are searched too, unless `here_only`."""
     request = snapshot_pb2.GetSnapshotRequest(name=check_text("name", name), here_only=here_only)
     found: snapshot_pb2.Snapshot = await connection.call(
         lambda stubs: stubs.snapshots.GetSnapshot, request, timeout_s
@@ -275,8 +275,8 @@ def apply_snapshot(
 
     Args:
         snapshot: The snapshot.
-        request: Its spec has what is to be different from the original, as for `inherit`. This
-            function fills in the rest.
+        request: Its spec has only the settings that differ from the original sandbox, as for
+            `inherit`. This function fills in the rest.
     """
     request.spec.CopyFrom(inherit(snapshot.spec, request.spec, is_near=bool(request.near)))
     request.spec.image = snapshot.spec.image

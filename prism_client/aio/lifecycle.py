@@ -1,4 +1,4 @@
-"""Creates, finds and deletes one sandbox. A creation that fails leaves none."""
+"""Creates, finds and deletes one sandbox. A failed creation leaves no sandbox behind."""
 
 from contextlib import suppress
 from typing import Final
@@ -97,7 +97,7 @@ async def _delete_cancelled(
 
 
 async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, pb.Sandbox]:
-    """Find a sandbox by its id or exact name. One of another region is called REGION/NAME.
+    """Find a sandbox by its id or exact name. Use REGION/NAME for one in another region.
 
     Returns:
         The arguments of `AsyncSandbox`.
@@ -125,6 +125,6 @@ async def delete_sandbox(
 
 
 async def delete_quietly(connection: Connection, sandbox_id: str) -> None:
-    """Delete a sandbox after another error, which says more than the error of the deletion."""
+    """Delete a sandbox after another error. Ignore failures, which would hide that error."""
     with suppress(PrismError):
         await complete(lambda: delete_sandbox(connection, sandbox_id, _CLEANUP_TIMEOUT_S))

@@ -46,15 +46,15 @@ class Output:
 
 @dataclass(frozen=True)
 class Usage:
-    """What a whole sandbox has used, during a command or so far. Its node measures this.
+    """Resource usage of a whole sandbox, during a command or so far, as measured by its node.
 
     Attributes:
         cpu_s: CPU time in seconds.
-        peak_memory_bytes: The most memory at any moment. Caches of files count only while they grow
-            or shrink.
+        peak_memory_bytes: Peak memory usage. The page cache counts only while it grows or shrinks.
         written_bytes: How much the files on its disk have grown. Volumes do not count.
-        oom_kills: Processes that were killed for lack of memory, also children of a command.
-        overlaps: Whether another command ran at the same time. The figures include that one.
+        oom_kills: Number of processes that the out-of-memory killer has killed, including children
+            of a command.
+        overlaps: Whether another command ran at the same time. The figures include that command.
     """
 
     cpu_s: float
@@ -103,13 +103,14 @@ class Result(Hinted):
         stderr_bytes: Standard error.
         signal: Number of the signal that ended the command; otherwise 0.
         reason: Why the command failed: OUT_OF_MEMORY, TIMEOUT, NOT_FOUND, NOT_EXECUTABLE or
-            DISCONNECTED. DATA_UNAVAILABLE, with any exit status: reads of the image have failed
-            while it ran, which is a fault of the cluster. Otherwise empty.
+            DISCONNECTED. DATA_UNAVAILABLE can come with any exit status: files of the image could
+            not be read while the command ran, which is a fault of the cluster. Otherwise empty.
         is_truncated: Whether the beginning of the output is missing, because there was more than
             the limit.
         step: The number of its step in the history of the sandbox; None if there is no history.
-        usage: What the sandbox has used while the command ran. None if the node has no cgroups, or
-            if its agent was restarted or the sandbox was saved with its memory meanwhile.
+        usage: The resource usage of the sandbox while the command ran. None if the node has no
+            cgroups, or if `prism-agent` was restarted or the sandbox was checkpointed during the
+            command.
     """
 
     exit_code: int
@@ -144,7 +145,7 @@ def describe_failure(result: Result) -> str:
 
 
 class ExecError(ClientError, Hinted):
-    """A command failed, and the caller wanted an error for that.
+    """A command exited with a status other than 0, and the caller asked for a check.
 
     Attributes:
         result: How the command ended, with its output.
@@ -180,7 +181,7 @@ class DataUnavailableError(ClientError):
 
 @dataclass(frozen=True)
 class SandboxInfo:
-    """A sandbox as it was when the cluster answered.
+    """The state and settings of a sandbox at the time of the request.
 
     Attributes:
         id: Unique id. It is never used again.
@@ -188,7 +189,7 @@ class SandboxInfo:
         state: PENDING, SCHEDULED, STARTING, READY, PAUSED, SAVED, STOPPING, STOPPED, QUEUED,
             FAILED, LOST, DELETING or DELETED.
         reason: Stable code for the cause of the state, such as OUT_OF_MEMORY. Often empty.
-        message: The cause for people.
+        message: A human-readable explanation of the state.
         image: Image of the root file system.
         labels: Labels.
         node: Name of the node that runs the sandbox. Empty while the sandbox is PENDING.
@@ -199,10 +200,13 @@ class SandboxInfo:
         create_time: When the sandbox was created.
         expire_time: When the sandbox will be deleted; None: never.
         priority: Its priority; see `SandboxOptions`.
-        preemption: Which sandbox has taken its place, or whose place it has taken. Often empty.
+        preemption: Which sandbox has preempted this one, or which sandbox this one has preempted.
+            Usually empty.
         region: Name of its region, in a list of all regions. Otherwise it can be empty.
-        can_save_memory: Whether its programs can be saved, for a pause to disk, a fork or a move.
-        restored_step: With `on_node_loss="restore"`: the step to which it has last gone back.
+        can_save_memory: Whether its running processes can be checkpointed, for a pause to disk, a
+            fork or a migration.
+        restored_step: With `on_node_loss="restore"`: the step from which the sandbox was last
+            restored.
     """
 
     id: str
@@ -256,16 +260,17 @@ class SandboxInfo:
 
 @dataclass(frozen=True)
 class RegionInfo:
-    """A region, as the cluster that has answered knows it.
+    """A region, as seen by the cluster that answered the request.
 
     Attributes:
         name: Its name.
-        is_here: Whether it is the cluster that has answered.
-        problem: Why it does not answer; empty: it does.
-        last_contact_time: When it has answered last; None if it is here, or this is not known.
-        round_trip: How long that answer took, in seconds.
-        nodes: Its nodes at that time.
-        sandboxes: Its sandboxes at that time, of all projects.
+        is_here: Whether this region is the cluster that answered the request.
+        problem: Why the region is unreachable; empty if it is reachable.
+        last_contact_time: When the region last responded; None for the local region, or if the time
+            is not known.
+        round_trip: The round-trip time of that response, in seconds.
+        nodes: Number of nodes in the region at that time.
+        sandboxes: Number of sandboxes in the region at that time, in all projects.
     """
 
     name: str
@@ -334,7 +339,7 @@ class ConnectionInfo:
         port: Port; 0 for ICMP and DNS.
         protocol: "TCP", "UDP", "ICMP", "DNS" for names that were refused or not found, or "HTTP"
             for requests to a proxy.
-        is_allowed: Whether a rule has allowed them.
+        is_allowed: Whether a network rule allowed the connections.
         rule: That rule, such as "--allow-dns *.example.org:443".
         allow_option: If they were refused: the option that would allow them, if there is one.
         detail: Why they were refused, or what else the node knows.
@@ -394,10 +399,12 @@ class ConnectionLog:
 
     Attributes:
         connections: The entries, in the order of their first connections.
-        dropped_allowed_count: Allowed connections for which the log had no room.
-        dropped_refused_count: Refused ones for which it had none.
+        dropped_allowed_count: Number of allowed connections that are missing because the log was
+            full.
+        dropped_refused_count: Number of refused connections that are missing because the log was
+            full.
         dropped_sent_bytes: Data that the sandbox has sent in dropped connections.
-        dropped_received_bytes: Data that it has received in them.
+        dropped_received_bytes: Data that the sandbox has received in dropped connections.
     """
 
     connections: tuple[ConnectionInfo, ...]
@@ -431,11 +438,13 @@ class HistoryInfo:
         expire_time: When the history is removed; None while the sandbox exists.
         last_step: Number of the last step.
         commands: How many steps are commands.
-        failed_commands: How many of those have not ended with the status 0.
+        failed_commands: How many commands did not exit with status 0.
         last_exit_code: Exit status of the last command, if it has one.
         gaps: How many steps have no files, or are lost.
-        size_bytes: Size of its data, of which other histories and snapshots can share much.
-        is_replicated: Whether all of it survives the loss of a node.
+        size_bytes: Size of the history's data. Much of it can be shared with other histories and
+            snapshots.
+        is_replicated: Whether the whole history is replicated, so that it survives the loss of a
+            node.
     """
 
     sandbox_id: str
@@ -475,16 +484,17 @@ class HistoryInfo:
 
 @dataclass(frozen=True)
 class RecordingInfo:
-    """A recording: the answers that sandboxes have got to their downloads.
+    """A recording: the stored responses to the downloads of sandboxes.
 
     Attributes:
         name: Unique name.
         size_bytes: Size of its data.
-        update_time: When it got its latest answers.
-        copies: How many nodes that answer have it.
-        copies_wanted: How many should have it.
-        problem: Why some of its answers cannot be used or exported now; empty: all can.
-        not_recorded: The requests that it did not keep, as hosts with reasons. A replay fails them.
+        update_time: When responses were last added.
+        copies: Number of replicas on reachable nodes.
+        copies_wanted: Target number of replicas.
+        problem: Why some responses cannot be replayed or exported now; empty if all are available.
+        not_recorded: The requests that were not recorded, as hosts with reasons. These requests
+            fail in a replay.
     """
 
     name: str
@@ -520,8 +530,8 @@ class VolumeInfo:
         node: Name of the node that has the files. Empty until the first sandbox uses the volume.
         sandboxes: Names of the sandboxes that use the volume, at most 100.
         create_time: When the volume was created.
-        copies: How many nodes that answer have it.
-        copies_wanted: How many should have it; 0: it is shared or empty.
+        copies: Number of replicas on reachable nodes.
+        copies_wanted: Target number of replicas; 0 if the volume is on shared storage or is empty.
     """
 
     name: str
@@ -556,7 +566,8 @@ class SecretInfo:
         name: Unique name.
         update_time: When the value was stored.
         hosts: The only hosts that get it. If there are any, sandboxes only have a placeholder.
-        header: Header in which the hosts get it; empty: where a program sends the placeholder.
+        header: Header in which the secret is sent to the hosts; empty: the secret replaces the
+            placeholder that a program sends.
     """
 
     name: str
@@ -586,11 +597,13 @@ class SnapshotInfo:
         sandbox: Name of the sandbox.
         create_time: When it was created.
         nodes: Names of the nodes that have it.
-        copies: How many of them answer.
-        copies_wanted: How many nodes should have it. It is in danger if `copies` is lower.
-        has_memory: Whether it has running programs, which go on in each new sandbox.
+        copies: Number of replicas on reachable nodes.
+        copies_wanted: Target number of replicas. If `copies` is lower, the snapshot is
+            under-replicated.
+        has_memory: Whether it includes a checkpoint of the running processes, which continue in
+            each new sandbox.
         labels: The labels that it was saved with.
-        expire_time: When it will be removed; None: it stays.
+        expire_time: When the snapshot will be deleted; None: never.
     """
 
     name: str
@@ -634,8 +647,9 @@ class ImageInfo:
         references: Its names, such as "docker.io/library/python:3.12-slim".
         size_bytes: Size of its files.
         nodes: Names of the nodes that have it.
-        copies: How many nodes that answer keep a whole copy.
-        copies_wanted: How many should. Both are 0 for an image that was only pulled.
+        copies: Number of complete replicas on reachable nodes.
+        copies_wanted: Target number of replicas. Both numbers are 0 for an image that was only
+            pulled.
     """
 
     digest: str
@@ -660,17 +674,17 @@ class ImageInfo:
 
 @dataclass(frozen=True)
 class WarmedImage:
-    """What `images.warm` has done with an image.
+    """The result of `images.warm` for one image.
 
     Attributes:
         reference: The image, as it was given.
-        node: Name of the node that has all of it; empty if it is not ready.
+        node: Name of the node that has the complete image; empty if it is not ready.
         digest: Its id; empty if it is not ready.
         size_bytes: Size of its files; 0 if that is not known.
         reason: Why it is not ready: NO_ROOM, or the reason of an error, such as IMAGE_NOT_FOUND.
             Empty if it is ready.
-        message: The same for people. For an image that is ready: empty, or why the registry could
-            not say whether it has a newer one.
+        message: A human-readable explanation of `reason`. For an image that is ready, it is empty
+            or says why the check for a newer version in the registry failed.
     """
 
     reference: str

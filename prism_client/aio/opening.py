@@ -32,7 +32,7 @@ class Opening(Generic[Opened]):
         return self._coroutine.__await__()
 
     def close(self) -> None:
-        """Give up the object, which nobody awaits."""
+        """Discard the object without awaiting it."""
         self._coroutine.close()
 
     async def __aenter__(self) -> Opened:

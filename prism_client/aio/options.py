@@ -86,9 +86,9 @@ class SandboxOptions(StageOptions, total=False):
 
     Attributes:
         name: Name: up to 63 characters a-z, 0-9 and "-". By default the cluster chooses one.
-        snapshot: Name of a snapshot to start from: with its disk and image, and with the limits,
-            environment, labels and network access of its sandbox, unless other options say
-            otherwise.
+        snapshot: Name of a snapshot to start from. The new sandbox gets the disk and the image of
+            the snapshot. It also inherits the limits, environment, labels and network access of the
+            original sandbox, unless other options override them.
         without_memory: Take only the files of the snapshot, not its running programs.
         cpu: Limit of CPU time, in cores: 0.5, or "500m". Default: 1.
         memory: Limit of memory, in bytes or such as "512Mi". Default: 2 GiB.
@@ -96,10 +96,10 @@ class SandboxOptions(StageOptions, total=False):
         processes: Limit of processes and threads. Default: 4,096.
         output_rate: Limit for the output of all commands together, in bytes per second or such as
             "10Mi". Default: no limit.
-        reserved_cpu: CPU time that the sandbox gets even if all others want more, as `cpu`.
-            Default: none; it shares what is left.
-        reserved_memory: Memory that its node keeps for the sandbox, as `memory`. Default: a 64th of
-            `memory`.
+        reserved_cpu: CPU time that is guaranteed to the sandbox even if the node is busy, in the
+            format of `cpu`. Default: none; the sandbox shares the unreserved CPU time.
+        reserved_memory: Memory that the node reserves for the sandbox, in the format of `memory`.
+            Default: 1/64 of `memory`.
         env: Environment variables of all commands.
         labels: Labels, to find sandboxes by.
         ttl: Time to live: after it the cluster deletes the sandbox, whatever happens to this
@@ -108,55 +108,57 @@ class SandboxOptions(StageOptions, total=False):
             deletes the sandbox. Default: never.
         allow: Addresses that the sandbox may connect to, such as "203.0.113.0/24:443".
         allow_dns: Names that the sandbox may look up and connect to, such as "*.example.org:443".
-        downloads: Where the answers to HTTP and HTTPS requests come from. "direct": the hosts.
+        downloads: Where the responses to HTTP and HTTPS requests come from. "direct": the hosts.
             "cache": the sandboxes of the project share their downloads. "record:NAME" also keeps
             them as a recording. "replay:NAME": only from this recording, without a network.
             Default: that of the project.
-        start_timeout: Time to wait until the sandbox accepts commands, without the time in which
-            its node pulls the image. It can wait for other sandboxes to end, if the cluster is
-            full. Default: 120 seconds.
-        wait_for_quota: If the project's quota has no room for the sandbox, wait for it, together
-            with the start at most `start_timeout`. Default: fail at once with QUOTA_EXCEEDED.
-        wait_for_node: If no node of the cluster could ever run the sandbox, wait at most
-            `start_timeout` for one that joins: for clusters that grow when needed. Default: fail at
-            once with NO_SUITABLE_NODE.
+        start_timeout: Time to wait until the sandbox accepts commands. The time in which its node
+            pulls the image does not count. If the cluster is full, the sandbox waits for other
+            sandboxes to end. Default: 120 seconds.
+        wait_for_quota: If the project's quota is used up, wait for free quota. This wait and the
+            start together take at most `start_timeout`. Default: fail at once with QUOTA_EXCEEDED.
+        wait_for_node: If no existing node could ever run the sandbox, wait at most `start_timeout`
+            for a suitable node to join. Use this with autoscaling. Default: fail at once with
+            NO_SUITABLE_NODE.
         runtime: What isolates the sandbox: "namespaces", "gvisor" or "vm". Default: what the node
             prefers.
-        privileged: Its programs need all rights over their kernel: for Docker, systemd, mounts or
-            FUSE. So it is a virtual machine. It never gets rights on its node.
+        privileged: Give root in the sandbox full privileges over the kernel, for Docker, systemd,
+            mounts or FUSE. The sandbox then runs as a virtual machine with its own kernel. It never
+            gets privileges on its node.
         volumes: Volumes by name, with their paths in the sandbox: {"data": "/data", "models":
             "/models:ro"}. With ":ro" the sandbox can only read. Missing volumes are created.
             An empty one gets the files that the image has at the path, unless you add ":nocopy".
         mounts: Images and snapshots to mount read-only, on any node: ["data/imagenet:v1:/data",
-            "snapshot://task:/tests:subpath=/repo/tests"]. A path alone is a directory of the
-            sandbox's own that hides the image's, like a volume without a name: ["/cache",
-            "/src:nocopy,seal"]. With "seal" it is read-only after `restart`, so copy files into it
-            first. "/etc/app.conf:file,seal" does that for one file.
+            "snapshot://task:/tests:subpath=/repo/tests"]. A path without an image mounts a private
+            directory over that path, like an anonymous volume: ["/cache", "/src:nocopy,seal"]. With
+            "seal" it is read-only after `restart`, so copy files into it first.
+            "/etc/app.conf:file,seal" does that for one file.
         secrets: Secrets of the project, each as "NAME" or "NAME=VARIABLE" for an environment
             variable, or "NAME:/run/secrets/FILE" for a file in memory.
-        devices: Devices that the sandbox gets for itself: the number of each kind, such as
+        devices: Devices for the exclusive use of the sandbox: the number of each kind, such as
             {"nvidia.com/gpu": 1}.
         node_selector: Labels that the node must have.
         node: Name or id of the only node on which it may run.
         near: Name of another sandbox, on whose node this one is placed.
         priority: "interactive" (100), "normal" (0, the default), "batch" (−100), or −1000 to 1000.
-            If the cluster is full, a sandbox takes the place of those with a lower priority.
-        on_preemption: What happens if such a sandbox takes the place of this one: "keep" ends its
-            programs, keeps its files, and starts it again when its node has room; "requeue" creates
-            it again on any node, without its files; "delete" deletes it. Default: "keep".
+            If the cluster is full, a sandbox preempts sandboxes with a lower priority.
+        on_preemption: What happens if this sandbox is preempted: "keep" ends its programs, keeps
+            its files, and starts it again when its node has capacity; "requeue" creates it again on
+            any node, without its files; "delete" deletes it. Default: "keep".
         on_node_loss: What happens if the node of the sandbox is lost: "lost" ends the sandbox,
             "reschedule" creates it again on another node, without its files. "restore" gives it the
             files of its last replicated step there; its next call raises `SandboxRestoredError`.
             Default: "lost".
-        history: Record each command and each file call that writes, with the files afterwards, and
-            keep that for this time after the sandbox is deleted, such as "7d"; see `Prism.history`.
-            0 records nothing. Default: PRISM_HISTORY, then that of the project.
+        history: Record a history: each command and each file operation that writes, with the
+            resulting files. The value says how long the history is kept after the sandbox is
+            deleted, such as "7d"; see `Prism.history`. 0 records nothing. Default: PRISM_HISTORY,
+            then the project's setting.
         start_command: True starts the image's own command, such as a database; a sequence replaces
             its arguments.
-        public_ports: Ports that everybody can reach through the gateway. The others need a URL of
-            `url`, or a token.
-        wake_on_request: A request for one of its ports, or ssh, lets a paused or stopped sandbox
-            run again.
+        public_ports: Ports that everybody can reach through the gateway. Other ports need a signed
+            URL from `url`, or a token.
+        wake_on_request: Resume or start a paused or stopped sandbox when a request arrives for one
+            of its ports, or for ssh.
     """
 
     secrets: Sequence[str]
@@ -179,7 +181,7 @@ _OPTION_OF_FIELD: Final = {
 
 
 def name_option(message: str) -> str:
-    """Return a message with an option instead of the field of a request at its beginning."""
+    """Replace the request field at the start of an error message by the name of its option."""
     field, colon, rest = message.partition(": ")
     name, bracket, key = field.removeprefix("spec.").partition("[")
     if not colon or (name == field and name not in _OPTION_OF_FIELD):
@@ -193,10 +195,10 @@ def new_request_id() -> str:
 
 
 def check_texts(name: str, values: Mapping[str, str] | None) -> Mapping[str, str] | None:
-    """Return the values of an option, if all are text. The message of protobuf names neither.
+    """Check that an option has only strings, and return them. Protobuf's error names no option.
 
     Raises:
-        TypeError: These are no pairs, or a key or a value is not text.
+        TypeError: The option does not have key-value pairs, or a key or a value is not a string.
         InvalidArgumentError: A text cannot be sent; see `encode_text`.
     """
     if values is not None and not isinstance(values, Mapping):
@@ -219,7 +221,7 @@ def _check_numbers(name: str, values: Mapping[str, int]) -> Mapping[str, int]:
 
 
 def check_text(name: str, value: object) -> str:
-    """Return the value of an argument, if it is text. The message of protobuf does not name it.
+    """Check that an argument is a string, and return it. Protobuf's error names no argument.
 
     Raises:
         TypeError: The value is not text.
@@ -236,15 +238,15 @@ def encode_text(name: str, text: str) -> bytes:
     """Return a text in UTF-8.
 
     Raises:
-        InvalidArgumentError: It has a surrogate, such as half an emoji from a language model, or a
-            byte of a file name that is not UTF-8.
+        InvalidArgumentError: The text has a lone surrogate, such as half an emoji from a language
+            model, or a byte of a file name that is not UTF-8.
     """
     try:
         return text.encode()
     except UnicodeEncodeError as error:
         part = text[error.start : error.end]
         raise InvalidArgumentError(
-            f"{name}: {part!r} at position {error.start} is no character of UTF-8", field=name
+            f"{name}: {part!r} at position {error.start} cannot be encoded in UTF-8", field=name
         ) from None
 
 
@@ -266,7 +268,7 @@ def to_seconds(name: str, duration: float | str) -> float:
     """Return the seconds of a duration, which can also be text such as "10m".
 
     Args:
-        name: The argument that has it, for errors.
+        name: Name of the argument, for error messages.
         duration: The duration.
 
     Raises:
@@ -384,7 +386,7 @@ def history_option(kept: float | str | None = None) -> Duration | None:
 
 
 def _check_types(options: SandboxOptions) -> None:
-    """Check what the functions for single options do not. The messages of protobuf name no option.
+    """Check the types that the parsers of single options do not. Protobuf's errors name no option.
 
     Raises:
         TypeError: A value has a wrong type.
@@ -424,7 +426,8 @@ def to_millicores(name: str, cores: float | str | None) -> int:
     """Return a number of cores such as 0.5 or "500m" in millicores; 0 for None.
 
     Raises:
-        InvalidArgumentError: It is no such number. `name` is the argument that has it.
+        InvalidArgumentError: The value is not a valid number of cores. The message names the
+            argument `name`.
     """
     return 0 if cores is None else _parse(name, parse_cpu, str(cores))
 

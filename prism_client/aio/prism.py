@@ -51,10 +51,10 @@ class AsyncPrism(Hinted):
     Args:
         api: Addresses of control nodes as HOST:PORT, separated by commas. Default: PRISM_API, then
             the context file of prismctl, then 127.0.0.1:8008.
-        request_timeout: Limit for each call, and for each wait for a sandbox, in seconds or such as
-            "1m".
-        token: Who you are, if the cluster needs tokens. Default: PRISM_TOKEN, then the token that
-            `prismctl login` has stored.
+        request_timeout: Timeout for each call, and for each wait for a sandbox, in seconds or such
+            as "1m".
+        token: The access token, if the cluster needs tokens. Default: PRISM_TOKEN, then the token
+            that `prismctl login` has stored.
         project: Project of the sandboxes. Default: PRISM_PROJECT, then that of the token.
         region: Region of the sandboxes. Default: PRISM_REGION, then that of the cluster.
 
@@ -116,8 +116,8 @@ class AsyncPrism(Hinted):
 
         Args:
             submission: From `Sandbox.submission`.
-            options: As for `create`, such as `mounts` for hidden tests. Changes below their paths
-                are left out.
+            options: As for `create`, such as `mounts` for hidden tests. Submitted changes below a
+                mount are left out.
 
         Raises:
             SubmissionError: The files cannot be written. No sandbox remains.
@@ -133,13 +133,14 @@ class AsyncPrism(Hinted):
         spread: Literal["", "node"] = "",
         **options: Unpack[SandboxOptions],
     ) -> list[AsyncSandbox]:
-        """Create equal sandboxes with few calls, and wait until all accept commands.
+        """Create identical sandboxes with few calls, and wait until all accept commands.
 
         Args:
             count: How many.
             image: As for `create`.
-            all_or_nothing: Start them only when there is room for all at once.
-            spread: "node": place each on another node.
+            all_or_nothing: Start the sandboxes only when the cluster has capacity for all of them
+                at once.
+            spread: "node": place each sandbox on a different node.
             options: As for `create`. A `name` gets the numbers from 1 on: web-1, web-2.
 
         Raises:
@@ -179,7 +180,7 @@ class AsyncPrism(Hinted):
             search: Return only the steps with this text in `argv`, `changed_paths` or `output`.
 
         Raises:
-            NotFoundError: It has no history, or that has expired.
+            NotFoundError: The sandbox has no history, or its history has expired.
         """
         return await read_history(self._connection, sandbox, first, search)
 
@@ -260,7 +261,7 @@ class AsyncPrism(Hinted):
 
         Raises:
             ComposeError: The file is invalid, or asks for what Prism does not support.
-            ClientError: A service does not start, or is not healthy. None remains.
+            ClientError: A service does not start, or is not healthy. All services are then deleted.
         """
         name = options.pop("name", "")
         project = await asyncio.to_thread(read_project, file, name=name, profiles=profiles)
@@ -279,8 +280,8 @@ class AsyncPrism(Hinted):
 
         Args:
             labels: Return only sandboxes that have all these labels.
-            all_regions: Return those of all regions that answer. For each other region, a warning
-                is logged; see also `regions`.
+            all_regions: Return the sandboxes of all reachable regions. A warning is logged for each
+                unreachable region; see also `regions`.
         """
         request = pb.ListSandboxesRequest(label_selector=check_texts("labels", labels))
         if all_regions:

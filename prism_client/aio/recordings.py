@@ -45,7 +45,7 @@ class AsyncRecordings:
 
         Raises:
             NotFoundError: There is no recording with this name.
-            WrongStateError: A sandbox has it; the message names the sandbox.
+            WrongStateError: A sandbox uses the recording; the message names the sandbox.
         """
         request = pb.DeleteRecordingRequest(name=check_text("name", name))
         await self._connection.call(lambda stubs: stubs.recordings.DeleteRecording, request)
@@ -95,7 +95,7 @@ async def get_recording(connection: Connection, name: str) -> pb.Recording:
 
 
 async def export_recording(connection: Connection, name: str) -> AsyncIterator[bytes]:
-    """Yield the file of a recording. The errors are those of `AsyncRecordings.export`."""
+    """Yield the archive of a recording. Raises the same errors as `AsyncRecordings.export`."""
     recording = await get_recording(connection, name)
     if recording.problem:
         raise WrongStateError(f"recording {name}: {recording.problem}")
@@ -113,7 +113,7 @@ async def import_recording(
     name: str,
     on_progress: Callable[[int], None] = lambda _: None,
 ) -> pb.Recording:
-    """Do what `AsyncRecordings.import_` does. `on_progress` is as for `import_image`."""
+    """Implement `AsyncRecordings.import_`. `on_progress` is as for `import_image`."""
     try:
         await get_recording(connection, validate_name(check_text("name", name), "name"))
     except NotFoundError:

@@ -1,4 +1,4 @@
-"""Asks all regions at the same time, so that one that does not answer holds up no other one.
+"""Queries all regions concurrently, so that an unreachable region does not delay the others.
 
 A cluster that has joined no other one counts as one region, whose name is empty.
 """
@@ -19,12 +19,12 @@ from prism_contract.regions import HERE
 
 Item = TypeVar("Item")
 
-#: Limit for each call to another region. The control nodes notice within some seconds that a region
-#: is silent. After that, nobody waits for it.
+#: Timeout for each call to another region. The control nodes notice within a few seconds that a
+#: region is unreachable. After that, calls do not wait for the region.
 _REMOTE_TIMEOUT_S: Final = 3.0
 #: How often a watch asks which regions exist, and which of them answer.
 _CHECK_S: Final = 2.0
-#: The same in a cluster that is no region. Most never become one.
+#: The interval of that check in a cluster that has joined no region. Most clusters never join one.
 _CHECK_ALONE_S: Final = 5.0
 #: Items that wait for the reader of a watch. If there are more, the regions wait.
 _QUEUE_MAX: Final = 100
@@ -50,7 +50,7 @@ def _reach(connection: Connection, region: Region) -> tuple[Connection, float]:
 
 
 def _note_failure(region: Region, error: PrismError) -> None:
-    """Record that another region has failed. Raise the error if it is that of the own cluster."""
+    """Record that a remote region has failed. Raise the error if the local region has failed."""
     if region.is_here:
         raise error
     is_late = error.reason in ("DEADLINE_EXCEEDED", "REGION_UNREACHABLE")
@@ -94,7 +94,7 @@ async def ask_regions(
         ask: Takes the connection to a region, and the limit for each of its calls in seconds.
 
     Returns:
-        The regions that have answered, with their answers, and the other regions.
+        The regions that have answered, with their responses, and the other regions.
 
     Raises:
         PrismError: The cluster at the addresses of the connection has failed.
@@ -118,7 +118,7 @@ async def ask_regions(
 async def list_everywhere(
     connection: Connection, request: pb.ListSandboxesRequest
 ) -> tuple[list[pb.Sandbox], list[Region]]:
-    """Return the sandboxes of all regions in order of creation, and the regions that are silent."""
+    """Return the sandboxes of all regions in order of creation, and the unreachable regions."""
 
     async def read(regional: Connection, timeout_s: float) -> list[pb.Sandbox]:
         return (await list_sandboxes(regional, request, timeout_s))[0]
@@ -136,9 +136,10 @@ async def list_everywhere(
 class RegionWatch(Generic[Item]):
     """Reads a stream from each region, also from those that join or come back later.
 
-    Iterating yields each item with its region. The item is None if the region has stopped to
-    answer, and then it has a `problem`, or if it was removed. A new stream begins when it is back.
-    If the cluster at the addresses of the connection fails, the iteration raises its error.
+    Iterating yields each item with its region. The item is None if the region was removed, or has
+    become unreachable; an unreachable region has a `problem`. A new stream begins when the region
+    is reachable again. If the cluster at the addresses of the connection fails, the iteration
+    raises its error.
 
     Args:
         connection: The connection to the cluster.
@@ -154,7 +155,7 @@ class RegionWatch(Generic[Item]):
         #: By name, as the last check has shown them.
         self._regions: dict[str, Region] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
-        #: Regions of which the last thing yielded was that they do not answer.
+        #: Regions that were last reported as unreachable.
         self._silent: set[str] = set()
         self._queue: asyncio.Queue[tuple[Region, Item | None] | Exception] = asyncio.Queue(
             _QUEUE_MAX

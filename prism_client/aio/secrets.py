@@ -10,7 +10,7 @@ from prism_client.aio.options import check_text
 
 
 class AsyncSecrets:
-    """The secrets of the project: texts that sandboxes get, and that nobody can read back.
+    """The secrets of the project: values for sandboxes, which cannot be read back.
 
     A sandbox uses them with the option `secrets`. Changes need the role admin.
     """
@@ -42,8 +42,8 @@ class AsyncSecrets:
             name: Name: up to 64 letters, digits and "_".
             value: The secret text: up to 32 KiB.
             hosts: Only these hosts get the secret. Programs in sandboxes see a placeholder.
-            header: Header in which the hosts get it, such as "Authorization: Bearer {}". By
-                default, it replaces the placeholder where a program sends that.
+            header: Header in which the secret is sent to the hosts, such as "Authorization: Bearer
+                {}". By default, the secret replaces the placeholder that a program sends.
             replace: Replace the value of a secret with this name. New commands get the new value.
 
         Raises:

@@ -23,7 +23,7 @@ _FORMATS: Final = {
     "patch": pb.CHANGES_FORMAT_PATCH,
     "text-patch": pb.CHANGES_FORMAT_PATCH_AS_TEXT,
 }
-#: What stands before a path in a list of changes, as with `docker diff`.
+#: The letter before a path in a list of changes, as in `docker diff`.
 LETTERS: Final = {
     pb.CHANGE_TYPE_ADDED: "A",
     pb.CHANGE_TYPE_CHANGED: "C",
@@ -36,7 +36,7 @@ DIFF_BYTES_MAX: Final = 256 * MIB
 async def _stream(
     connection: Connection, method: Callable[[Stubs], Any], request: Any
 ) -> AsyncGenerator[Any, None]:
-    """Yield the responses of a call, which is repeated only while none has arrived."""
+    """Yield the responses of a call. The call is retried only before its first response."""
     reconnection, has_begun = Reconnection(connection), False
     while True:
         # The node may first have to read a sandbox, or to get a snapshot.
@@ -130,10 +130,11 @@ async def compare(
 
 
 class AsyncDiff:
-    """What has changed in a sandbox or a snapshot. It is false if nothing has.
+    """The changes in a sandbox or a snapshot. The object is falsy if there are no changes.
 
     The lists have absolute paths, also those of all files in a new or removed directory. For a
-    sandbox, `patch` and `save` look at its files again: to get one moment, compare a snapshot.
+    sandbox, `patch` and `save` read its current files again. For a consistent result, compare a
+    snapshot.
     """
 
     def __init__(
@@ -172,11 +173,11 @@ class AsyncDiff:
         return self._paths[pb.CHANGE_TYPE_REMOVED]
 
     async def patch(self, path: str = "", *, limit: int | None = DIFF_BYTES_MAX) -> str:
-        """Return the changes as a unified diff, for `git apply`. It has nothing below `.git`.
+        """Return the changes as a unified diff, for `git apply`. Files in `.git` are left out.
 
         Args:
-            path: Only this directory, to which the names are then relative. Default: that of
-                `diff`.
+            path: Include only this directory, and make the file names relative to it. Default: the
+                `path` of `diff`.
             limit: The largest size to accept, in bytes.
 
         Raises:
@@ -321,17 +322,18 @@ class AsyncSnapshot(str):
 
     @property
     def files(self) -> AsyncSnapshotFiles:
-        """Its files."""
+        """The files of the snapshot."""
         return AsyncSnapshotFiles(self._connection, str(self))
 
     async def diff(self, since: str = "", *, path: str = "/") -> AsyncDiff:
-        """Return what is different in this snapshot.
+        """Return the changes in this snapshot, compared with its image or another snapshot.
 
         Args:
             since: Name of the snapshot with the earlier files. Default: its image.
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: One of them is of a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: One of the snapshots is of a virtual machine; the reason is
+                FILES_IN_DISK.
         """
         return await compare(self._connection, since, path, snapshot=str(self))

@@ -39,8 +39,8 @@ class AsyncVolumes:
         Args:
             name: Name: up to 63 characters a-z, 0-9 and "-".
             size: Limit for the files, in bytes or such as "20Gi". Default: 10 GiB.
-            shared: Store the files where all nodes can get at them, so that the volume survives the
-                loss of a node. The cluster needs a common directory for this.
+            shared: Store the files on shared storage, so that the volume survives the loss of a
+                node. The nodes need a common directory for this (`prism-agent --shared-volumes`).
 
         Raises:
             AlreadyExistsError: There is a volume with this name that is different.

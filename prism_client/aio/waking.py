@@ -1,4 +1,4 @@
-"""Lets a paused or stopped sandbox run again for a request: HTTP, ssh or a forwarded port."""
+"""Wakes a paused or stopped sandbox for a request: HTTP, ssh or a forwarded port."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -17,7 +17,7 @@ _Opened = TypeVar("_Opened")
 
 #: Time for a sandbox to run again, and for its program to listen after that.
 _WAKE_TIMEOUT_S: Final = 30.0
-#: First and longest time between two attempts to connect.
+#: Minimum and maximum backoff between two attempts to connect.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.5
 _ENDED: Final = (
     pb.SANDBOX_STATE_FAILED,
@@ -28,21 +28,21 @@ _ENDED: Final = (
 
 
 def may_wake(sandbox: pb.Sandbox) -> bool:
-    """Return whether a request lets a sandbox run again: it is saved, or its labels say so."""
+    """Return whether a request wakes a sandbox: if it is saved, or has wake-on-request set."""
     labels = sandbox.spec.labels
     is_wanted = wakes(labels) or (sandbox.has_saved_memory and NO_WAKE not in labels.items())
     return is_wanted and sandbox.state not in _ENDED
 
 
 async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
-    """Let a sandbox run again if `may_wake` says so. Requests can do this together.
+    """Wake a sandbox if `may_wake` allows it. Concurrent calls for one sandbox are safe.
 
     Args:
-        connection: The connection to the cluster, whose rights count.
+        connection: The connection to the cluster, whose permissions apply.
         sandbox: The sandbox as it is now.
 
     Returns:
-        Whether it may run again. It can take a moment.
+        Whether the sandbox is expected to run again. That can take a moment.
 
     Raises:
         PrismError: The cluster refuses it.

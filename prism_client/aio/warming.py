@@ -18,14 +18,15 @@ from prism_client.errors import ClientError
 from prism_contract.errors import PrismError
 from prism_contract.image_names import parse_image
 
-#: Pulls at the same time: by default, and at most. Registries limit those of one client.
+#: Default and maximum number of concurrent pulls. Registries limit the pulls of one client.
 JOBS, JOBS_MAX = 8, 256
-#: The part of a node's room for images that a suite gets by default. The size of an image is known
-#: only after its pull, and a node that runs out of room removes the images of earlier pulls.
+#: The fraction of a node's disk space for images that a suite gets by default. The size of an image
+#: is known only after its pull, and a node that runs out of space evicts the images of earlier
+#: pulls.
 _ROOM_PART: Final = 0.8
 #: Pulls on one node at the same time. More would not be faster, and all of them may be too large.
 _NODE_PULLS_MAX: Final = 3
-#: Nodes that are asked for their room at the same time.
+#: Number of nodes that are asked concurrently for their free disk space.
 _ASKED_MAX: Final = 32
 #: The reason for an image that did not fit.
 NO_ROOM: Final = "NO_ROOM"
@@ -36,7 +37,7 @@ _NODE_IS_GONE: Final = "NODE_UNREACHABLE"
 
 @dataclass
 class _Node:
-    """A node, and what the suite takes there."""
+    """A node, and the disk space that the suite's images use on it."""
 
     name: str
     budget_bytes: int
@@ -47,7 +48,7 @@ class _Node:
     pulls: int = 0
     #: An image of a usual size did not fit, so the node gets no others.
     is_full: bool = False
-    #: Why it does not answer any more; None: it does.
+    #: Why the node is unreachable; None if it is reachable.
     failure: PrismError | None = None
 
     def fits(self, layers: Mapping[str, int]) -> bool:
@@ -66,7 +67,7 @@ async def warm_images(
     node_selector: Mapping[str, str],
     on_result: Callable[[WarmedImage], None],
 ) -> list[WarmedImage]:
-    """Do what `AsyncImages.warm` describes."""
+    """Implement `AsyncImages.warm`."""
     waiting = deque(dict.fromkeys(references))
     results = {each: WarmedImage(each) for each in waiting}
     warming = _Warming(connection, await _find_nodes(connection, disk_bytes, node_selector))
@@ -87,7 +88,7 @@ async def warm_images(
 async def _find_nodes(
     connection: Connection, disk_bytes: int, selector: Mapping[str, str]
 ) -> list[_Node]:
-    """Return the nodes that take new sandboxes, and answer."""
+    """Return the reachable nodes that accept new sandboxes."""
     pages = connection.pages(lambda stubs: stubs.nodes.ListNodes, node_pb2.ListNodesRequest())
     suitable = [
         node
@@ -132,7 +133,7 @@ class _Warming:
                     node.had.update((image.digest, *image.references))
 
     async def warm(self, reference: str) -> WarmedImage:
-        """Pull an image on a node with room for it."""
+        """Pull an image on a node that has disk space for it."""
         layers: Mapping[str, int] = {}
         tried: set[str] = set()
         while node := await self._choose(reference, layers, tried):
@@ -169,7 +170,7 @@ class _Warming:
     async def _choose(
         self, reference: str, layers: Mapping[str, int], tried: set[str]
     ) -> _Node | None:
-        """Return the node for a pull when it has time for it; None if no node has room.
+        """Wait until a node can start the pull, and return it; None if no node has disk space.
 
         A node that has the image comes first. So a second run downloads only what is missing.
         """
@@ -223,7 +224,7 @@ class _Warming:
 
 
 def _full_name(reference: str) -> str:
-    """Return a reference as lists have it. The node refuses one that is invalid."""
+    """Return a reference in the normalized form of image lists. The node refuses invalid ones."""
     with contextlib.suppress(PrismError):
         return str(parse_image(reference))
     return reference

@@ -48,16 +48,16 @@ _FAILED_CHANGE_REASONS: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 NO_SUITABLE_NODE: Final = "NO_SUITABLE_NODE"
 #: The node does not have the image of a new sandbox yet.
 PULLING_IMAGE: Final = "PULLING_IMAGE"
-#: The sandbox starts when others have given way.
+#: The sandbox starts when the sandboxes that it preempts have stopped.
 _PREEMPTING: Final = "PREEMPTING"
 _NUMBER: Final = re.compile(r"[0-9.]+")
 #: Beginning of a message that only counts the nodes.
 _CHECKED: Final = "waiting for a node"
 #: Part of the message of a sandbox that waits for other sandboxes to end.
 _FULL: Final = "without enough free capacity"
-#: The same for one that waits until it has moved.
+#: Part of the message of a sandbox that waits until it has moved to another node.
 _DRAINED: Final = "which is drained"
-#: Limit for the question why a wait took too long.
+#: Timeout for the call that asks why a wait took too long.
 _EXPLAIN_TIMEOUT_S: Final = 2.0
 #: A server can reach a deadline this much earlier than its client.
 _ALMOST_OVER_S: Final = 0.05
@@ -304,21 +304,20 @@ async def list_and_watch(
 
 
 def will_start(sandbox: pb.Sandbox) -> bool:
-    """Whether a sandbox waits for something that has an end of its own, so that no timeout applies.
+    """Whether a sandbox waits for an operation that has its own timeout, so ours does not apply.
 
-    A node ends a pull that makes no progress, and sandboxes that give way have a limited time. So
-    has a node that saves programs.
+    A node aborts a pull that makes no progress. Preemptions and checkpoints have time limits too.
     """
     return sandbox.reason in (PULLING_IMAGE, _PREEMPTING) or is_being_saved(sandbox)
 
 
 def is_being_saved(sandbox: pb.Sandbox) -> bool:
-    """Whether a node saves the programs of a sandbox now."""
+    """Whether a node is checkpointing the processes of a sandbox now."""
     return sandbox.state == pb.SANDBOX_STATE_STOPPING and sandbox.has_saved_memory
 
 
 def condition_of(sandbox: pb.Sandbox) -> Condition:
-    """Return what explains why a sandbox does not run."""
+    """Return the condition that explains why a sandbox does not run."""
     return Condition(sandbox.name, state_name(sandbox.state), sandbox.reason)
 
 
@@ -423,7 +422,7 @@ def _refusals(sandbox: pb.Sandbox) -> str:
 
 
 async def get_latest(connection: Connection, sandbox: pb.Sandbox) -> pb.Sandbox:
-    """Return the sandbox as it is now; as it is given, if the server does not answer soon."""
+    """Return the current state of a sandbox; the given state if the server is slow to respond."""
     try:
         request = pb.GetSandboxRequest(sandbox=sandbox.id)
         latest: pb.Sandbox = await connection.call(

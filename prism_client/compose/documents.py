@@ -11,7 +11,8 @@ from typing import Any, Final
 from prism_client.compose.model import ComposeError
 from prism_client.compose.variables import Expander
 
-#: Values of one project. YAML can repeat a value by its name, so that a short file has any number.
+#: Limit for the number of values in one project. With YAML aliases, a short file can expand to any
+#: number of values.
 _VALUES_MAX: Final = 20_000
 _DEPTH_MAX: Final = 30
 #: Tag of a value without quotes, whose type depends on its text.
@@ -81,7 +82,7 @@ class Parser:
         """Count values towards the limit.
 
         Raises:
-            ComposeError: There are too many.
+            ComposeError: The project has too many values.
         """
         self._values += values
         if self._values > _VALUES_MAX:

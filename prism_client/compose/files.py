@@ -41,8 +41,8 @@ class LocalPath:
     Attributes:
         text: As it is written.
         path: Absolute, and without links.
-        root: The directory of that file. What is outside of it is not sent to a sandbox, because
-            an unknown compose file could name your keys.
+        root: The directory of that file. Files outside of it are not sent to a sandbox, because an
+            untrusted compose file could name your private keys.
     """
 
     text: str
@@ -62,7 +62,7 @@ class LocalPath:
 
     @property
     def is_inside(self) -> bool:
-        """Whether it may be sent to a sandbox."""
+        """Whether the path is inside `root`, so that it may be sent to a sandbox."""
         return self.path.is_relative_to(self.root)
 
     def inside(self, where: str) -> Path:
@@ -81,12 +81,12 @@ class LocalPath:
 
 @dataclass(frozen=True)
 class Scope:
-    """What the texts of a file refer to.
+    """The context in which the variables and paths of a compose file are resolved.
 
     Attributes:
         directory: Where relative paths begin.
         root: The directory whose files it may use.
-        depth: How many files and services have led to it.
+        depth: The depth of nested `include` and `extends`.
     """
 
     directory: Path
@@ -107,7 +107,7 @@ class Scope:
 
 
 def add_variables(variables: Expander, files: Sequence[Path]) -> Expander:
-    """Return variables with those of some files, which count less."""
+    """Return variables plus those of some env files, which have lower precedence."""
     found: dict[str, str] = {}
     for file in files:
         found |= variables.read_file(file, found)
@@ -156,7 +156,7 @@ class Loader:
         return merged
 
     def _claim(self, contents: dict[str, Any], scope: Scope) -> None:
-        """Refuse what would give one project the files of another one that it includes."""
+        """Refuse definitions that would give a project the files of a project that it includes."""
         names = [f"services.{name}" for name in contents["services"]]
         for kind in ("secrets", "configs"):
             names += [f"{kind}.{name}" for name in contents.get(kind) or {}]
@@ -292,7 +292,7 @@ def _to_volume(entry: Any, scope: Scope, where: str) -> dict[str, Any]:
             "volume": {"nocopy": "nocopy" in modes},
         }
     else:
-        raise ComposeError(f"{where}: {entry!r} is no volume such as ./data:/data:ro")
+        raise ComposeError(f"{where}: {entry!r} is not a volume such as ./data:/data:ro")
     target = to_text(found.get("target"))
     if not target.startswith("/") or ":" in target:
         raise ComposeError(f"{where}: {target!r} is no absolute path")

@@ -1,4 +1,4 @@
-"""What a compose file describes."""
+"""The data model of a compose file."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -22,7 +22,7 @@ class Build:
 
 @dataclass(frozen=True)
 class HealthCheck:
-    """A command that succeeds when a service works.
+    """A command that succeeds when a service is healthy.
 
     Attributes:
         command: Program and arguments, or a text for the shell; None: the check of the image;
@@ -59,7 +59,7 @@ class Service:
     """A service, which becomes one sandbox.
 
     Attributes:
-        name: Its name, and its host name for the others.
+        name: Its name, which is also its host name for the other services.
         image: Its image; empty if only `build` is given.
         command: Arguments of its command; None: those of the image.
         entrypoint: Beginning of its command; None: that of the image.
@@ -69,11 +69,11 @@ class Service:
         hostnames: Names under which the other services find it.
         files: What is copied into it before its command starts.
         ports: Ports that users may want to reach, such as 8080:80.
-        depends_on: What must have happened to other services before its command starts.
-        healthcheck: How to find out whether it works; None: the check of the image, if any.
+        depends_on: The conditions that other services must meet before its command starts.
+        healthcheck: Its health check; None: the check of the image, if any.
         is_default: Whether it has the key `x-default`.
-        networks: It reaches the services that have one of these too.
-        is_internal: Whether Docker gives it no way to other machines: it has only `internal`
+        networks: Its networks. It can reach the services that are on one of them.
+        is_internal: Whether Docker would give it no external access: it has only `internal`
             networks, or none.
         directories: The directory of this machine for each path at which one is mounted.
         may_get_rules: Whether its sandbox can get network rules later, although it has none now.
@@ -106,7 +106,7 @@ class Project:
     Attributes:
         name: Name of the project.
         services: The services, each after those that it depends on.
-        warnings: What the services get in another way than in Docker, for people.
+        warnings: Messages about behaviour that differs from Docker.
     """
 
     name: str

@@ -12,10 +12,10 @@ from prism_client.compose.values import check_keys, expect_mapping, to_flag, to_
 
 @dataclass
 class Mounts:
-    """What a service has at some paths, instead of the files of its image.
+    """The mounts of a service: volumes, copied files, secrets and configs.
 
     Attributes:
-        warnings: Gets what is different from Docker.
+        warnings: Receives a warning for each difference from Docker.
         files: What is copied into the sandbox.
         volumes: The option `volumes` of the sandbox.
         mounts: Its option `mounts`.

@@ -17,7 +17,7 @@ from prism_formats.archive import links
 
 #: Names that Docker Compose looks for in a directory.
 FILE_NAMES: Final = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-#: And those of a file beside it that overrides it.
+#: Names that Docker Compose looks for as an override file in the same directory.
 _OVERRIDE_NAMES: Final = tuple(
     f"{stem}.override.{suffix}"
     for stem in ("compose", "docker-compose")
@@ -37,7 +37,7 @@ def read_project(
     """Read a compose file.
 
     Args:
-        path: The file, or its directory. Then `compose.override.yaml` counts too.
+        path: The file, or its directory. For a directory, `compose.override.yaml` is read too.
         name: Name of the project. Default: COMPOSE_PROJECT_NAME, then that in the file, then that
             of the directory.
         profiles: Services with one of these profiles are included. Default: COMPOSE_PROFILES.

@@ -42,7 +42,7 @@ _KEYS: Final = frozenset({
 #: The runtimes of Docker that Prism has too. Empty: the default of the node.
 _RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
 _PORTS: Final = re.compile(r"(?:(?:.*:)?(?:(\d+)(?:-\d+)?)?:)?(\d+)(?:-(\d+))?(?:/\w+)?")
-#: Of a range of ports, only the first ones are shown.
+#: Only this many ports of a range are shown.
 _PORTS_MAX: Final = 32
 #: Keys that most programs do not need in a sandbox, and what a user should know about them.
 _IGNORED: Final = {
@@ -94,7 +94,7 @@ class ServiceReader:
         contents: The project, as `Loader` returns it.
         volumes: The name in the cluster of each named volume.
         networks: The name of each network. Keys with the same name are one network.
-        warnings: Gets what the services have in another way than in Docker, for people.
+        warnings: Receives a warning for each difference from Docker.
     """
 
     def __init__(
@@ -237,7 +237,7 @@ class ServiceReader:
         return {**options, **of_prism}
 
     def _read_privileges(self, values: Mapping[str, Any], where: str) -> bool:
-        """Return whether a service needs all rights over a kernel, which is then its own."""
+        """Return whether a service needs full kernel privileges, and so its own kernel."""
         devices = expect_list(values.get("devices"), f"{where}devices")
         for each in devices:
             is_long = isinstance(each, Mapping)
@@ -342,7 +342,7 @@ def _with_values(pairs: Mapping[str, str | None]) -> dict[str, str]:
 
 
 def _read_links(values: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Return the services that one links to, each with another name for it or an empty text."""
+    """Return the `links` of a service: each linked service with its alias, or with ""."""
     return [each.partition(":")[::2] for each in to_list(values.get("links") or [], "links")]
 
 
@@ -368,7 +368,7 @@ def _read_ports(given: Any, where: str) -> tuple[str, ...]:
         if isinstance(entry, dict):
             text = f"{to_text(entry.get('published'))}:{to_text(entry.get('target'))}"
         if (match := _PORTS.fullmatch(to_text(text)[:100])) is None:
-            raise ComposeError(f"{where}: {entry!r} is no port such as 8080:80")
+            raise ComposeError(f"{where}: {entry!r} is not a port such as 8080:80")
         first = int(match[2])
         ports = range(first, int(match[3] or first) + 1)[:_PORTS_MAX]
         found += [f"{int(match[1] or first) + port - first}:{port}" for port in ports]

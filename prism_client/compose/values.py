@@ -24,10 +24,10 @@ _PIECE: Final = re.compile(
 
 
 def expect_mapping(value: Any, where: str) -> dict[str, Any]:
-    """Return a value that must have keys.
+    """Check that a value is a mapping, and return it.
 
     Raises:
-        ComposeError: It has none.
+        ComposeError: The value is not a mapping.
     """
     if not isinstance(value, dict):
         raise ComposeError(f"{where}: must have keys and values")
@@ -38,7 +38,7 @@ def expect_list(value: Any, where: str) -> list[Any]:
     """Return a value that must be a list, or missing.
 
     Raises:
-        ComposeError: It is something else.
+        ComposeError: The value is not a list.
     """
     if not isinstance(value, list | None):
         raise ComposeError(f"{where}: must be a list")
@@ -48,7 +48,7 @@ def expect_list(value: Any, where: str) -> list[Any]:
 def check_keys(
     values: Mapping[str, Any], known: Collection[str], prefix: str, hints: Mapping[str, str] = {}
 ) -> None:
-    """Refuse all other keys, except extensions.
+    """Refuse unknown keys, except extensions.
 
     Args:
         values: The values by key.
@@ -70,7 +70,7 @@ def to_list(value: Any, where: str) -> list[str]:
     """Return a list of texts; a single text is a list of one.
 
     Raises:
-        ComposeError: The value is neither.
+        ComposeError: The value is neither a string nor a list of strings.
     """
     items = [value] if isinstance(value, str) else value
     if not isinstance(items, list) or not all(
@@ -81,7 +81,7 @@ def to_list(value: Any, where: str) -> list[str]:
 
 
 def to_text(value: Any) -> str:
-    """Return a number or a truth value as Docker Compose writes it: 1.10 is 1.1."""
+    """Format a number or a boolean as Docker Compose does: 1.10 becomes 1.1."""
     if isinstance(value, float):
         number = Decimal(repr(value)).normalize()
         if -4 <= number.adjusted() < 6:
@@ -91,12 +91,12 @@ def to_text(value: Any) -> str:
 
 
 def to_flag(value: Any) -> bool:
-    """Return a truth value, which is a text if it comes from a variable."""
+    """Return a boolean. The value is a string if it comes from a variable."""
     return value.lower() in ("true", "y", "yes", "on") if isinstance(value, str) else bool(value)
 
 
 def to_command(value: Any, where: str, warnings: list[str]) -> list[str] | None:
-    """Return a program with its arguments; None for no value. No shell reads a text."""
+    """Return a program with its arguments; None for no value. A string is split without a shell."""
     if value is None:
         return None
     if not isinstance(value, str):
@@ -137,7 +137,7 @@ def to_bytes(value: Any, where: str) -> int:
     """Return a size such as 512m or 2gb in bytes."""
     match = _SIZE.fullmatch(str(value)) if len(str(value)) <= _LENGTH_MAX else None
     if match is None:
-        raise ComposeError(f"{where}: {value!r} is no size such as 512m or 2g")
+        raise ComposeError(f"{where}: {value!r} is not a size such as 512m or 2g")
     return int(float(match[1]) * 1024 ** " kmgt".index(match[2].lower() or " "))
 
 
@@ -145,7 +145,7 @@ def to_seconds(value: Any, where: str) -> float:
     """Return a duration such as 1m30s in seconds."""
     text = to_text(value)
     if text != "0" and (not 0 < len(text) <= _LENGTH_MAX or _DURATION.sub("", text)):
-        raise ComposeError(f"{where}: {value!r} is no duration such as 1m30s")
+        raise ComposeError(f"{where}: {value!r} is not a duration such as 1m30s")
     return round(sum(float(number) * _UNITS_S[unit] for number, unit in _DURATION.findall(text)), 9)
 
 

@@ -27,11 +27,11 @@ from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
 #: The modification time of all files: 2000-01-01. With their real times, a copy of a data set would
 #: share few chunks with the original. Zip files cannot have a time before 1980.
 MODIFIED_S: Final = 946_684_800
-#: The usual size of a part, at least, and the number of parts above which it doubles.
+#: The minimum for the usual size of a part, and the number of parts above which that size doubles.
 _PART_BYTES, _PARTS = 4 * 1024 * 1024, 8192
 #: The key and the size of a part.
 _ROW: Final = struct.Struct("<16sQ")
-#: In the layer of an image, a name that begins like this removes a file.
+#: Whiteouts: in the layer of an image, a name with this prefix removes a file.
 _RESERVED: Final = b".wh."
 #: Such names stand for no file at all. The number is the version of the layout.
 _TABLE: Final = b".wh..wh.prism-parts-1"
@@ -90,7 +90,7 @@ class Archive:
         files: The files of the data set.
 
     Raises:
-        ClientError: They cannot be a data set.
+        ClientError: The files are not a valid data set.
     """
 
     def __init__(self, files: Iterable[File]) -> None:
@@ -120,7 +120,7 @@ def find_parts(head: bytes, size_bytes: int) -> dict[tuple[bytes, int], int]:
     """Return the position of each whole part in an archive, by its key and its size.
 
     Args:
-        head: The first bytes of the archive. If it is no data set, it has no parts.
+        head: The first bytes of the archive. If it is not a data set, it has no parts.
         size_bytes: How much of the archive there is.
     """
     try:
@@ -181,7 +181,7 @@ def _divide(files: list[File], part_bytes: int) -> Iterator[Part]:
             run = []
             continue
         run.append(file)
-        # Similar paths have similar checksums. The factor, of Knuth, spreads them.
+        # Similar paths have similar checksums. Knuth's multiplicative hash spreads them.
         chance = zlib.crc32(file.path) * 2654435761 % 2**32
         if chance * part_bytes < (file.size + BLOCK) << 32:
             yield _part(run)

@@ -36,7 +36,7 @@ class File(NamedTuple):
 class Source(Protocol):
     """The files of a data set. Methods raise a ClientError."""
 
-    #: Reads at the same time that are worth their threads.
+    #: The number of concurrent reads that is useful for this source.
     readers: int
 
     def list(self) -> Iterator[File]:
@@ -70,7 +70,7 @@ class _Directory:
             above = waiting.pop()
             with _reading(self._root + above), os.scandir(self._root + above) as entries:
                 for entry in entries:
-                    # On Windows, the result of `entry.stat` lacks the number of the file.
+                    # On Windows, the result of `entry.stat` lacks the inode number.
                     path, status = above + entry.name, os.lstat(entry.path)
                     if stat.S_ISDIR(status.st_mode):
                         waiting.append(path + b"/")
@@ -99,7 +99,7 @@ class _Directory:
 
 
 def _version(status: os.stat_result) -> bytes:
-    # Programs can set the modification time, but not the time of the last change of the inode.
+    # Programs can set the modification time, but not the inode's change time (ctime).
     changed_ns = 0 if os.name == "nt" else status.st_ctime_ns
     return b"%x %x %x" % (status.st_ino, status.st_mtime_ns, changed_ns)
 
@@ -158,7 +158,7 @@ class _Bucket:
                 try:
                     data: bytes = answer["Body"].read()
                     break
-                # boto3 repeats a request only until the answer begins.
+                # boto3 retries a request only until the response begins.
                 except (errors.HTTPClientError, errors.IncompleteReadError):
                     if not (attempts_left := attempts_left - 1):
                         raise

@@ -1,4 +1,4 @@
-"""Prism inside the frameworks that agents run on: one module for each framework.
+"""Integrations with frameworks for AI agents: one module for each framework.
 
 Each module needs the extra of the same name: `pip install 'prism-sandboxes-client[NAME]'`.
 """

@@ -1,4 +1,4 @@
-"""Prism as the computer of a deep agent: its commands run and its files live in a sandbox.
+"""A backend for deepagents: the agent's commands and files are in a Prism sandbox.
 
 Example:
     from deepagents import create_deep_agent
@@ -36,9 +36,10 @@ _FILE_ERRORS: Final = {
     "Not a directory": "invalid_path",
     "Permission denied": "permission_denied",
 }
-#: Deletes the sandbox of a program that has crashed, but not that of a person who is away.
+#: This idle timeout deletes the sandbox of a program that has crashed, but is long enough for a
+#: person who takes a break.
 _IDLE_TIMEOUT_S: Final = 24 * 3600
-#: Exit status of a command that took too long, as of the program `timeout`.
+#: Exit status of a command that timed out. The program `timeout` uses the same status.
 _TIMEOUT_STATUS: Final = 124
 
 
@@ -168,7 +169,7 @@ class PrismSandbox(BaseSandbox):
     ) -> tuple[bytes | None, str | None]:
         """Write data to a file, or read the file if there is none.
 
-        This uses commands, so that the rights of the user apply.
+        This uses commands, so that the permissions of the user apply.
 
         Returns:
             The contents, and the error; one of them is None.
@@ -181,7 +182,8 @@ class PrismSandbox(BaseSandbox):
             user=self._user,
             env={"LC_ALL": "C"},
             output_limit=sys.maxsize,
-            # A read is no helper: it must fail if the sandbox has gone back to earlier files.
+            # A read is not a helper command: it must fail if the sandbox was restored to earlier
+            # files.
             listed_argv=["read" if data is None else "write", path],
         )
         if result.exit_code == 0:

@@ -1,4 +1,4 @@
-"""Sandboxes that do not outlive this process, whatever ends it."""
+"""Leases for sandboxes, so that they do not outlive this process, even if it is killed."""
 
 import logging
 import threading
@@ -7,9 +7,10 @@ from typing import Final
 
 from prism_client import Prism, PrismError
 
-#: Seconds after which the cluster deletes a sandbox, unless this process extends the time.
+#: Length of a lease: the cluster deletes a sandbox after this time, unless this process renews the
+#: lease.
 LEASE_S: Final = 900.0
-#: How long sandboxes stay that a user wants to look at afterwards.
+#: How long sandboxes are kept if the user wants to inspect them afterwards.
 KEPT_S: Final = 24 * 3600.0
 _RENEWAL_S: Final = 120.0
 
@@ -17,11 +18,11 @@ _log = logging.getLogger(__name__)
 
 
 class Leases:
-    """Extends the time until sandboxes are deleted, as long as this process runs.
+    """Renews the leases (TTLs) of sandboxes as long as this process runs.
 
-    Create the sandboxes with `ttl=LEASE_S`. If the process is killed, or its machine is lost,
-    nobody extends the time, and the cluster deletes them. A thread does this, so it does not depend
-    on an event loop that may be busy.
+    Create the sandboxes with `ttl=LEASE_S`. If the process is killed, or its machine is lost, the
+    leases expire, and the cluster deletes the sandboxes. A thread renews the leases, so that they
+    do not depend on an event loop that may be busy.
     """
 
     def __init__(self) -> None:
@@ -30,7 +31,7 @@ class Leases:
         self._is_running = False
 
     def add(self, sandbox: str) -> None:
-        """Extend the time of a sandbox from now on.
+        """Renew the lease of a sandbox from now on.
 
         Args:
             sandbox: Its id.
@@ -42,12 +43,12 @@ class Leases:
                 threading.Thread(target=self._run, name="prism-leases", daemon=True).start()
 
     def remove(self, sandbox: str) -> None:
-        """Leave a sandbox alone, because it was deleted or gets another time."""
+        """Stop renewing a lease, because the sandbox was deleted or gets another TTL."""
         with self._lock:
             self._sandboxes.discard(sandbox)
 
     def clear(self) -> list[str]:
-        """Leave all sandboxes alone, and return their ids."""
+        """Stop renewing all leases, and return the ids of the sandboxes."""
         with self._lock:
             sandboxes, self._sandboxes = sorted(self._sandboxes), set()
         return sandboxes
@@ -71,4 +72,4 @@ class Leases:
             prism.connect(sandbox).update(ttl=LEASE_S)
         except PrismError as error:
             # The next attempt comes soon enough.
-            _log.info("The time of sandbox %s was not extended: %s", sandbox, error)
+            _log.info("The lease of sandbox %s was not renewed: %s", sandbox, error)

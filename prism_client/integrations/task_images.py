@@ -43,7 +43,7 @@ async def ensure_image(
         build: The options of the build.
         sandbox: The options of the sandboxes in which commands run. With `allow` or `allow_dns`,
             they reach only these addresses.
-        use_earlier: Whether an image that another program has built is good too.
+        use_earlier: Whether an image that another program has built is accepted too.
 
     Returns:
         Whether the image was built now.
@@ -67,8 +67,8 @@ async def ensure_image(
         except PrismError:
             if is_offline:
                 _log.warning(
-                    "Prism: the commands of the Dockerfile had no network, because no agent of "
-                    "the cluster runs with --egress"
+                    "Prism: the commands of the Dockerfile had no network, because no node of the "
+                    "cluster runs with --egress"
                 )
             raise
         _built.add(image)

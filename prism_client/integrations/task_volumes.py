@@ -12,7 +12,7 @@ from prism_client import AsyncPrism, NotFoundError, PrismError
 from prism_client.compose.model import Project, Service
 from prism_client.failures import Deadline
 
-#: How long deleted sandboxes may use volumes, and the time between two looks.
+#: How long to wait until deleted sandboxes release their volumes, and the polling interval.
 _RELEASE_TIMEOUT_S: Final = 60.0
 _RELEASE_INTERVAL_S: Final = 0.05
 
@@ -27,7 +27,7 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
 
     Args:
         project: The project.
-        prefix: Begins the names.
+        prefix: Prefix of the volume names.
     """
     names: dict[str | Path, str] = {}
     services = []

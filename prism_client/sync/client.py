@@ -18,7 +18,7 @@ class Client:
     """Makes the calls of a `Connection` in the shared event loop, and waits for them.
 
     Args:
-        config: Where the cluster is.
+        config: The addresses and credentials of the cluster.
 
     Attributes:
         connection: For functions of `prism_client.aio`, which `run` and `iterate` of

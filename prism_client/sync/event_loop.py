@@ -175,7 +175,7 @@ def current() -> EventLoop:
 
 
 def _forget() -> None:
-    """Start again in a child process: its parent's threads do not exist there."""
+    """Reset the state in a forked child process, where the parent's threads do not exist."""
     global _current, _lock
     if _current is not None:
         _current.stop_at_exit.detach()
@@ -221,7 +221,7 @@ def enter(
 
     Args:
         manager: The context manager.
-        convert: Makes the value for the caller of what the context manager returns.
+        convert: Converts the value of the context manager for the caller.
     """
     with current().enter(manager) as value:
         yield convert(value)

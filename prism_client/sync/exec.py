@@ -15,9 +15,9 @@ class Exec(Hinted):
     """A command that runs in a sandbox.
 
     Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the
-    output, the command goes on, and the last 16 MiB are kept. During an iteration, it waits up to
-    10 s for a slow reader. If the connection breaks, the object attaches to the command again, and
-    no output is missing.
+    output, the command keeps running, and the last 16 MiB are kept. During an iteration, the
+    command waits up to 10 s for a slow reader. If the connection breaks, the object attaches to the
+    command again, and no output is missing.
 
     `with` kills the command at the end of the block, if it still runs. Without it, the
     command runs until it ends, or as `on_disconnect` says.
@@ -36,7 +36,7 @@ class Exec(Hinted):
 
     @property
     def id(self) -> str:
-        """Id of the command. `Sandbox.attach` takes it, also in another program."""
+        """Id of the command. Pass it to `Sandbox.attach`, in this program or in another one."""
         return self._async.id
 
     @property
@@ -49,7 +49,7 @@ class Exec(Hinted):
         return iterate(self._async)
 
     def lines(self) -> Iterator[str]:
-        """Yield the output line by line, without the ends of the lines.
+        """Yield the output line by line, without line endings.
 
         Example:
             for line in server.lines():
@@ -61,11 +61,11 @@ class Exec(Hinted):
     def wait(self, *, output_limit: int = OUTPUT_LIMIT_BYTES) -> Result:
         """Wait for the end of the command, and return how it ended.
 
-        The result has the output that no iteration has read.
+        The result contains the output that was not already read by iterating.
 
         Args:
-            output_limit: Bytes that the result holds of standard output, and of standard error. If
-                there is more, the beginning is missing.
+            output_limit: Maximum number of bytes to keep of standard output, and of standard error.
+                If there is more output, its beginning is dropped.
 
         Raises:
             SandboxGoneError: The sandbox ended during the command.
@@ -117,7 +117,7 @@ class Exec(Hinted):
         run(self._async.kill(signal))
 
     def disconnect(self) -> None:
-        """Close the connection to the command, which goes on, or ends as `on_disconnect` says."""
+        """Disconnect from the command. It keeps running or is killed, as `on_disconnect` says."""
         self._async.disconnect()
 
     def __enter__(self) -> "Exec":

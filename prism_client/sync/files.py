@@ -14,10 +14,10 @@ from prism_client.sync.file_watch import FileWatch
 
 
 class Files(Hinted):
-    """The files of a sandbox. A relative path begins where commands do: `run("pwd")` shows it.
+    """The files of a sandbox. Relative paths start in the default working directory of commands.
 
-    Errors are `NotFoundError` if there is no such file, and `PrismError` with the reason of the
-    kernel otherwise, such as FILE_EACCES.
+    Methods raise `NotFoundError` if the file does not exist. For other failures they raise
+    `PrismError`, whose reason names the errno, such as FILE_EACCES.
     """
 
     def __init__(self, asynchronous: AsyncFiles) -> None:
@@ -47,7 +47,7 @@ class Files(Hinted):
         return run(self._async.read_bytes(path, limit=limit))
 
     def write(self, path: str, data: str | bytes, *, mode: int | None = None) -> None:
-        """Write a file when all data has arrived. Missing parent directories are created.
+        """Write a file, and create missing parents. Nothing changes until all data has arrived.
 
         An existing file keeps its owner, permissions and links.
 
@@ -71,7 +71,7 @@ class Files(Hinted):
         return run(self._async.exists(path))
 
     def make_directory(self, path: str, *, mode: int = 493) -> None:
-        """Create a directory with its parents. An existing directory is no error."""
+        """Create a directory with its parents. It is not an error if the directory exists."""
         run(self._async.make_directory(path, mode=mode))
 
     def move(self, source: str, target: str) -> None:
@@ -102,16 +102,19 @@ class Files(Hinted):
     ) -> CopyResult:
         """Copy a file or a directory of this machine into the sandbox.
 
-        Permissions, times, links and holes are kept. Missing parent directories are created.
+        Permissions, timestamps, links and holes in sparse files are preserved. Missing parent
+        directories are created.
 
         Args:
             source: Path on this machine. If it ends with `/.`, only the directory's contents are
                 copied.
             path: Path in the sandbox. If it is a directory, the copy goes into it.
-            check: Raise an error if some files could not be copied. The others are there.
+            check: Raise an error if some files could not be copied. The other files are copied in
+                any case.
 
         Returns:
-            How much was copied, and what was left out on purpose.
+            The number of files and bytes that were copied, and the files that were skipped on
+            purpose.
 
         Raises:
             NotFoundError: There is nothing to copy.
@@ -130,10 +133,12 @@ class Files(Hinted):
             path: Path in the sandbox. If it ends with `/.`, only the directory's contents are
                 copied.
             destination: Path on this machine. If it is a directory, the copy goes into it.
-            check: Raise an error if some files could not be copied. The others are there.
+            check: Raise an error if some files could not be copied. The other files are copied in
+                any case.
 
         Returns:
-            How much was copied, and what was left out on purpose.
+            The number of files and bytes that were copied, and the files that were skipped on
+            purpose.
 
         Raises:
             NotFoundError: There is nothing to copy.

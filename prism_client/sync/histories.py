@@ -13,7 +13,7 @@ from prism_client.sync.snapshot_files import Diff, Snapshot
 
 
 class Step:
-    """A step of a sandbox: a command, a file call that writes, a start or an end.
+    """A step in a sandbox's history: a command, a file operation that writes, a start or an end.
 
     Example:
         for step in prism.history(sandbox.id):
@@ -29,12 +29,12 @@ class Step:
 
     @property
     def number(self) -> int:
-        """Its number. The start of the sandbox has 0. A missing number is a lost step."""
+        """The step number. The start of the sandbox is 0. A missing number means a lost step."""
         return self._async.number
 
     @property
     def kind(self) -> StepKind:
-        """What it is: "command", "file_call", "start" or "end"."""
+        """The kind of step: "command", "file_call", "start" or "end"."""
         return self._async.kind
 
     @property
@@ -44,7 +44,7 @@ class Step:
 
     @property
     def argv(self) -> list[str]:
-        """The same as a program with its arguments."""
+        """The command as a program with its arguments."""
         return self._async.argv
 
     @property
@@ -69,44 +69,44 @@ class Step:
 
     @property
     def start_time(self) -> datetime:
-        """When it began."""
+        """When the step began."""
         return self._async.start_time
 
     @property
     def end_time(self) -> datetime:
-        """When it ended."""
+        """When the step ended."""
         return self._async.end_time
 
     @property
     def usage(self) -> Usage | None:
-        """What the sandbox has used during the command; None if that is not known."""
+        """The sandbox's resource usage during the command; None if it is not known."""
         return self._async.usage
 
     @property
     def changed_paths(self) -> list[str]:
-        """Up to 100 of the files that it has written or removed. `diff` has all."""
+        """Up to 100 of the paths that the step wrote or removed. `diff` returns all of them."""
         return self._async.changed_paths
 
     @property
     def overlaps(self) -> bool:
-        """Whether other commands ran at the same time, so that its files have their changes too."""
+        """Whether other commands ran at the same time, so that the step includes their changes."""
         return self._async.overlaps
 
     @property
     def gap(self) -> str:
-        """Why it has no files, such as a full quota. Empty: it has them."""
+        """Why the step's files were not saved, such as a full quota. Empty if they were saved."""
         return self._async.gap
 
     @property
     def snapshot(self) -> Snapshot:
-        """All files after this step: to create a sandbox from, to restore one, or to read.
+        """The snapshot after this step. Read its files, or create or restore a sandbox from it.
 
-        If there is a `gap`, each use of it fails with the reason STEP_HAS_GAP.
+        If the step has a `gap`, every use of the snapshot fails with the reason STEP_HAS_GAP.
         """
         return Snapshot(self._async.snapshot)
 
     def diff(self, *, path: str = "/") -> Diff:
-        """Return what has changed since the last step before it that has files.
+        """Return the changes since the most recent earlier step whose files were saved.
 
         Args:
             path: Compare only this directory or file.
@@ -127,10 +127,10 @@ class Histories:
         return repr(self._async).replace("AsyncHistories", "Histories")
 
     def list(self, *, labels: Mapping[str, str] | None = None) -> list[HistoryInfo]:
-        """Return the histories, the latest first. Those of running sandboxes can be behind.
+        """Return the histories, newest first. The entry of a running sandbox can be out of date.
 
         Args:
-            labels: Return only those whose sandboxes have had all of these labels.
+            labels: Return only the histories of sandboxes that had all of these labels.
         """
         return run(self._async.list(labels=labels))
 
@@ -138,7 +138,7 @@ class Histories:
         """Return the history of the sandbox with an id or a name.
 
         Raises:
-            NotFoundError: It has none, or that has expired.
+            NotFoundError: The sandbox has no history, or its history has expired.
         """
         return run(self._async.get(sandbox))
 
@@ -146,7 +146,7 @@ class Histories:
         """Remove the history of a deleted sandbox. Sandboxes that started from its steps stay.
 
         Raises:
-            NotFoundError: It has none.
+            NotFoundError: The sandbox has no history.
             WrongStateError: The sandbox still exists.
         """
         run(self._async.delete(sandbox))

@@ -36,7 +36,7 @@ class Recordings:
 
         Raises:
             NotFoundError: There is no recording with this name.
-            WrongStateError: A sandbox has it; the message names the sandbox.
+            WrongStateError: A sandbox uses the recording; the message names the sandbox.
         """
         run(self._async.delete(name))
 

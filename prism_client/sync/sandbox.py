@@ -31,7 +31,7 @@ from prism_client.sync.snapshot_files import Diff, Snapshot
 
 
 class Sandbox(Hinted):
-    """A sandbox: a Linux machine of its own, for code that you would not run on yours.
+    """A sandbox: an isolated Linux environment for running untrusted code.
 
     `create` and `connect` return one. `with` deletes it at the end of the block. Without
     it, the sandbox stays until `delete`, or until its `ttl` has passed.
@@ -64,7 +64,7 @@ class Sandbox(Hinted):
 
     @property
     def region(self) -> str:
-        """Its region, if one was named or another one was chosen for it; otherwise empty."""
+        """The sandbox's region, if you named one or the cluster chose a remote one; else empty."""
         return self._async.region
 
     @classmethod
@@ -72,7 +72,7 @@ class Sandbox(Hinted):
         """Create a sandbox, and wait until it accepts commands.
 
         If its node has the image, this call returns while the sandbox starts, which takes a few
-        milliseconds. If it cannot start then, its first call says why.
+        milliseconds. If the start then fails, the first call to the sandbox raises the error.
 
         Args:
             image: Image of the root file system, as Docker names it, such as "python:3.12-slim". A
@@ -124,28 +124,31 @@ class Sandbox(Hinted):
         """Run a command, and return its output and exit status.
 
         If the call is cancelled or this program ends, the command is killed: at once, or after 30
-        seconds if the program could not say so.
+        seconds if this program could not notify the node.
 
         Args:
-            command: A text is run by `sh -c`. A sequence is a program with its arguments, which no
-                shell interprets.
-            bash: Run a text by bash if the sandbox has it. Use this for the commands of a model,
-                which expects that `source`, `[[` and `set -o pipefail` work.
-            cwd: Working directory. Default: that of the image, where a relative path begins.
+            command: A string is run by `sh -c`. A sequence is a program with its arguments, which
+                no shell interprets.
+            bash: Run a string with bash instead of sh, if the sandbox has bash. Use this for
+                commands from a language model, which expects that `source`, `[[` and `set -o
+                pipefail` work.
+            cwd: Working directory. Default: the image's working directory, which is also the base
+                of a relative path.
             env: Environment variables, which override those of the sandbox.
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
             input: Standard input. Text is sent as UTF-8. Default: empty.
             timeout: Time after which the command is killed, in seconds or such as "10m".
             check: Raise an error if the exit status is not 0.
-            output_limit: Bytes that the result holds of standard output, and of standard error. If
-                there is more, the beginning is missing.
+            output_limit: Maximum number of bytes to keep of standard output, and of standard error.
+                If there is more output, its beginning is dropped.
             listed_argv: As for `start_exec`.
             helper: As for `start_exec`.
 
         Raises:
             ExecTimeoutError: The command took longer than `timeout`. The error has its output.
             ExecError: The exit status is not 0, and `check` is set.
-            DataUnavailableError: It is not 0, and files of the image could not be read meanwhile.
+            DataUnavailableError: The exit status is not 0, and files of the image could not be read
+                while the command ran.
             SandboxGoneError: The sandbox ended during the command.
         """
         return run(
@@ -184,19 +187,21 @@ class Sandbox(Hinted):
         Args:
             command: As for `exec`.
             bash: As for `exec`.
-            cwd: Working directory. Default: that of the image, where a relative path begins.
+            cwd: Working directory. Default: the image's working directory, which is also the base
+                of a relative path.
             env: Environment variables, which override those of the sandbox.
             user: NAME, UID, NAME:GROUP or UID:GID. Default: the user of the image.
             stdin: Keep standard input open, for `write`. Otherwise it is empty.
             terminal: Rows and columns of a terminal for the command. Its output is then "stdout".
             timeout: Time after which the command is killed, in seconds or such as "10m".
             on_disconnect: What happens to the command if this program ends or loses the connection
-                for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", it also goes on
-                if this program stops reading its output. Then only the last 16 MiB are kept.
-            listed_argv: What lists of commands and the history show, if `command` is a script that
-                runs another one.
-            helper: A tool runs the command for its own purposes. Lists, logs and the history leave
-                it out, and it does not raise `SandboxRestoredError`: the next other call does.
+                for 30 seconds: "keep" lets it run, "kill" kills it. With "keep", the command also
+                keeps running if this program stops reading its output. Then only the last 16 MiB
+                are kept.
+            listed_argv: The command line to show in command lists and in the history, if `command`
+                is a wrapper script.
+            helper: Marks an internal command of a tool. Command lists, logs and the history leave
+                it out. It does not raise `SandboxRestoredError`; the next ordinary call does.
         """
         return Exec(
             run(
@@ -231,7 +236,7 @@ class Sandbox(Hinted):
         return run(self._async.execs())
 
     def connections(self, *, only_refused: bool = False) -> ConnectionLog:
-        """Return what the sandbox has connected to, and what was refused. It may be stopped.
+        """Return the allowed and refused connections of the sandbox, also if it is stopped.
 
         Args:
             only_refused: Return only what was refused.
@@ -260,7 +265,7 @@ class Sandbox(Hinted):
         Args:
             port: Port in the sandbox.
             ttl: How long the URL is valid, in seconds or such as "12h": up to 30 days.
-            public: True lets everybody reach the port from now on, and False ends that.
+            public: True makes the port public, and False makes it private again.
         """
         return run(self._async.url(port, ttl=ttl, public=public))
 
@@ -269,10 +274,11 @@ class Sandbox(Hinted):
         return run(self._async.info())
 
     def usage(self) -> Usage | None:
-        """Return what the sandbox has used on its node so far, also between commands.
+        """Return the resource usage of the sandbox on its node so far, also between commands.
 
         Returns:
-            None if it is neither running nor paused, or if its node has no cgroups or is away.
+            None if the sandbox is neither running nor paused, or if its node has no cgroups or is
+            unreachable.
         """
         return run(self._async.usage())
 
@@ -294,7 +300,7 @@ class Sandbox(Hinted):
         allow: Sequence[str] | None = None,
         allow_dns: Sequence[str] | None = None,
     ) -> None:
-        """Change the sandbox while it runs. What is not given stays as it is.
+        """Change the settings of a running sandbox. Settings that you omit stay unchanged.
 
         Args:
             ttl: Time from now until the sandbox is deleted, in seconds or such as "10m".
@@ -303,8 +309,9 @@ class Sandbox(Hinted):
             memory: Limit of memory, in bytes or such as "512Mi".
             disk: Size of the disk. It grows at the next start.
             processes: Limit of processes and threads.
-            reserved_cpu: CPU time that the sandbox gets even if all others want more, in cores.
-            reserved_memory: Memory that its node keeps for it.
+            reserved_cpu: CPU time that is guaranteed to the sandbox even if the node is busy, in
+                cores.
+            reserved_memory: Memory that the node reserves for the sandbox.
             allow: Addresses that the sandbox may connect to, as in `create`. This option and the
                 next one replace all earlier rules, and end the sandbox's connections. They are in
                 force when the call returns. To add a rule, call `allow`.
@@ -348,9 +355,10 @@ class Sandbox(Hinted):
         """Freeze all processes. They keep their memory, and use no CPU time.
 
         Args:
-            to_disk: Save the processes, so that the sandbox needs no memory and no place. It is
-                SAVED then, and wakes at the next command or file call, on any node. It needs the
-                runtime "vm"; see `SandboxInfo.can_save_memory`.
+            to_disk: Checkpoint the processes to disk, so that the sandbox uses no memory and no
+                capacity of a node. Its state is then SAVED, and it wakes at the next command or
+                file call, on any node. It needs the runtime "vm"; see
+                `SandboxInfo.can_save_memory`.
         """
         run(self._async.pause(to_disk=to_disk))
 
@@ -409,10 +417,11 @@ class Sandbox(Hinted):
         Args:
             name: Name of the snapshot. By default the cluster chooses one.
             ttl: Time after which the snapshot is removed, in seconds or such as "1h": at most a
-                day. It then gets no second copy. By default it stays.
+                day. Such a snapshot is not replicated. Default: the snapshot does not expire.
             labels: Labels of the snapshot, by which `snapshots.list` can find it.
-            with_memory: Save the programs too, so that they go on in each new sandbox. If that is
-                not possible (`SandboxInfo.can_save_memory`), only the files are saved.
+            with_memory: Also checkpoint the running processes, so that they continue in each new
+                sandbox. If that is not possible (`SandboxInfo.can_save_memory`), only the files are
+                saved.
 
         Raises:
             AlreadyExistsError: There is a snapshot with this name.
@@ -424,8 +433,8 @@ class Sandbox(Hinted):
     def diff(self, since: str = "", *, path: str = "/") -> Diff:
         """Return the paths that were added, changed and removed. Programs continue to run.
 
-        The node compares the files, so no program in the sandbox can hide a change. Times do not
-        count, and neither do volumes.
+        The node compares the files, so no program in the sandbox can hide a change. Timestamps and
+        volumes are not compared.
 
         Args:
             since: Name of the snapshot with the earlier files. Default: the image or the snapshot
@@ -454,8 +463,8 @@ class Sandbox(Hinted):
             since: Name of the task's snapshot.
             paths: The files and directories that the model may change: absolute paths, without
                 symbolic links in them.
-            exclude: What it may not change there: names such as `conftest.py` or `test_*`, or
-                absolute paths. A directory is excluded with all its contents.
+            exclude: Files below `paths` that the model may not change: names such as `conftest.py`
+                or `test_*`, or absolute paths. A directory is excluded with all its contents.
             limit: The largest size of the changed files in `paths`: bytes, or a text such as "1Mi".
 
         Raises:
@@ -469,13 +478,13 @@ class Sandbox(Hinted):
         return [Step(each) for each in run(self._async.history(first=first, search=search))]
 
     def sync(self, *, timeout: float | str = "10m") -> int:
-        """Wait until all steps so far survive the loss of the node, and return the last one.
+        """Wait until all steps so far are replicated, and return the last one.
 
         Args:
             timeout: How long to wait. The first replica needs the whole image too.
 
         Raises:
-            SandboxRestoredError: The sandbox has gone back to an earlier step.
+            SandboxRestoredError: The sandbox was restored to an earlier step.
             WrongStateError: With the reason NOT_REPLICATED, there is no other node, or the last
                 step has no files.
             NotFoundError: The sandbox has no history.
@@ -489,8 +498,8 @@ class Sandbox(Hinted):
         volumes. Its programs are killed, and its own command starts again.
 
         Args:
-            snapshot: A snapshot of the project, or its name. It can be of another sandbox. A number
-                means that step of this sandbox's history.
+            snapshot: A snapshot of the project, or its name. It can be a snapshot of another
+                sandbox. A number means that step of this sandbox's history.
 
         Raises:
             NotFoundError: There is no such snapshot.
@@ -508,11 +517,11 @@ class Sandbox(Hinted):
         They have the limits, environment, labels and network access of this one, unless options say
         otherwise.
 
-        As after `create`, they may still start when this call returns.
+        As after `create`, the copies may still be starting when this call returns.
 
         Args:
             count: How many, from 1 to 1,000.
-            with_memory: Let the running programs go on in each copy, as for `snapshot`.
+            with_memory: Let the running processes continue in each copy, as for `snapshot`.
             options: As for `create`. For several, a `name` gets numbers: try-1, try-2.
 
         Raises:

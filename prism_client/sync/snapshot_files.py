@@ -18,10 +18,11 @@ from prism_client.sync.event_loop import run
 
 
 class Diff:
-    """What has changed in a sandbox or a snapshot. It is false if nothing has.
+    """The changes in a sandbox or a snapshot. The object is falsy if there are no changes.
 
     The lists have absolute paths, also those of all files in a new or removed directory. For a
-    sandbox, `patch` and `save` look at its files again: to get one moment, compare a snapshot.
+    sandbox, `patch` and `save` read its current files again. For a consistent result, compare a
+    snapshot.
     """
 
     def __init__(self, asynchronous: AsyncDiff) -> None:
@@ -49,11 +50,11 @@ class Diff:
         return self._async.removed
 
     def patch(self, path: str = "", *, limit: int | None = DIFF_BYTES_MAX) -> str:
-        """Return the changes as a unified diff, for `git apply`. It has nothing below `.git`.
+        """Return the changes as a unified diff, for `git apply`. Files in `.git` are left out.
 
         Args:
-            path: Only this directory, to which the names are then relative. Default: that of
-                `diff`.
+            path: Include only this directory, and make the file names relative to it. Default: the
+                `path` of `diff`.
             limit: The largest size to accept, in bytes.
 
         Raises:
@@ -150,17 +151,18 @@ class Snapshot(str):
 
     @property
     def files(self) -> SnapshotFiles:
-        """Its files."""
+        """The files of the snapshot."""
         return SnapshotFiles(self._async.files)
 
     def diff(self, since: str = "", *, path: str = "/") -> Diff:
-        """Return what is different in this snapshot.
+        """Return the changes in this snapshot, compared with its image or another snapshot.
 
         Args:
             since: Name of the snapshot with the earlier files. Default: its image.
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: One of them is of a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: One of the snapshots is of a virtual machine; the reason is
+                FILES_IN_DISK.
         """
         return Diff(run(self._async.diff(since, path=path)))

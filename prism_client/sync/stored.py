@@ -23,7 +23,7 @@ class Snapshots:
         return repr(self._async).replace("AsyncSnapshots", "Snapshots")
 
     def list(self, *, labels: Mapping[str, str] | None = None) -> list[SnapshotInfo]:
-        """Return the snapshots, also those of nodes that are away.
+        """Return the snapshots, including those on unreachable nodes.
 
         Args:
             labels: Return only those with all of these labels.
@@ -74,7 +74,7 @@ class Images:
         return repr(self._async).replace("AsyncImages", "Images")
 
     def list(self) -> list[ImageInfo]:
-        """Return all saved images, and those that the nodes which answer have pulled."""
+        """Return all saved images, and the pulled images of all reachable nodes."""
         return run(self._async.list())
 
     def pull(self, image: str) -> None:
@@ -99,7 +99,7 @@ class Images:
         """Make a data set of a directory, or of objects in S3. Sandboxes can mount it on any node.
 
         Only what differs from the last version is read, sent and stored. After an interruption,
-        call this again: it goes on.
+        call this method again to resume the import.
 
         Example:
             prism.images.import_dir("./imagenet", "data/imagenet:v1")
@@ -109,11 +109,13 @@ class Images:
                 credentials, and needs the extra `s3` for that.
             image: Reference for the data set.
             node: The node that stores the first copy. Default: one that has the last version.
-            on_progress: Called with the bytes that are done, and the total. It must not block.
+            on_progress: Called with the bytes that are done, and the total. The function must not
+                block.
 
         Raises:
             ClientError: The source cannot be read, or a file changes meanwhile.
-            PrismError: The node or the quota of the project has no room for it.
+            PrismError: The node does not have enough disk space, or the project's quota is
+                exceeded.
         """
         return run(self._async.import_dir(source, image, node=node, on_progress=on_progress))
 
@@ -128,14 +130,15 @@ class Images:
     ) -> Sequence[WarmedImage]:
         """Prepare the images of a whole suite, so that their sandboxes start within a second.
 
-        Each image is pulled on one node. All other nodes then get from there only what their
-        sandboxes read. An image that fails or does not fit raises no error: see its `reason`.
+        Each image is pulled on one node. Other nodes then fetch from that node only the data that
+        their sandboxes read. An image that fails or does not fit raises no error: see its `reason`.
 
         Args:
             images: Their references, the most important first.
-            disk: Disk space that they may take on each node, in bytes or such as "200Gi". Layers
-                that they share count once. Default: 80 % of the node's room for images.
-            jobs: Pulls at the same time.
+            disk: Disk space that the images may use on each node, in bytes or such as "200Gi".
+                Layers that they share count once. Default: 80 % of the node's disk space for
+                images.
+            jobs: Number of concurrent pulls.
             node_selector: Labels that the nodes must have.
             on_result: Called when an image is done, to show the progress. It must not block.
 

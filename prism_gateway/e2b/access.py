@@ -40,7 +40,7 @@ class SignedUrl:
 
 
 class Access:
-    """Issues and checks the tokens. A request that passes a check ends with its API key.
+    """Issues and checks access tokens. A request is aborted if its API key is revoked.
 
     Args:
         secret: Shared by all gateways of a cluster. Whoever has it can use every sandbox.
@@ -81,7 +81,7 @@ class Access:
             )
 
     def find_signer(self, sandbox_id: str, url: SignedUrl, keys: Collection[str]) -> str | None:
-        """Return the key with whose token for a sandbox the SDK has signed a URL; None: none."""
+        """Return the API key whose sandbox token has signed a URL; None if there is none."""
         given = url.signature.encode()
         for key in keys:
             if hmac.compare_digest(given, self._sign(sandbox_id, url, key).encode()):

@@ -47,7 +47,7 @@ async def read_file(connection: Connection, request: pb.ReadFileRequest) -> Asyn
 async def send_file(
     connection: Connection, request: pb.ReadFileRequest, receive: Receive, send: Send
 ) -> None:
-    """Answer a request with the contents of a file."""
+    """Serve a request with the contents of a file."""
     parts = read_file(connection, request)
     # An error of the first part still has its own HTTP status.
     first = await anext(parts, b"")

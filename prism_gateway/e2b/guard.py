@@ -1,4 +1,4 @@
-"""Remembers the records of sandboxes, and protects the ports of private ones."""
+"""Caches the records of sandboxes, and protects the ports of private sandboxes."""
 
 import time
 from collections import OrderedDict
@@ -17,15 +17,15 @@ from prism_gateway.hosts import Headers, SandboxPort
 from prism_gateway.ports.credentials import Access as PortAccess
 from prism_gateway.responses import RefusedError, Scope
 
-#: Sandboxes whose record is remembered, and for how long. Users can change the labels.
+#: Size of the cache of records, and the lifetime of an entry. Users can change the labels.
 _RECORDS_MAX: Final = 10_000
 _RECORD_S: Final = 0.5
-#: Of a sandbox that needs a token for everything.
+#: The record of a sandbox that needs a token foreverything.
 _CLOSED: Final = Record(is_e2b=False)
 
 
 class Guard:
-    """Knows which requests may reach a sandbox.
+    """Decides which requests may reach a sandbox.
 
     Args:
         access: Issues the tokens of E2B's API.
@@ -43,8 +43,8 @@ class Guard:
     async def record(self, connection: Connection, sandbox_id: str) -> Record:
         """Return the record of a sandbox, also if it was deleted a short time ago.
 
-        If the cluster needs tokens, an unknown sandbox has the record of a closed one. So nobody
-        learns whether it exists who may not use it.
+        If the cluster needs tokens, an unknown sandbox gets the record `_CLOSED`. So an
+        unauthorized client cannot find out whether a sandbox exists.
 
         Raises:
             NotFoundError: There is no such sandbox, and the cluster needs no tokens.
@@ -74,10 +74,10 @@ class Guard:
     async def find_access(
         self, connection: Connection, target: SandboxPort, scope: Scope
     ) -> PortAccess:
-        """Return how a request may reach a port of a sandbox.
+        """Return the access rules for a request to a port of a sandbox.
 
-        It needs no token of the cluster if the cluster has none, if the port is public, or if the
-        sandbox was created through E2B's API, whose clients expect it. The port of the code
+        The request needs no token of the cluster if the cluster has none, if the port is public, or
+        if the sandbox was created through E2B's API, whose clients expect it. The port of the code
         interpreter is different: the id of a sandbox is in the URLs of its ports, so it must not be
         enough to run code.
 

@@ -1,7 +1,8 @@
-"""The API keys that are valid now. What was issued to a key ends with it.
+"""Tracks the valid API keys. The access tokens of a key become invalid with the key.
 
-Some requests show no API key, but a token that was issued to one. The gateway serves them with its
-own rights, so control nodes cannot end them. The gateway does that itself.
+Some requests have no API key, only an access token that was issued for a key. The gateway serves
+them with its own permissions, so control nodes cannot abort them when the key is revoked. The
+gateway does that itself.
 """
 
 import asyncio
@@ -18,7 +19,7 @@ from prism_contract.errors import PrismError
 from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.responses import RefusedError
 
-#: Age of the list up to which it is used. So a revoked key is refused within a second.
+#: Maximum age of the cached list of keys. So a revoked key is refused within a second.
 _AGE_S: Final = 0.5
 #: Stands for all clients of a cluster that needs no tokens.
 ANYBODY: Final = frozenset({""})
@@ -30,7 +31,7 @@ class Keys:
     """Knows the tokens of all regions by their ids and the times of their last rotation.
 
     Args:
-        cluster: Access to the cluster, with the rights of an operator.
+        cluster: Access to the cluster, with the permissions of an operator.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -63,10 +64,10 @@ class Keys:
             self._admitted.pop(end, None)
 
     async def admit(self, key: str) -> bool:
-        """Return whether a key is valid. If so, the current request ends with the key.
+        """Return whether a key is valid. If so, revoking it aborts the current request.
 
         Raises:
-            PrismError: No control node answers, or the gateway has not the role operator.
+            PrismError: No control node answers, or the gateway does not have the role operator.
         """
         is_valid = key in await self.valid()
         if is_valid:
@@ -75,7 +76,7 @@ class Keys:
         return is_valid
 
     async def run(self) -> None:
-        """End the requests whose keys are not valid any more, until cancelled."""
+        """Abort the requests whose keys are no longer valid. Runs until it is cancelled."""
         while True:
             await asyncio.sleep(_AGE_S / 2)
             # The keys of later requests can be younger than the list.
@@ -92,7 +93,7 @@ class Keys:
         """Return all keys that may use sandboxes.
 
         Raises:
-            PrismError: No control node answers, or the gateway has not the role operator.
+            PrismError: No control node answers, or the gateway does not have the role operator.
         """
         await self._cluster.update_policy()
         if not self._cluster.needs_tokens:
@@ -102,10 +103,10 @@ class Keys:
     async def by_project(self) -> dict[str, list[str]]:
         """Return all keys that may use sandboxes, by the projects of their tokens.
 
-        Those of the default project and of operators have the name "".
+        The keys of the default project and of operators are under the name "".
 
         Raises:
-            PrismError: No control node answers, or the gateway has not the role operator.
+            PrismError: No control node answers, or the gateway does not have the role operator.
         """
         await self._cluster.update_policy()
         if not self._cluster.needs_tokens:

@@ -1,8 +1,8 @@
 """Pauses sandboxes at their timeout, for clients that continue them later.
 
-The cluster itself can only delete a sandbox when its time is up. So it gets more time for such a
-sandbox, and the timeout is a label. Each gateway watches these labels, and the first one pauses the
-sandbox. While no gateway runs, sandboxes run longer.
+The cluster itself can only delete a sandbox when its TTL ends. So such a sandbox gets a longer TTL,
+and its timeout is stored in a label. Each gateway watches these labels, and the first one pauses
+the sandbox. While no gateway runs, sandboxes run longer.
 """
 
 import asyncio
@@ -40,13 +40,13 @@ logger = logging.getLogger(__name__)
 TIMEOUT_DEFAULT_S: Final = 300
 #: The shortest time that E2B keeps a paused sandbox, and the longest that Prism can.
 _RETENTION_MIN_S, _RETENTION_MAX_S = 3600, 365 * 24 * 3600
-#: A sandbox whose deletion is only this much too early gets no more time. Clocks differ.
+#: The TTL is not extended if the deletion is at most this much too early, because clocks differ.
 _EARLY_MAX: Final = timedelta(minutes=5)
 #: Sandboxes that are paused at the same time.
 _PAUSES_MAX: Final = 50
 #: Time until the next attempt if the cluster does not answer, or a sandbox cannot be paused.
 _RETRY_S: Final = 5.0
-#: The shortest time to live that the API takes, for an end that has passed.
+#: The shortest TTL that the API accepts. It is used for an end time in the past.
 _TTL_MIN_S: Final = 0.001
 
 
@@ -81,9 +81,10 @@ async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s
 
 
 async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bool) -> None:
-    """Pause a sandbox. It is deleted when its time of retention has passed."""
+    """Pause a sandbox. It is deleted when its retention period has passed."""
     handle, end = AsyncSandbox(connection, sandbox), datetime.now(UTC) + _retention_of(sandbox)
-    # The others may be near their deletion. These are not, and `Pauser` would undo the change.
+    # Other sandboxes may be close to their deletion. Sandboxes that pause at their timeout are not,
+    # and `Pauser` would undo the change.
     is_watched = bool(read_record(sandbox.spec.labels).pause_s)
     if not is_watched:
         await _set_expiration(connection, sandbox, end)
@@ -129,7 +130,7 @@ async def _set_expiration(
 def _lacks_time(sandbox: pb.Sandbox, end: datetime) -> bool:
     """Return whether a sandbox that is paused at `end` would be deleted too early.
 
-    A sandbox that a request has woken has only the rest of its time of retention.
+    A sandbox that a request has woken has only the rest of its retention period.
     """
     wanted = min(
         end + _retention_of(sandbox), datetime.now(UTC) + timedelta(seconds=_RETENTION_MAX_S)
@@ -142,7 +143,7 @@ class Pauser:
     """Pauses sandboxes at their timeout.
 
     Args:
-        cluster: Access to the cluster, with the rights of an operator.
+        cluster: Access to the cluster, with the permissions of an operator.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -186,7 +187,7 @@ class Pauser:
             except PrismError:
                 pass
             except Exception:
-                # It must not end the gateway, which has other work.
+                # An error here must not stop the gateway, which has other work.
                 logger.exception("cannot find out when to pause sandboxes")
             await asyncio.sleep(_RETRY_S)
 
@@ -196,7 +197,7 @@ class Pauser:
                 del self._running[sandbox_id]
 
     def _note(self, sandbox: pb.Sandbox) -> None:
-        """Remember when to pause a sandbox, or to put off its deletion."""
+        """Record when to pause a sandbox, or when to postpone its deletion."""
         self._running.pop(sandbox.id, None)
         if sandbox.state == pb.SANDBOX_STATE_READY and (end := end_of(sandbox)):
             time_s = 0.0 if _lacks_time(sandbox, end) else end.timestamp()

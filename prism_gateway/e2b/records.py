@@ -1,4 +1,4 @@
-"""What E2B knows of a sandbox and Prism does not, kept in labels of the sandbox."""
+"""The properties of an E2B sandbox that Prism has no fields for. They are stored in labels."""
 
 import base64
 import json
@@ -15,7 +15,7 @@ from prism_contract.limits import LABELS_MAX
 
 #: Sandboxes that were created by this API have this label.
 CREATED_BY_E2B: Final = {"e2b/created": "true"}
-#: Metadata that are valid labels are readable ones, so `prismctl ls --label` can select by
+#: Metadata that are valid labels are stored as plain labels, so `prismctl ls --label` can select by
 #: `metadata.e2b/KEY=VALUE`.
 _METADATA: Final = "metadata.e2b/"
 #: All other metadata are here, encoded, in several parts.
@@ -41,7 +41,7 @@ _TIMEOUT: Final = "e2b/timeout"
 _END: Final = "e2b/end"
 #: For how many seconds a paused sandbox is kept, if a client has chosen it.
 _RETENTION: Final = "e2b/retention"
-#: The time if no client has chosen one. Prism keeps no sandbox of this API for ever.
+#: The time if no client has chosen one. Prism keeps no sandbox of this API forever.
 RETENTION_DEFAULT_S: Final = 30 * 24 * 3600
 _DROPS_MEMORY: Final = "e2b/drops-memory"
 _SECONDS: Final = re.compile(r"[0-9]{1,11}")
@@ -58,15 +58,15 @@ class Record:
         user: User of commands and files if a request names none; empty: that of the image.
         directory: Where commands begin if a request names no directory; empty: at the user's home.
         is_open: Whether commands and files need no access token.
-        has_open_interpreter: Whether the code interpreter needs none.
-        is_private: Whether the ports need one.
+        has_open_interpreter: Whether the code interpreter needs no access token.
+        is_private: Whether the ports need an access token.
         is_e2b: Whether the sandbox was created by this API.
         public_ports: Ports that everybody may reach.
         pause_s: Time in seconds after which a running sandbox is paused; 0: it is deleted then.
-        end_s: When to pause it instead, in seconds since 1970. Counts until it was paused.
+        end_s: When to pause it instead, in seconds since 1970. Applies only until the next pause.
         retention_s: Time in seconds after which a paused sandbox is deleted.
         keeps_memory: Whether its programs continue after the pause.
-        wakes: Whether requests let the sandbox run again.
+        wakes: Whether requests wake the sandbox.
         host: The header `Host` that programs get, with ${PORT}; empty: that of the request.
     """
 
@@ -163,7 +163,7 @@ def read_record(labels: Mapping[str, str]) -> Record:
 
 
 def _encode(prefix: str, data: bytes) -> dict[str, str]:
-    """Return data as labels, of which each can have only a part."""
+    """Encode data as several labels, because the length of one label is limited."""
     encoded = base64.urlsafe_b64encode(data).decode().rstrip("=")
     parts = (encoded[begin : begin + _PART] for begin in range(0, len(encoded), _PART))
     # A label's value begins and ends with a letter or digit; base64 may have "-" there.
@@ -195,7 +195,7 @@ def _read_host(labels: Mapping[str, str]) -> str:
 
 
 def _to_text(value: object) -> str:
-    """Return a text that can be sent: JSON can have halves of characters."""
+    """Return a string that is valid UTF-8: JSON can contain lone surrogates."""
     return str(value).encode(errors="replace").decode()
 
 

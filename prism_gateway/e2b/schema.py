@@ -1,4 +1,4 @@
-"""What becomes of each field of E2B's requests. A field that is not listed here is refused.
+"""How the gateway handles each field of E2B's requests. Unlisted fields are refused.
 
 So a field of a later release of E2B is never accepted and ignored. `tests/providers/e2b` compares
 these tables with E2B's packages, and checks that the handlers read each field.
@@ -62,7 +62,7 @@ def _read(*names: str) -> Fields:
 
 
 _UNKNOWN: Final = Refused("Prism does not know this field; leave it out, or upgrade Prism")
-#: Prism does what is asked for, whether it is true or false.
+#: Prism supports both values of this field, true and false.
 _EITHER: Final = Refused("must be true or false", (True, False))
 _TEAM: Final = {"teamID": Refused("the API key chooses the project; leave it out", ("",))}
 _PAGE: Final = _read("limit", "nextToken")
@@ -167,7 +167,7 @@ CALLS: Final[Mapping[str, Call]] = {
     "PUT /volumecontent/{id}/file": _NEW_FILE,
 }
 
-#: The calls that Prism does not have, by what to do instead.
+#: The calls that Prism does not support, grouped by the advice for the user.
 NOT_OFFERED: Final[Mapping[str, tuple[str, ...]]] = {
     "ask for the metrics of each sandbox": ("GET /sandboxes/metrics",),
     "use `prismctl logs`": ("GET /sandboxes/{id}/logs", "GET /v2/sandboxes/{id}/logs"),

@@ -17,7 +17,7 @@ USER: Final = "user"
 HOME: Final = f"/home/{USER}"
 _FILE_BYTES_MAX: Final = 128 * KIB
 _IDS: Final = range(1000, 60_000)
-#: No password is right. With `x`, sudo would look for the user in /etc/shadow.
+#: A locked password: no password matches. With `x`, sudo would look for the user in /etc/shadow.
 LOCKED: Final = "*"
 #: Lets the user become root with `sudo`, if the image has it.
 SUDOERS: Final = f"{USER} ALL=(ALL:ALL) NOPASSWD: ALL"
@@ -47,7 +47,7 @@ def _lines(text: str) -> list[list[str]]:
 
 
 def _with_newline(text: str) -> str:
-    """Return a text whose last line has an end."""
+    """Return a text that ends with a newline, unless it is empty."""
     return text if text.endswith("\n") or not text else f"{text}\n"
 
 

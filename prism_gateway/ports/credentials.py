@@ -1,4 +1,4 @@
-"""What a request shows to reach a port: a token, a signed URL, or the cookie that replaces one.
+"""The credentials of a request to a port: a token, a signed URL, or a cookie.
 
 A browser that opens a signed URL gets a cookie for this port's own host name, so that the links of
 the page work. Other sites, and the pages of other sandboxes, cannot use this cookie: the gateway
@@ -19,13 +19,14 @@ from prism_gateway.cluster import Cluster, is_public_id, public_id
 from prism_gateway.hosts import Headers, SandboxPort
 from prism_gateway.responses import NO_STORE, RefusedError, Scope, Send, send_response
 
-#: Has a token or a ticket. It is not `Authorization`, which belongs to the program in the sandbox.
+#: The header with a token or a ticket. It is not `Authorization`, which belongs to the program in
+#: the sandbox.
 TOKEN: Final = "prism-token"  # noqa: S105 - the name of a header
 #: The part of the query that has a ticket.
 _QUERY: Final = b"prism-ticket="
 _COOKIE: Final = "prism-port"
 _SECRET: Final = re.compile(r"[!-~]{0,300}")
-#: Browsers accept a cookie with this prefix only from the host itself, not from its neighbours.
+#: Browsers accept a cookie with this prefix only from the host itself, not from other subdomains.
 _SECURE_COOKIE: Final = f"__Host-{_COOKIE}"
 #: Cookies of the gateway, which no program gets.
 _OWN_COOKIES: Final = re.compile(r"(__Host-|__Secure-)?prism-")
@@ -35,12 +36,12 @@ NEW_HOST: Final = "prism.new_host"
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """How a request may reach a port.
+    """The access rules for a port.
 
     Attributes:
         is_open: Whether it needs no token of the cluster.
         new_host: The header `Host` for the program; empty: that of the request.
-        refusal: The answer if the request needs a token and shows none; None: the usual one.
+        refusal: The response if the request needs a token and shows none; None: the usual one.
     """
 
     is_open: bool
@@ -50,7 +51,7 @@ class Access:
 
 @dataclass(frozen=True, slots=True)
 class Credentials:
-    """What a request shows.
+    """The credentials that a request presents.
 
     Attributes:
         secret: A token or a ticket; empty: nothing.
@@ -67,12 +68,12 @@ async def replace_name(cluster: Cluster, scope: Scope, target: SandboxPort) -> S
     """Return the port that a request names, always with the id of its sandbox.
 
     Names are unique only in a project, and can be guessed. So they need a token, whose project has
-    the sandbox. A cluster that needs no tokens accepts every text that looks like one, also from
-    the web page of a stranger. There, only ids work.
+    the sandbox. A cluster that needs no tokens accepts every text that looks like one, also from a
+    hostile web page. In such a cluster, only ids work.
 
     Raises:
-        RefusedError: The request has a name, and no token that proves something, or the project of
-            the token has no such sandbox.
+        RefusedError: The request has a name, and no verified token, or the project of the token has
+            no such sandbox.
         PrismError: The cluster refuses the token, or does not answer.
     """
     name = target.sandbox
@@ -98,7 +99,7 @@ async def replace_name(cluster: Cluster, scope: Scope, target: SandboxPort) -> S
 
 
 def find_credentials(scope: Scope, target: SandboxPort, ticket: str) -> Credentials:
-    """Return what a request shows, and remove a ticket from its query.
+    """Return the credentials of a request, and remove a ticket from its query.
 
     Args:
         scope: The request.
@@ -173,7 +174,7 @@ def without_own_cookies(value: bytes) -> bytes:
 
 
 def is_page(scope: Scope) -> bool:
-    """Return whether a browser opens a page, and not a program or a script."""
+    """Return whether a request is a browser navigation, not a call by a program or a script."""
     if scope["type"] != "http" or scope["method"] != "GET":
         return False
     headers = dict(scope["headers"])
@@ -190,7 +191,7 @@ def _find_cookie(headers: Headers) -> str:
 
 
 def _refuse_other_sites(scope: Scope, headers: Headers) -> None:
-    """Refuse what the page of another host sends with the cookie, except links to a page."""
+    """Refuse cross-site requests with the cookie, except navigations to a page."""
     site, origin = headers.get("sec-fetch-site"), headers.get("origin")
     if scope["type"] == "http":
         if site in ("same-origin", "none"):

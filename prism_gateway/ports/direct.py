@@ -1,4 +1,4 @@
-"""Connections from the gateway to the agent of a sandbox, without a control node in between.
+"""Direct connections from the gateway to a sandbox's node, without a control node in between.
 
 A call of `ForwardPort` allows them, and they end with it. So the control plane still decides who
 may reach a port: it ends the call when the client's token is revoked.
@@ -42,7 +42,7 @@ class DirectStream(asyncio.Protocol):
     """A connection to a program in a sandbox.
 
     Args:
-        secret: What the gateway and the agent know.
+        secret: The secret that the gateway shares with the agent.
         on_close: Called once, at the end.
     """
 
@@ -57,7 +57,7 @@ class DirectStream(asyncio.Protocol):
         self._has_ended = self._is_broken = False
         #: Set when there is something to read.
         self._readable = asyncio.Event()
-        #: Set when there is room for data to the program.
+        #: Set when more data can be written to the program.
         self._writable = asyncio.Event()
         self._writable.set()
 
@@ -67,7 +67,7 @@ class DirectStream(asyncio.Protocol):
 
     @property
     def is_readable(self) -> bool:
-        """Whether data, the end or an error has arrived that nobody has read."""
+        """Whether unread data, end of file or an error has arrived."""
         return self._readable.is_set()
 
     async def read(self) -> bytes:
@@ -89,7 +89,7 @@ class DirectStream(asyncio.Protocol):
         return b""
 
     async def write(self, data: bytes) -> None:
-        """Send data, and wait while the program takes none."""
+        """Send data, and wait while the program does not read (back-pressure)."""
         if not self.transport.is_closing():
             self.transport.write(data)
         await self._writable.wait()
@@ -102,7 +102,7 @@ class DirectStream(asyncio.Protocol):
     # ── What the event loop calls ────────────────────────────────────────────────────────────
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Greet the agent."""
+        """Send the handshake to the agent."""
         self.transport = transport  # type: ignore[assignment]
         self.transport.write(greet(self._secret))
 
@@ -140,11 +140,11 @@ class DirectStream(asyncio.Protocol):
         self._on_close(self)
 
     def pause_writing(self) -> None:
-        """Let `write` wait."""
+        """Make `write` wait (back-pressure)."""
         self._writable.clear()
 
     def resume_writing(self) -> None:
-        """Let `write` go on."""
+        """Let `write` continue."""
         self._writable.set()
 
     def _finish(self) -> None:
@@ -210,9 +210,9 @@ class Permission:
     async def _connect_to_agent(self, stream: DirectStream) -> None:
         address, name = parse_address(self.port.address, "address"), self.port.certified_name
         if (self.context is None) != (not name):
-            raise ConnectionError("either the gateway or the agent does not use TLS")
+            raise ConnectionError("either the gateway or the node does not use TLS")
         if name and not is_agent_name(name):
-            raise ConnectionError("the agent's certificate has no name of an agent")
+            raise ConnectionError("the node's certificate is not one of prism-agent")
         try:
             async with asyncio.timeout(_CONNECT_S):
                 await asyncio.get_running_loop().create_connection(
@@ -237,10 +237,10 @@ class Permission:
 
 
 class Permissions:
-    """Remembers what allows direct connections, by port and client.
+    """Caches the permissions for direct connections, by port and client.
 
     Args:
-        ways: Counts the new connections, as "direct" or "control".
+        ways: Counts the new connections by route: "direct" or "control".
     """
 
     def __init__(self, ways: Counter) -> None:
@@ -293,7 +293,7 @@ class Permissions:
             return await permission.connect()
         except OSError as error:
             address = permission.port.address
-            logger.warning("the agent at %s cannot be reached directly: %s", address, error)
+            logger.warning("the node at %s cannot be reached directly: %s", address, error)
             self._mark_unreachable(address)
             return None
 

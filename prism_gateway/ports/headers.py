@@ -8,7 +8,7 @@ from prism_gateway.ports.credentials import without_own_cookies
 
 Pairs = list[tuple[bytes, bytes]]
 
-#: These concern a single connection (RFC 9110, section 7.6.1).
+#: Hop-by-hop headers, which concern a single connection (RFC 9110, section 7.6.1).
 _HOP_BY_HOP: Final = frozenset(
     {
         b"connection",
@@ -22,7 +22,7 @@ _HOP_BY_HOP: Final = frozenset(
         b"upgrade",
     }
 )
-#: Programs in a sandbox must not see what gives access to the sandbox.
+#: Headers with credentials for the sandbox. Programs in the sandbox must not see them.
 _SECRET: Final = frozenset(
     {
         b"e2b-sandbox-id",
@@ -34,8 +34,8 @@ _SECRET: Final = frozenset(
     }
 )
 _FORWARDED: Final = frozenset({b"x-forwarded-host", b"x-forwarded-proto"})
-#: Answers lose these headers, because they act on more than the host of one port. A request can
-#: also name a port in `E2b-Sandbox-Id`; then the host is that of the gateway.
+#: These headers are removed from responses, because they act on more than the host of one port. A
+#: request can also name a port in `E2b-Sandbox-Id`; then the host is that of the gateway.
 _BEYOND_PORT: Final = frozenset(
     {
         # Deletes the cookies of the registrable domain, with those of all other sandboxes.
@@ -49,7 +49,7 @@ _BEYOND_PORT: Final = frozenset(
         b"public-key-pins",
         b"report-to",
         b"strict-transport-security",
-        # Let nginx or Apache before the gateway answer with a file of their own.
+        # These make nginx or Apache in front of the gateway respond with one of their own files.
         b"x-accel-redirect",
         b"x-sendfile",
     }
@@ -91,7 +91,7 @@ def capitalize(headers: Pairs) -> Pairs:
 
 
 def to_client(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
-    """Return the headers of an answer as the client gets them."""
+    """Return the headers of a response as the client gets them."""
     return [
         (name, _DOMAIN.sub(b"", value) if name == b"set-cookie" else value)
         for name, value in _without_connection(headers)

@@ -1,12 +1,13 @@
-"""Ports as paths of the gateway, for those without a wildcard DNS entry.
+"""Serves ports under paths of the gateway, for installations without a wildcard DNS entry.
 
-The form is /ports/SANDBOX/PORT/…, and with a ticket /ports/SANDBOX/PORT/~TICKET/….
-These pages have the same host as the web console, so they must not have its rights. Browsers treat
-them as a host of their own (Content-Security-Policy: sandbox), and cookies pass in neither
-direction. A ticket stands in the path, so that relative links have it too.
+The form is /ports/SANDBOX/PORT/…, and with a ticket /ports/SANDBOX/PORT/~TICKET/…. These pages have
+the same origin as the web console, so they must not have its permissions. Browsers give them an
+opaque origin (Content-Security-Policy: sandbox), and cookies pass in neither direction. The ticket
+is in the path, so that relative links have it too.
 
-The policy of the console allows scripts of its own host, to which these paths belong. So what a
-page of the gateway itself wants to load from here is refused. Only links to here work.
+The console's content security policy allows scripts from its own origin, which includes these
+paths. So the gateway refuses requests with which its own pages load resources from here. Only
+navigations work.
 """
 
 import re
@@ -22,12 +23,12 @@ _PATH: Final = re.compile(rb"/ports/([a-z0-9][a-z0-9-]{0,99})/([0-9]{1,5})(?:/~(
 _POLICY: Final = b"sandbox allow-scripts allow-forms allow-popups allow-downloads"
 #: Value of Sec-Fetch-Dest when a browser opens a page in a tab.
 _PAGE: Final = "document"
-#: Headers of an answer that would affect the other pages of the gateway, besides those that no port
-#: can send.
+#: Headers of a response that would affect the other pages of the gateway, besides those that no
+#: port can send.
 _FOR_ALL_PAGES: Final = frozenset(
     {
         # Otherwise a page of a sandbox could make a request with `E2b-Sandbox-Id` here, whose
-        # answer may set cookies.
+        # response may set cookies.
         b"access-control-allow-credentials",
         b"reporting-endpoints",
         b"secure-session-registration",
@@ -35,7 +36,7 @@ _FOR_ALL_PAGES: Final = frozenset(
         b"set-cookie",
     }
 )
-#: A page without a host of its own may only read answers that allow it.
+#: A page with an opaque origin may only read responses that allow it (CORS).
 _ALLOW_READING: Final = (b"access-control-allow-origin", b"*")
 
 
@@ -54,7 +55,7 @@ class PortPath:
     prefix: bytes
 
     def wrap(self, send: Send) -> Send:
-        """Return a function that sends an answer without rights on the host of the gateway."""
+        """Wrap `send` so that the response gets no permissions on the gateway's origin."""
 
         async def send_safely(message: Message) -> None:
             if message["type"] == "http.response.start":
@@ -118,10 +119,10 @@ async def send_with_slash(scope: Scope, send: Send) -> None:
 
 
 async def answer_preflight(scope: Scope, send: Send) -> bool:
-    """Allow a page without a host of its own to send requests to its program.
+    """Answer a CORS preflight, so that a page with an opaque origin can call its program.
 
     Returns:
-        Whether the request was such a question of a browser, and is answered.
+        Whether the request was a preflight, and has been answered.
     """
     headers = Headers(scope["headers"])
     if scope["type"] != "http" or scope["method"] != "OPTIONS":

@@ -1,4 +1,4 @@
-"""HTTP connections to programs in sandboxes, which serve one request after the other."""
+"""Keep-alive HTTP connections to programs in sandboxes, and their pool."""
 
 import asyncio
 import time
@@ -17,11 +17,11 @@ _IDLE_S: Final = 1.5
 _CHECK_S: Final = 0.5
 #: Idle connections for one port and one client.
 _IDLE_MAX: Final = 64
-#: Size of the headers of an answer.
+#: Size of the headers of a response.
 _HEAD_BYTES_MAX: Final = 64 * KIB
-#: These say where the body of an answer ends. Without them, it ends with the connection.
+#: These say where the body of a response ends. Without them, it ends with the connection.
 _LENGTHS: Final = frozenset({b"content-length", b"transfer-encoding"})
-#: Answers with such a status are followed by the real one.
+#: Informational responses (1xx) are followed by the final response.
 _INFORMATIONAL: Final = range(100, 200)
 _FINAL: Final = range(200, 600)
 
@@ -35,7 +35,7 @@ class ProgramConnection:
 
     def __init__(self, tunnel: Tunnel) -> None:
         self.tunnel = tunnel
-        #: Whether a part of the answer to the current request has arrived.
+        #: Whether a part of the response to the current request has arrived.
         self.has_answered = False
         #: Whether the connection can serve another request.
         self.can_repeat = False
@@ -59,10 +59,10 @@ class ProgramConnection:
         await self.tunnel.write(b"%b %b HTTP/1.1\r\n%b\r\n" % (method.encode(), target, lines))
 
     async def read_head(self) -> tuple[int, Pairs]:
-        """Return the status and the headers of the answer.
+        """Return the status and the headers of the response.
 
         Raises:
-            RefusedError: The answer is not valid HTTP, or ends too early.
+            RefusedError: The response is not valid HTTP, or ends too early.
             RemoteError: The connection broke.
         """
         while not self._has_head:
@@ -73,7 +73,7 @@ class ProgramConnection:
         """Return the next part of the body; empty after the last.
 
         Raises:
-            RefusedError: The answer is not valid HTTP, or ends too early.
+            RefusedError: The response is not valid HTTP, or ends too early.
             RemoteError: The connection broke.
         """
         while not self._body and not self.is_complete:
@@ -106,12 +106,12 @@ class ProgramConnection:
     # ── What the parser calls ────────────────────────────────────────────────────────────────
 
     def on_message_begin(self) -> None:
-        """Expect headers. Nobody has asked for a second answer."""
+        """Begin a response. A second response to the same request is not expected."""
         if self.is_complete:
-            raise ValueError("there is more than one answer")
+            raise ValueError("there is more than one response")
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Keep a header. Those after the body are not forwarded."""
+        """Store a header. Trailers are not forwarded."""
         if not self._has_head:
             self._fields.append((name.lower(), value.rstrip(b" \t")))
 
@@ -126,7 +126,7 @@ class ProgramConnection:
         if self._status not in _FINAL:
             raise ValueError(f"{self._status} is not an HTTP status")
         self._has_head = True
-        # The parser does not know that the answer to a HEAD request has no body.
+        # The parser does not know that the response to a HEAD request has no body.
         self.is_complete = self._is_for_head
 
     def on_body(self, data: bytes) -> None:
@@ -135,21 +135,22 @@ class ProgramConnection:
             self._body += data
 
     def on_message_complete(self) -> None:
-        """Note the end of the answer."""
+        """Note the end of the response."""
         if self._has_head:
             self.is_complete = True
             self.can_repeat = self._parser.should_keep_alive()
 
 
 class Pool:
-    """Keeps connections for the next request, because opening one takes longer than a request.
+    """A connection pool. Opening a connection takes longer than a request.
 
     Connections with the same `Tunnel.key` lead to the same port, and were opened with the same
     token or ticket. The control plane ends them when it becomes invalid.
     """
 
     def __init__(self) -> None:
-        #: Idle connections by key, with the time since when they are; the last one was used last.
+        #: Idle connections by key, with the time at which they became idle; the most recently used
+        #: one is last.
         self._idle: dict[Hashable, list[tuple[ProgramConnection, float]]] = {}
 
     def take(self, key: Hashable) -> ProgramConnection | None:

@@ -210,8 +210,8 @@ class PortProxy:
             await forward_request(program, scope, receive, send)
             is_complete = True
         finally:
-            # A program that ignores a body can take it for the next request. Then the answer would
-            # reach another client.
+            # A program that ignores a body can mistake it for the next request (request smuggling).
+            # Then the response would reach another client.
             if is_complete and not has_body(scope):
                 self._pool.release(program)
             else:
@@ -235,10 +235,10 @@ class PortProxy:
 
 
 def _can_repeat(scope: Scope) -> bool:
-    """Return whether a request may be sent again if the program does not answer."""
+    """Return whether a request may be retried if the program does not respond."""
     return scope["type"] == "http" and scope["method"] in ("GET", "HEAD") and not has_body(scope)
 
 
 async def send_port_problem(send: Send, error: PrismError) -> None:
-    """Answer a browser with an error."""
+    """Send an error page to a browser."""
     await send_problem_page(send, error, _PROBLEM_PAGE, _POLICY)

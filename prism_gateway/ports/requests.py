@@ -18,9 +18,9 @@ from prism_gateway.responses import (
     wait_for_disconnect,
 )
 
-#: After this time, the gateway looks whether somebody still waits for the answer, and whether the
-#: sandbox runs. Most answers are complete before, so they save a task, which would cost a quarter
-#: more CPU time.
+#: After this time, the gateway checks whether the client still waits for the response, and whether
+#: the sandbox runs. Most responses are complete before, so they save a task, which would cost a
+#: quarter more CPU time.
 _ORDINARY_S: Final = 0.5
 
 
@@ -32,10 +32,10 @@ def has_body(scope: Scope) -> bool:
 async def forward_request(
     program: ProgramConnection, scope: Scope, receive: Receive, send: Send
 ) -> None:
-    """Send a request to the program, and its answer to the client, both as they arrive.
+    """Send a request to the program, and its response to the client, both as they arrive.
 
     Raises:
-        DisconnectedError: The client has gone before the answer was complete.
+        DisconnectedError: The client has gone before the response was complete.
         PrismError: The program has not answered.
     """
     fields = headers.to_program(scope["headers"], scope["scheme"], scope.get(NEW_HOST, ""))
@@ -77,7 +77,7 @@ async def _send_response(program: ProgramConnection, send: Send) -> None:
     await send({"type": "http.response.start", "status": status, "headers": answer})
     data = await program.read_body()
     while data:
-        # A small answer needs a single message.
+        # A small response needs a single message.
         is_last = program.is_complete
         await send({"type": "http.response.body", "body": data, "more_body": not is_last})
         if is_last:
@@ -97,7 +97,7 @@ class _Watch:
         self._timer = asyncio.get_running_loop().call_later(_ORDINARY_S, self._begin)
 
     def end(self) -> None:
-        """Do nothing any more."""
+        """Stop watching."""
         self._timer.cancel()
         if self._task is not None:
             self._task.cancel()

@@ -1,4 +1,4 @@
-"""A TCP connection to a program in a sandbox: directly to its agent, or over a control node."""
+"""A TCP connection to a program in a sandbox: directly to its node, or via a control node."""
 
 import asyncio
 from dataclasses import replace
@@ -29,7 +29,8 @@ class Tunnel:
     Args:
         connection: The gateway's connection to the project of the sandbox.
         target: The port.
-        secret: The client's token or ticket, whose rights count. Empty: those of the gateway.
+        secret: The client's token or ticket, whose permissions apply. Empty: the gateway's own
+            permissions apply.
         permissions: Allow direct connections; None: the data pass a control node.
         idle_timeout_s: Time without data in either direction after which `read` fails; None: no
             limit.
@@ -50,7 +51,7 @@ class Tunnel:
             own = replace(connection.config, token=secret)
             self._options["metadata"] = own.metadata
         self._permissions = permissions
-        #: Equal for tunnels to the same port with the same rights.
+        #: Equal for tunnels to the same port with the same permissions.
         self.key = (connection, target, secret)
         #: The connection to the agent; None: the data pass a control node.
         self.direct: DirectStream | None = None
@@ -58,9 +59,9 @@ class Tunnel:
         self._idle_timeout_s = idle_timeout_s
         #: The timeout of `read`.
         self._idle: asyncio.Timeout | None = None
-        #: Those that vouch for agents; None without TLS.
+        #: The certificate authorities that sign the certificates of agents; None without TLS.
         self._authorities: Authorities | None = None
-        #: Reads the next data before somebody wants them.
+        #: The task that reads ahead.
         self._ahead: asyncio.Task[bytes] | None = None
 
     async def open(self) -> None:
@@ -147,7 +148,7 @@ class Tunnel:
         if self.direct is not None:  # it always does
             return
         self._ahead = asyncio.get_running_loop().create_task(self._read())
-        # An error that nobody reads is no news for the log.
+        # An error that nobody reads does not need to be logged.
         self._ahead.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     @property
@@ -161,7 +162,7 @@ class Tunnel:
         """Return the next data; empty after the last.
 
         Raises:
-            DeadlineError: None arrived for a long time.
+            DeadlineError: No data arrived within the idle timeout.
             RemoteError: The connection broke, or the sandbox ended.
         """
         if self._ahead is None:

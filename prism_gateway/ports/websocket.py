@@ -33,7 +33,7 @@ from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 
 #: Size of a message. ASGI passes only complete ones, so each is in memory as a whole.
 MESSAGE_BYTES_MAX: Final = 16 * MIB
-#: The handshake of the program's WebSocket has its own.
+#: Headers that are not forwarded, because the handshake with the program has its own.
 _OF_HANDSHAKE: Final = frozenset(
     {
         b"host",
@@ -81,7 +81,7 @@ async def _open(tunnel: Tunnel, scope: Scope, send: Send) -> TurnSocket:
     """Open the WebSocket of the program, then accept that of the client.
 
     Returns:
-        The open WebSocket, without what only the handshake needs, to save memory.
+        The open WebSocket. The state of the handshake is dropped, to save memory.
     """
     program = WSConnection(ConnectionType.CLIENT)
     try:
@@ -129,7 +129,7 @@ async def _send_to_client(program: TurnSocket, tunnel: Tunnel, send: Send) -> No
     parts: list[str] | list[bytes] = []
     size = 0
     while True:
-        # The answer to the handshake can have brought the first messages.
+        # The response to the handshake can have brought the first messages.
         for event in program.events():
             if isinstance(event, TextMessage | BytesMessage):
                 parts.append(event.data)  # type: ignore[arg-type]
@@ -160,7 +160,8 @@ async def _read_frames(tunnel: Tunnel) -> bytes:
         if data := await tunnel.read():
             return data
     if await tunnel.is_running():
-        # Some clients reconnect only after a cut, so it must not become an orderly close.
+        # Some clients reconnect only after an abnormal close, so it must not become an orderly
+        # close.
         raise DisconnectedError
     raise RefusedError(502, "the sandbox does not run any more")
 

@@ -1,4 +1,4 @@
-"""Finds out who makes a request, and refuses requests that other web pages make in a browser.
+"""Authenticates requests, and refuses cross-site requests from browsers (CSRF).
 
 The cluster decides what each token may do. The gateway only passes the token on.
 """
@@ -53,7 +53,7 @@ class Access:
         await self._cluster.update_policy()
         headers = Headers(scope["headers"])
         token = tokens.from_metadata(headers.get(tokens.AUTHORIZATION))
-        # An open cluster accepts every token, so there a token does not prove anything.
+        # A cluster without authentication accepts every token, so there a token proves nothing.
         if not token or not self._cluster.needs_tokens:
             self.check_page(headers)
             token = token or find_cookie(headers)
@@ -74,7 +74,7 @@ class Access:
         makes the request. Programs other than browsers send none of these headers.
 
         Raises:
-            RefusedError: It does.
+            RefusedError: The request comes from another web page.
         """
         site, origin = headers.get("sec-fetch-site"), headers.get("origin").lower()
         is_own = site in _OWN_SITES or origin.partition("://")[2] == headers.get("host").lower()
@@ -93,7 +93,7 @@ def check_host(headers: Headers, domain: str) -> None:
     as one of the gateway. This matters if the cluster needs no tokens.
 
     Raises:
-        RefusedError: It could be.
+        RefusedError: The host could be a name of an attacker.
     """
     host = host_name(headers)
     if "." not in host or host == domain or host.endswith(f".{domain}") or _is_address(host):

@@ -1,4 +1,4 @@
-"""Makes the calls of the cluster for requests, and answers with JSON or a stream of events."""
+"""Turns requests into calls to the cluster, and responds with JSON or a stream of events."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -27,8 +27,8 @@ from prism_gateway.rest.routes import Route
 #: Time until a stream begins although no message has arrived. Until then, an error has its own HTTP
 #: status.
 _BEGIN_S: Final = 1.0
-#: The same for calls that need another server to find out whether they can succeed. A node asks a
-#: registry that does not answer for up to 45 s, and proxies wait for a minute.
+#: The same time for calls that need another server to find out whether they can succeed. A node
+#: asks a registry that does not answer for up to 45 s, and proxies wait for a minute.
 _SLOW_BEGIN_S: Final = {"PullImage": 50.0, "ListChanges": 50.0}
 #: Proxies close a connection on which nothing is sent for a minute or so.
 PAUSE_S_MAX: Final = 15.0
@@ -45,7 +45,7 @@ class Call:
     """A request to the REST API.
 
     Attributes:
-        connection: The connection with the rights of the client.
+        connection: The connection with the permissions of the client.
         route: The RPC.
         requests: The messages to send. Only the RPCs with a stream of requests can have several.
         timeout: Limit for the call in seconds, as the client has sent it; or empty.
@@ -57,7 +57,7 @@ class Call:
     timeout: str = ""
 
     async def answer(self, send: Send) -> None:
-        """Make a call with one response, and answer with its JSON.
+        """Make a call with one response, and respond with its JSON.
 
         Raises:
             PrismError: The call has failed.
@@ -102,10 +102,10 @@ class Call:
         return RequestStream(self.connection, link, self.route.find_stub(link.stubs)())
 
     async def answer_with_events(self, receive: Receive, send: Send) -> None:
-        """Make a call with many responses, and answer with server-sent events.
+        """Make a call with many responses, and respond with server-sent events.
 
         Raises:
-            PrismError: The call has failed before the answer began.
+            PrismError: The call has failed before the response began.
         """
         events = _EventSender(send, _SLOW_BEGIN_S.get(self.route.rpc.name, _BEGIN_S))
 
@@ -128,8 +128,8 @@ class _EventSender:
     """Sends events, as the HTML standard describes them.
 
     Args:
-        send: Sends a part of the answer.
-        begin_s: Time until the answer begins although there is no event.
+        send: Sends a part of the response.
+        begin_s: Time until the response begins although there is no event.
 
     Attributes:
         has_begun: Whether the client has got the HTTP status.
@@ -144,13 +144,13 @@ class _EventSender:
     async def send(
         self, data: str, *, event_id: str = "", kind: str = "", is_last: bool = False
     ) -> None:
-        """Send an event. The data must be a single line. The last event ends the answer."""
+        """Send an event. The data must be a single line. The last event ends the response."""
         name = f"event: {kind}\n" if kind else ""
         number = f"id: {event_id}\n" if event_id else ""
         await self._write(f"{name}{number}data: {data}\n\n".encode(), is_last)
 
     async def fill_pauses(self) -> None:
-        """Begin the answer in time, and send a comment after each long pause."""
+        """Begin the response in time, and send a keep-alive comment after each long pause."""
         await asyncio.sleep(self._begin_s)
         while True:
             if self._is_idle or not self.has_begun:
@@ -164,7 +164,7 @@ class _EventSender:
             headers = [
                 (b"content-type", b"text/event-stream"),
                 (b"cache-control", b"no-store"),
-                # nginx would collect the events.
+                # Otherwise nginx would buffer the events.
                 (b"x-accel-buffering", b"no"),
             ]
             await self._send({"type": "http.response.start", "status": 200, "headers": headers})
@@ -186,18 +186,18 @@ def continue_after(request: Any, event_id: str) -> None:
     """Let a call continue after the event that a client has received last.
 
     Raises:
-        InvalidArgumentError: The stream cannot be continued, or not there.
+        InvalidArgumentError: The stream cannot be resumed, or not at this event.
     """
     start = getattr(request, "start", request)
     for field in ("revision", "after_sequence"):
         if field in start.DESCRIPTOR.fields_by_name and event_id.isdecimal():
             setattr(start, field, int(event_id[:18]))
             return
-    raise InvalidArgumentError("Last-Event-ID: this stream cannot be continued there")
+    raise InvalidArgumentError("Last-Event-ID: this stream cannot be resumed at this event")
 
 
 def add_request_id(request: Any) -> None:
-    """Add a request id, so that a repeated call does not have its effect twice.
+    """Add a request id, which makes a retried call idempotent.
 
     Raises:
         InvalidArgumentError: A batch has too many items.

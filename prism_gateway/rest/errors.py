@@ -70,7 +70,7 @@ def _to_dict(detail: Any) -> dict[str, Any]:
 
 
 async def send_api_error(send: Send, error: PrismError) -> None:
-    """Answer a request with an error."""
+    """Send an error response."""
     status, body = describe_error(error)
     headers = []
     if error.retry_after_s is not None:
@@ -81,5 +81,5 @@ async def send_api_error(send: Send, error: PrismError) -> None:
 
 
 def to_text(body: dict[str, Any]) -> str:
-    """Return JSON without needless characters."""
+    """Return compact JSON."""
     return json.dumps(body, ensure_ascii=False, separators=(",", ":"))

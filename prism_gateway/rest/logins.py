@@ -30,11 +30,11 @@ _CALLBACK: Final = "/session/callback"
 _COOKIE: Final = "prism-login"
 #: How long a person may take to log in.
 _VALID_S: Final = 600
-#: A mark in this cookie: the page uses HTTPS.
+#: A flag in this cookie: the page uses HTTPS.
 _SECURE: Final = "https"
-#: A mark in this cookie: the gateway has begun the login again by itself.
+#: A flag in this cookie: the gateway has restarted the login by itself.
 _REPEATED: Final = "repeated"
-#: The answer to a person whose login fails.
+#: The page that a person sees if the login fails.
 _PROBLEM: Final = """<!doctype html>
 <html lang="en">
   <head>
@@ -68,7 +68,7 @@ class Logins:
         self._cluster = cluster
 
     async def __call__(self, scope: Scope, send: Send) -> None:
-        """Answer a request. Errors are pages, because a person sees them."""
+        """Serve a request. Errors are pages, because a person sees them."""
         headers = Headers(scope["headers"])
         query = {name: value.decode("latin-1") for name, value in read_query(scope["query_string"])}
         try:

@@ -27,7 +27,8 @@ Result = TypeVar("Result")
 
 #: Larger messages take more than some milliseconds.
 LARGE_BYTES: Final = 16 * KIB
-#: Converts large messages. It is only one thread, so that they leave time for all other requests.
+#: Converts large messages. It has only one thread, so that large messages leave CPU time for all
+#: other requests.
 _converter: Final = ThreadPoolExecutor(1, "json")
 _INTEGERS: Final = frozenset(
     {
@@ -94,12 +95,12 @@ def _to_value(field: Any, value: Any) -> Any:
 
 
 async def write_json(message: Message) -> bytes:
-    """Return a message as JSON, as `to_json` does. Meanwhile, other requests are served."""
+    """Like `to_json`, but does not block the event loop."""
     return await convert(message.ByteSize(), partial(to_json, message))
 
 
 async def convert(size: int, function: Callable[[], Result]) -> Result:
-    """Call a function that reads or writes JSON. Meanwhile, other requests are served.
+    """Call a function that reads or writes JSON, without blocking the event loop.
 
     Args:
         size: Size of the JSON or of the message in bytes.
@@ -228,8 +229,8 @@ def _convert(field: Any, name: str, value: bytes) -> Any:
     """Return a value for a field.
 
     Raises:
-        ValueError: The text is not such a value.
-        KeyError: The text is not such a value.
+        ValueError: The text is not a valid value for the field.
+        KeyError: The text is not a valid value for the field.
     """
     if field.type == FieldDescriptor.TYPE_BYTES:
         return value

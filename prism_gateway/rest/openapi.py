@@ -19,7 +19,7 @@ Schema = dict[str, Any]
 _JSON: Final = "application/json"
 _BYTES: Final = "application/octet-stream"
 _EVENTS: Final = "text/event-stream"
-#: Generators make a Blob or a stream of it.
+#: The schema of a raw body. Client generators turn it into a Blob or a stream.
 _RAW: Final = {"type": "string", "format": "binary", "contentMediaType": _BYTES}
 #: Protobuf's own messages, as its JSON mapping has them.
 _WELL_KNOWN: Final[dict[str, Schema]] = {
@@ -160,8 +160,8 @@ def _last(name: str) -> str:
 class _Writer:
     """Writes the parts of the description.
 
-    A request can leave out any field, while an answer has all fields without presence. So a message
-    that occurs in both has two schemas, such as `Limits` and `LimitsInput`.
+    A request can leave out any field, while a response has all fields without presence. So a
+    message that occurs in both has two schemas, such as `Limits` and `LimitsInput`.
 
     Attributes:
         schemas: The schemas of all messages and enums that the parts mention, by their names.

@@ -31,7 +31,7 @@ _DOWNLOAD_HEADERS: Final = [
 
 
 async def download(call: Call, receive: Receive, send: Send) -> None:
-    """Answer with the bytes of all responses.
+    """Respond with the bytes of all responses.
 
     If something is missing at the end, the connection breaks, so that the client notices it.
 
@@ -63,11 +63,11 @@ def _check_problems(response: Any) -> None:
 
 
 async def upload(call: Call, receive: Receive, send: Send) -> None:
-    """Send the body of the request in parts, and answer with the JSON of the response.
+    """Send the body of the request in parts, and respond with the JSON of the response.
 
     Raises:
         PrismError: The call has failed.
-        RefusedError: The client sends nothing any more.
+        RefusedError: The client has stopped sending.
         DisconnectedError: The body is incomplete. The cluster discards it.
     """
 

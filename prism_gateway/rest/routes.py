@@ -82,12 +82,12 @@ class Route:
 
     @property
     def is_download(self) -> bool:
-        """Whether the body of the answer consists of plain bytes."""
+        """Whether the body of the response consists of plain bytes."""
         return bool(self.response_body)
 
     @property
     def is_watch(self) -> bool:
-        """Whether the call only reads, and answers with a stream of messages."""
+        """Whether the call only reads, and responds with a stream of messages."""
         is_stream = self.rpc.server_streaming and not self.rpc.client_streaming
         return is_stream and self.http_method == "GET" and not self.is_download
 
@@ -157,7 +157,7 @@ class Router:
             path: Path as the client has sent it, with percent-encoding.
 
         Raises:
-            RefusedError: There is none.
+            RefusedError: No route matches.
         """
         allowed = []
         for pattern, variables, route in self._routes:

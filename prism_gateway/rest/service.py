@@ -66,7 +66,7 @@ class RestApi:
         return path.startswith((_CALLS, logins.PREFIX)) or path in (_SESSION, _DESCRIPTION)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+        """Serve a request."""
         has_begun = False
 
         async def watched_send(event: Event) -> None:
@@ -120,7 +120,7 @@ async def _answer(
     receive: Receive,
     send: Send,
 ) -> None:
-    """Read the message of a request, make the call, and answer."""
+    """Read the message of a request, make the call, and send the response."""
     headers = Headers(scope["headers"])
     has_json = route.body and not route.is_upload
     limit = LARGE_BYTES if route.is_public else MESSAGE_BYTES_MAX
@@ -128,7 +128,8 @@ async def _answer(
     is_large = size > LARGE_BYTES or bool(headers.get("transfer-encoding"))
     must_know = bool(has_json) and is_large and not route.is_public
     if must_know:
-        # It takes much memory, and up to seconds, so strangers must not be able to ask for it.
+        # Parsing a large message takes much memory and up to several seconds, so unauthenticated
+        # clients must not be able to cause it.
         await get_caller(connection)
     body = await read_body(receive, limit, is_known=must_know) if has_json else b""
     requests = await convert(len(body), partial(read_requests, route, body))
@@ -143,7 +144,7 @@ async def _answer(
             continue_after(requests[0], event_id)
         await call.answer_with_events(receive, send)
     elif call.timeout:
-        # Who waits long can change their mind. The call must not have its effect afterwards.
+        # A client that waits for long can disconnect. The call must not take effect afterwards.
         await run_until_first_ends(call.answer(send), wait_for_disconnect(receive))
     else:
         await call.answer(send)
@@ -166,7 +167,7 @@ class StreamLimit:
         """Count one more stream during the block.
 
         Raises:
-            TooManyCallsError: The client has too many.
+            TooManyCallsError: The client has too many open streams.
         """
         if self._open[client] >= STREAMS_MAX:
             raise TooManyCallsError(

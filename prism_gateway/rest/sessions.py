@@ -34,7 +34,7 @@ class Sessions:
 
     Args:
         cluster: Access to the cluster.
-        access: Finds out who makes a request.
+        access: Authenticates requests.
     """
 
     def __init__(self, cluster: Cluster, access: Access) -> None:
@@ -42,7 +42,7 @@ class Sessions:
         self._access = access
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request.
+        """Serve a request.
 
         Raises:
             UnauthenticatedError: The token to sign in with is not valid.

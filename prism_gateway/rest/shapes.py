@@ -19,7 +19,7 @@ _SCALARS: Final = {
     FieldDescriptor.TYPE_BYTES: "a string in base64",
     FieldDescriptor.TYPE_BOOL: "true or false",
     FieldDescriptor.TYPE_INT32: "an integer of 32 bits",
-    FieldDescriptor.TYPE_UINT32: "an integer of 32 bits that is not negative",
+    FieldDescriptor.TYPE_UINT32: "an unsigned 32-bit integer",
     FieldDescriptor.TYPE_INT64: "an integer of 64 bits",
     FieldDescriptor.TYPE_DOUBLE: "a number",
 }

@@ -32,7 +32,8 @@ from prism_gateway.rest.messages import (
 #: Time until a client sends its first message.
 _START_TIMEOUT_S: Final = 30.0
 _NORMAL: Final = 1000
-#: Programs can use the codes from 4000 on. To this number the HTTP status of the error is added.
+#: Close codes from 4000 on are for applications. The close code is this number plus the HTTP status
+#: of the error.
 _ERROR: Final = 4000
 
 
@@ -118,7 +119,8 @@ class SocketCall:
         if event.get("text") is None:
             raise InvalidArgumentError("the first message must be the JSON of `start`")
         if len(event["text"]) > LARGE_BYTES:
-            # Reading it takes up to seconds, so strangers must not be able to ask for it.
+            # Parsing a large message takes up to several seconds, so unauthenticated clients must
+            # not be able to cause it.
             await get_caller(self._call.connection)
         first = await self._read(event["text"])
         for name, value in self._variables.items():

@@ -39,7 +39,7 @@ def line_of(result: subprocess.CompletedProcess[bytes], status: int = 1) -> str:
         (errors.QuotaExceededError("2 of 2 in use"), "or ask an operator for more"),
         (
             errors.DeadlineError("late"),
-            "--request-timeout; the server may still carry out the request",
+            "--request-timeout; the server may still execute the request",
         ),
         (errors.NoLeaderError("no leader", retry_after_s=99), "of the cluster: prismctl info"),
         (errors.WrongStateError("it sleeps", metadata=STOPPED), "start it: prismctl start web"),

@@ -126,7 +126,7 @@ def test_variables(directory: Path, text: str, expanded: str) -> None:
         ("extends: {file: ../secret, service: a}", "services.web.extends: ../secret: is outside"),
         ("build: {dockerfile: ../secret}", "services.web.build.dockerfile: ../secret: is outside"),
         ("image: twice", "services.web: has the key image twice"),
-        ("mem_limit: much", "services.web.mem_limit: 'much' is no size"),
+        ("mem_limit: much", "services.web.mem_limit: 'much' is not a size"),
         ("x-prism: {name: web}", "services.web.x-prism: no option name; there are allow,"),
         ("user: '${A:?give a user}'", "services.web.user: .*A has no value: give a user"),
         ("user: '${A'", "services.web.user: .* has an invalid variable"),
@@ -140,7 +140,7 @@ def test_variables(directory: Path, text: str, expanded: str) -> None:
         ("depends_on: [web]", "services.web.depends_on: web wait for each other"),
         ("deploy: {replicas: 3}", "services.web.deploy.replicas: only 1"),
         ("healthcheck: {test: [a]}", "services.web.healthcheck.test: must begin with CMD"),
-        ("ports: [high]", "services.web.ports: 'high' is no port"),
+        ("ports: [high]", "services.web.ports: 'high' is not a port"),
         ("environment: {A: [1]}", "services.web.environment.A: must be a text"),
     ],
 )

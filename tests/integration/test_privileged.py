@@ -50,7 +50,7 @@ services:
 
 @pytest.fixture
 async def docker(tmp_path: Path) -> AsyncIterator[Docker]:
-    """The client of an engine. Its node prefers another runtime, and has the image whole-linux:1."""
+    """A client of an engine. Its node prefers another runtime, and has whole-linux:1."""
     usable("vm")
     with harness.cluster(tmp_path / "control", 1) as cluster:
         control, flags = cluster.leader(), ("--on-exit=delete", f"--vm-kernel={find_kernel()}")

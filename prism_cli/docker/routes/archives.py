@@ -73,7 +73,7 @@ async def _describe(box: Box, info: pb.FileInfo) -> dict[str, Any]:
 
 
 async def _pack_link(info: pb.FileInfo, name: str) -> AsyncIterator[bytes]:
-    """Yield an archive with a link. That of the cluster would have the link's target."""
+    """Yield an archive with a symbolic link. The cluster's archive would contain its target."""
     entry = Entry(name.encode(), Kind.SYMLINK, 0o777, info.user_id, info.group_id)
     entry.target = info.link_target.encode()
     yield encode(entry) + END

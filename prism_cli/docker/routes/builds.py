@@ -1,4 +1,4 @@
-"""Builds, by Prism's builder. The answers are those of Docker's builder without BuildKit."""
+"""Builds images with Prism's builder. The responses imitate Docker's legacy builder."""
 
 import asyncio
 import json

@@ -211,7 +211,7 @@ async def kill(engine: Engine, call: Call, name: str) -> None:
 
 @route("POST", "/containers/{}/(pause|unpause)")
 async def pause(engine: Engine, _: Call, name: str, verb: str) -> None:
-    """Freeze a container, or let it go on."""
+    """Pause or resume a container."""
     await engine.container(name).set_paused(verb == "pause")
 
 
@@ -244,7 +244,7 @@ async def update(engine: Engine, call: Call, name: str) -> Any:
 
 @route("POST", "/containers/{}/wait")
 async def wait(engine: Engine, call: Call, name: str) -> None:
-    """Wait for the end of a container. The head of the answer says that the wait has begun."""
+    """Wait for a container to exit. The response headers confirm that the wait has begun."""
     container = engine.container(name)
     runs = container.runs
     conditions = {

@@ -34,7 +34,7 @@ _IMAGE_SETTINGS: Final = (
 
 
 async def with_progress(engine: Engine, call: Call, work: Coroutine[Any, Any, None]) -> None:
-    """Do work that changes images and sends messages. After the first, an error is one too."""
+    """Run an image operation with progress messages. After the first, errors are messages too."""
     try:
         await call.cancel_on_disconnect(work)
     except PrismError as error:
@@ -57,7 +57,7 @@ def new_reference(engine: Engine, name: str) -> str:
 
 
 def emit_image_event(engine: Engine, action: str, digest: str, reference: str) -> None:
-    """Record an event, and forget what is known of the images."""
+    """Record an image event, and invalidate the image cache."""
     engine.images.forget()
     engine.events.add("image", action, digest, {"name": short_name(reference)})
 
@@ -229,7 +229,7 @@ async def _pull(engine: Engine, call: Call, name: str) -> None:
     parts, shown = parse_image(reference), short_name(reference)
     try:
         async for each in pull_image(engine.connection, pb.PullImageRequest(image=reference)):
-            # Until the registry has answered, an error must be a status.
+            # Until the registry has responded, an error must be reported as an HTTP status.
             if not call.has_begun and (each.total_bytes or each.HasField("image")):
                 call.begin()
                 source = f"Pulling from {parts.repository}"
@@ -303,7 +303,7 @@ async def load(engine: Engine, call: Call) -> None:
 
 @route("POST", "/images/prune")
 async def prune(engine: Engine, call: Call) -> Any:
-    """Remove the untagged images that this engine has made. Others may need all the rest."""
+    """Remove the untagged images that this engine has created. Other users may need the rest."""
     filters, removed, size_bytes = Filters(call, ("dangling", "label", "label!", "until")), [], 0
     used = {each.image_id for each in engine.containers.values()}
     for image in await engine.images.all():

@@ -29,7 +29,7 @@ from prism_cli.docker.values import Fields, format_time, new_id, time_parameter
 from prism_client.aio.streams.execs import ExecStream
 from prism_contract.errors import PrismError
 
-#: The keys with which a person leaves a terminal, and its command goes on.
+#: The keys with which a person detaches from a terminal. The command keeps running.
 _DETACH_KEYS: Final = "ctrl-p,ctrl-q"
 _EXIT_NOT_STARTED, _EXIT_KILLED = 126, 137
 #: Lines of a log after which other requests get their turn.
@@ -232,7 +232,7 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
         why = start_errors.explain_error(error)
         if is_detached:
             raise DockerError(500, why) from None
-        # A client that asks for a raw stream does not show the body of another answer.
+        # A client that asks for a raw stream does not show the body of another response.
         await call.hijack(content_type(has_terminal=has_terminal))
         await send(STDOUT, f"{why}\r\n".encode())
         return

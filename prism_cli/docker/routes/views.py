@@ -1,4 +1,4 @@
-"""Containers in the shapes of Docker's `inspect`, `ps` and `stats`."""
+"""Formats containers as the responses of Docker's `inspect`, `ps` and `stats`."""
 
 import time
 from typing import Any, Final

@@ -126,7 +126,7 @@ def _create(
     gang: dict[str, Any],
     wait: bool,
 ) -> None:
-    """Create one sandbox, or `count` equal ones; `gang` are options for these."""
+    """Create one sandbox, or `count` identical ones; `gang` has the options for their placement."""
     request = make_request(**given)
     if snapshot:
         start_from_snapshot(settings, request, snapshot)

@@ -33,7 +33,7 @@ def create_services(
     """Create the services of a compose file, and write the names of their sandboxes.
 
     Args:
-        settings: The settings of the command line.
+        settings: The global options of prismctl.
         file: The compose file, or its directory.
         profiles: The chosen profiles.
         name: Name of the project; empty: that in the file.

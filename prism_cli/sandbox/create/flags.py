@@ -141,8 +141,7 @@ FLAGS: Final = (
             int | None,
             cpu_option(
                 "--reserved-cpu",
-                "CPU time that it gets even if all others want more, such as 500m.  "
-                "[default: none]",
+                "CPU time guaranteed to the sandbox on a busy node, such as 500m.  [default: none]",
             ),
         ],
         in_run=False,
@@ -154,7 +153,7 @@ FLAGS: Final = (
             int | None,
             size_option(
                 "--reserved-memory",
-                "Memory that its node keeps for it, such as 512Mi.  [default: a 64th of --memory]",
+                "Memory reserved for the sandbox, such as 512Mi.  [default: 1/64 of --memory]",
             ),
         ],
         in_run=False,
@@ -218,8 +217,8 @@ FLAGS: Final = (
             bool,
             typer.Option(
                 "--wake-on-request",
-                help="Let the sandbox run again, if it is paused or stopped, at a request for one "
-                "of its ports, and for ssh.",
+                help="Wake the paused or stopped sandbox when a request arrives for one of its "
+                "ports, or for ssh.",
             ),
         ],
         default=False,
@@ -259,8 +258,8 @@ FLAGS: Final = (
             bool,
             typer.Option(
                 "--privileged",
-                help="For Docker, systemd, mounts or FUSE: choose a runtime in which root has all "
-                "rights over a kernel of its own.",
+                help="For Docker, systemd, mounts or FUSE: choose a runtime in which the sandbox "
+                "has its own kernel, with full privileges for root.",
             ),
         ],
         default=False,
@@ -307,8 +306,8 @@ FLAGS: Final = (
                 "--mount",
                 metavar="[IMAGE:]PATH[:MODES]",
                 help="Mount an image or snapshot://NAME read-only at this path, with :subpath=DIR "
-                "only a part of it; repeatable. A path alone gets a directory of the sandbox's "
-                "own, like a volume without a name, with the modes nocopy (it begins empty), seal "
+                "only a part of it; repeatable. A path without an image gets a private directory, "
+                "like an anonymous volume, with the modes nocopy (it begins empty), seal "
                 "(read-only after a restart) and file (seals one file).",
             ),
         ],
@@ -339,8 +338,8 @@ FLAGS: Final = (
             typer.Option(
                 "--device",
                 metavar="KIND[=N]",
-                help="Give the sandbox N devices of a kind for itself, such as nvidia.com/gpu=2; "
-                "repeatable. `prismctl node info` lists the devices of a node.",
+                help="Give the sandbox exclusive use of N devices of a kind, such as "
+                "nvidia.com/gpu=2; repeatable. `prismctl node info` lists the devices of a node.",
             ),
         ],
         convert=_devices,
@@ -421,7 +420,7 @@ FLAGS: Final = (
                 metavar="PRIORITY",
                 parser=quantities.parse_priority,
                 help="interactive, normal, batch, or -1000 to 1000. If the cluster is full, a "
-                "sandbox takes the place of those with a lower priority.  [default: normal]",
+                "sandbox preempts sandboxes with a lower priority.  [default: normal]",
                 show_default=False,
             ),
         ],
@@ -434,8 +433,8 @@ FLAGS: Final = (
             Literal["keep", "requeue", "delete"],
             typer.Option(
                 "--on-preemption",
-                help="What to do if a sandbox with a higher priority takes its place: keep its "
-                "files, and start it again when there is room; requeue it for any node, "
+                help="What to do if a sandbox with a higher priority preempts this one: keep its "
+                "files, and start it again when there is capacity; requeue it for any node, "
                 "without its files; or delete it.",
             ),
         ],
@@ -463,7 +462,7 @@ FLAGS: Final = (
             bool,
             typer.Option(
                 "--wait-for-quota",
-                help="If the project's quota has no room for the sandbox, wait for it, up to "
+                help="If the project's quota is used up, wait for free quota, up to "
                 "--request-timeout, instead of failing.",
             ),
         ],

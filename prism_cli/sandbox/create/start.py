@@ -147,10 +147,10 @@ def start_from_snapshot(settings: Settings, request: pb.CreateSandboxRequest, na
 def start_from_snapshots(
     settings: Settings, requests: Iterable[tuple[pb.CreateSandboxRequest, str]]
 ) -> None:
-    """Let requests create sandboxes from snapshots. What they say overrides the snapshot.
+    """Make requests start from snapshots. Settings in a request override those of the snapshot.
 
     Args:
-        settings: The settings of the command.
+        settings: The global options of prismctl.
         requests: Each with the name of its snapshot; empty: it has none.
     """
     found: dict[str, snapshot_pb2.Snapshot] = {}

@@ -44,7 +44,7 @@ from prism_formats.dockerfile.parser import DockerfileError, Instruction, parse
 from prism_formats.dockerfile.words import expand
 
 _SCRATCH: Final = "scratch"
-#: An image with an empty layer. `scratch` itself is no image, but a sandbox needs one.
+#: An image with an empty layer. `scratch` itself is not an image, but a sandbox needs one.
 _EMPTY_IMAGE: Final = "localhost/prism/scratch:1"
 _ARCHITECTURES: Final = ("amd64", "arm64")
 #: Commands get these ARGs without a definition. Neither the image nor the cache depends on them.
@@ -53,13 +53,13 @@ _COMMIT_TIMEOUT_S: Final = 3600.0
 #: The sandbox of a stage waits while other stages are built.
 _IDLE_TIMEOUT_S: Final = 6 * 3600.0
 _TEXT_MAX: Final = 200
-#: Starts of a stage whose image is replaced meanwhile.
+#: Attempts to start a stage, if its base image is replaced during the start.
 _FROM_ATTEMPTS: Final = 3
-#: The time of shorter instructions is not shown.
+#: The build output shows the duration of an instruction only if it took at least this long.
 _SHOWN_S: Final = 1.0
 #: A longer command probably hangs.
 _TIMEOUT_S: Final = 2 * 3600.0
-#: Instructions that took longer are kept for later builds.
+#: The results of instructions that took longer than this are cached for later builds.
 SLOW_S = 5.0
 
 
@@ -172,7 +172,8 @@ class _Build:
         self._keys: dict[int, str] = {}
         #: Sandboxes of images from which only files are copied.
         self._images: dict[str, AsyncSandbox] = {}
-        #: The digests that the keys assume for these images, and whether the sandboxes have them.
+        #: The digests that the cache keys assume for these images, and whether the sandboxes match
+        #: them.
         self._digests: dict[str, str] = {}
         self._keys_are_true = True
 
@@ -244,7 +245,7 @@ class _Build:
         steps: Sequence[Instruction],
         known: Mapping[str, str],
     ) -> list[str]:
-        """Return the key of the beginning of a stage, and those of its instructions.
+        """Return the cache key of the start of a stage, and the cache keys of its instructions.
 
         The list ends before an instruction that cannot be performed.
         """
@@ -277,7 +278,7 @@ class _Build:
         return f"{image} {self._digests.setdefault(name, self._stored.get(image, ''))}"
 
     async def _continue_earlier(self, builder: StageBuilder, keys: Sequence[str]) -> int:
-        """Continue with the files of an earlier build; return how many instructions it did."""
+        """Continue from the cached image of an earlier build; return how many steps it covers."""
         if not self._options.get("cache", True):
             return 0
         for number in range(len(keys) - 1, 0, -1):
@@ -311,7 +312,8 @@ class _Build:
             return self._builder(sandbox, image)
         below = self._built[id(stage.parent)]
         if stage.parent.uses == 1:
-            # Nobody needs the stage below as it is now, so this one continues in its sandbox.
+            # Nothing else needs the parent stage in its current state, so this stage reuses its
+            # sandbox.
             below.begin_stage()
             return below
         sandbox = await self._fork(below)
@@ -333,7 +335,7 @@ class _Build:
             batch = fork_sandbox(connection, below.sandbox.id, request, 1, only_disk=True)
             (fork,) = await start_all(connection, batch, start_timeout_s(all_options))
         except PrismError as error:
-            # Agents without root cannot save files that keep changing, and a fork cannot wait.
+            # Nodes without root cannot save files that keep changing, and a fork cannot wait.
             must_wait = may_wait and error.reason == "QUOTA_EXCEEDED"
             if error.reason not in ("NOT_SERVED", "SANDBOX_RUNNING") and not must_wait:
                 raise
@@ -388,7 +390,7 @@ class _Build:
             with suppress(NotFoundError):  # a pulled image has lost its tag
                 return sandbox, await self._read_config(await self._digest_of(sandbox))
             await sandbox.delete()
-        raise ClientError(f"{image} is replaced again and again: name it by its digest")
+        raise ClientError(f"{image} keeps being replaced: name it by its digest")
 
     async def _digest_of(self, sandbox: AsyncSandbox) -> str:
         """Return the digest of the image from which a sandbox has started."""
@@ -419,7 +421,7 @@ class _Build:
             found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
             if found.config_json:  # otherwise its nodes are away
                 return
-        # Each node accepts only that for its own architecture.
+        # A node accepts only an image for its own architecture.
         for architecture in _ARCHITECTURES:
             archive = io.BytesIO(_empty_image(architecture))
             answer = await import_image(self._connection, archive, _EMPTY_IMAGE)
@@ -439,7 +441,7 @@ class _Build:
 
 
 def _platform(image: Mapping[str, Any]) -> dict[str, str]:
-    """Return the ARGs that each Dockerfile can use without a definition of their values."""
+    """Return the predefined platform ARGs, which every Dockerfile can use."""
     architecture = str(image.get("architecture", ""))
     names = {
         "PLATFORM": f"linux/{architecture}",

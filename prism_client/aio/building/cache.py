@@ -1,6 +1,6 @@
-"""Finds out which instructions an earlier build has performed already.
+"""The build cache: finds the instructions that an earlier build has already run.
 
-Each instruction has a key. It depends on all that the result depends on: the image below, the
+Each instruction has a cache key. The key covers every input of the instruction: the base image, the
 earlier instructions, the variables, and the files that are copied.
 """
 
@@ -22,7 +22,7 @@ _READ_BYTES: Final = 1 << 20
 
 
 def reference(key: str) -> str:
-    """Return the reference of the image after the instruction with a key."""
+    """Return the reference of the cached image for a cache key."""
     return f"{BUILD_CACHE}:{key}"
 
 
@@ -37,7 +37,7 @@ def next_key(
     """Return the key of an instruction. Blocking: it reads the files that are copied.
 
     Args:
-        key: The key of the instruction before.
+        key: The cache key of the previous instruction.
         step: The instruction.
         settings: The settings of the image at this point.
         variables: The variables at this point.

@@ -26,9 +26,9 @@ _VOLUMES_MAX: Final = 8
 _SIZE_BYTES: Final = 4 * GIB
 #: A cache that is this full is emptied, if no other build uses it.
 _FULL_PERCENT: Final = 90
-#: If the node has no room for the copy, the build continues without the volumes.
+#: If the node has no capacity for the copy, the build continues without the volumes.
 _START_TIMEOUT_S: Final = 30.0
-#: Prints a line when it has the lock, and keeps it until its input ends.
+#: A script that prints a line when it has the lock, and holds the lock until its input ends.
 _LOCK: Final = ("sh", "-c", "echo && exec cat")
 
 
@@ -63,8 +63,8 @@ class CacheVolumes:
             stack: Removes the volumes from the stage.
 
         Returns:
-            Whether the volume is new, for each path that has one. Nothing is mounted at the others,
-            because the node cannot mount volumes or has too many.
+            Whether the volume is new, for each path that has a volume. Nothing is mounted at the
+            other paths, because the node cannot mount volumes or has too many.
         """
         if wanted and any(_is_exclusive(options) for options in wanted.values()):
             found = await files.sandbox.exec("command -v flock", cwd="/", user="0")
@@ -110,7 +110,7 @@ class CacheVolumes:
         return {path: name in new for name, path in paths.items()}
 
     async def _create(self, node_id: str, names: set[str]) -> tuple[set[str], set[str]]:
-        """Create the volumes that are missing; return their names, and those that nobody uses.
+        """Create the missing volumes. Return their names, and the names of unused volumes.
 
         The oldest caches on the node are removed if there are too many.
         """

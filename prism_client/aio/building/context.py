@@ -1,4 +1,4 @@
-"""The files of a build: those in its directory, without what .dockerignore excludes."""
+"""The build context: the files in the build's directory that .dockerignore does not exclude."""
 
 import os
 import posixpath
@@ -13,7 +13,7 @@ from prism_contract.names import shorten
 
 #: More nested directories are refused.
 _DEPTH_MAX: Final = 200
-#: Files that one source of a COPY can mean.
+#: Maximum number of files that one source of a COPY can match.
 MATCHES_MAX: Final = 100_000
 #: Links that are followed in one path, as in the kernel.
 LINKS_MAX: Final = 40
@@ -36,8 +36,8 @@ class Context:
 
     Args:
         root: The directory.
-        dockerfile: The Dockerfile. If NAME.dockerignore exists beside it, it counts instead of
-            .dockerignore.
+        dockerfile: The Dockerfile. If NAME.dockerignore exists beside it, that file is used instead
+            of .dockerignore.
 
     Raises:
         ClientError: The directory does not exist, or the patterns cannot be read.
@@ -61,7 +61,7 @@ class Context:
         return self._ignored.match(path)
 
     def find(self, pattern: str) -> list[Source]:
-        """Return the files and directories that the source of a COPY means, with their names.
+        """Return the files and directories that match the source of a COPY, with their names.
 
         As in Docker, the directory is the root for `..` and for links, so nothing leads out of it.
 
@@ -71,7 +71,7 @@ class Context:
         return [each for each, _ in self.find_paths(pattern, any_depth=False)]
 
     def find_paths(self, pattern: str, *, any_depth: bool) -> list[tuple[Source, str]]:
-        """Return what `find` returns, each with its path in the build's directory.
+        """Like `find`, but return each match with its path in the build's directory.
 
         Args:
             pattern: The source.
@@ -96,7 +96,7 @@ class Context:
         return found
 
     def _resolve(self, relative: str) -> Path | None:
-        """Return the file that a path leads to; None if it is missing or ignored."""
+        """Return the file that a path resolves to; None if it is missing or ignored."""
         path, names, links = self._root, relative.split("/")[::-1], 0
         while names:
             name = names.pop()
@@ -115,7 +115,7 @@ class Context:
         return path if is_inside and self._is_included(path) else None
 
     def _is_included(self, path: Path) -> bool:
-        """Return whether .dockerignore leaves a file, or anything in a directory."""
+        """Return whether a file, or anything in a directory, is not excluded by .dockerignore."""
         if path == self._root or not self.is_ignored(path.relative_to(self._root).as_posix()):
             return True
         return not path.is_symlink() and any(self.walk(Source("", path)))
@@ -184,7 +184,7 @@ def path_with_parents(pattern: str, path: str) -> str:
 
 
 def _glob(root: Path, parts: Sequence[str], any_depth: bool) -> Iterator[Path]:
-    """Yield the paths below a directory that the parts of a pattern mean, not through links."""
+    """Yield the paths below a directory that match the parts of a pattern. Follows no links."""
     #: With several `**`, there are many ways to the same place.
     seen: set[tuple[Path, int]] = set()
 

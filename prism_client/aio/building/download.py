@@ -50,9 +50,9 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
 
     Args:
         url: Its address.
-        target: The new file. It gets the time of the last change that the server says.
+        target: The new file. It gets the modification time that the server reports.
         network: The addresses that are allowed.
-        checksum: Such as sha256:1234; empty: any content is good.
+        checksum: Such as sha256:1234; empty: any content is accepted.
 
     Raises:
         ClientError: The address is not allowed, the server has no such file, or a limit is reached.
@@ -89,7 +89,8 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
     """Write the files of a Git repository into a new directory, without those of submodules.
 
     Args:
-        url: Its address, with `#REFERENCE:DIRECTORY` at the end if not all is wanted.
+        url: Its address, with `#REFERENCE:DIRECTORY` at the end to select a revision or a
+            subdirectory.
         target: The new directory.
         network: The addresses that are allowed.
         keep_git: Whether to keep the directory `.git`.
@@ -108,8 +109,8 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
         raise ClientError(f"{shorten(url)}: use #REFERENCE:DIRECTORY")
     address = _find_address(parts, network)
     host = f"[{address}]" if ":" in address else address
-    # Nothing of the user's settings counts, such as passwords and programs that filter files.
-    # A proxy would connect to any address, and this machine must check it.
+    # Ignore the user's Git configuration, such as credentials and filter programs. Use no proxy: a
+    # proxy would connect to any address, and this machine must check the address.
     environment = {name: text for name, text in os.environ.items()
                    if not name.lower().endswith("_proxy")}  # fmt: skip
     environment |= {"GIT_CONFIG_GLOBAL": os.devnull, "GIT_CONFIG_NOSYSTEM": "1",
@@ -152,7 +153,7 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
 
 
 def _open(url: str, network: pb.Network) -> http.client.HTTPResponse:
-    """Return the answer of a server after all redirects."""
+    """Return the response of a server, after following all redirects."""
     for _ in range(_REDIRECTS_MAX):
         parts = urlsplit(url)
         if parts.scheme not in _PORTS or not parts.hostname:

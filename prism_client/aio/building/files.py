@@ -57,7 +57,7 @@ class StageFiles:
         self.context = context
         self._connection = connection
         self._find_source = find_source
-        #: Whether the images below have no /workspace.
+        #: Whether the base images have no /workspace.
         self.lacks_workspace = False
 
     async def hide_workspace(self) -> None:
@@ -69,7 +69,7 @@ class StageFiles:
                 self.lacks_workspace = True
 
     async def find_excluded(self) -> list[str]:
-        """Return the paths whose changes do not belong into the new image."""
+        """Return the paths whose changes must be left out of the new image."""
         is_hidden = self.lacks_workspace and not await self.sandbox.files.exists(_WORKSPACE)
         return [HIDDEN, _WORKSPACE] if is_hidden else [HIDDEN]
 
@@ -93,7 +93,7 @@ class StageFiles:
             target: Absolute path. If it ends with a slash, files go into this directory.
             owner: The new owner and permissions.
             other: Name of the stage or image; empty: the build's directory.
-            is_owned: Whether files of a stage get the owner too.
+            is_owned: Whether `owner` also applies to files that are copied from a stage.
             exclude: Patterns of files that are not copied.
             parents: Whether the files keep their directories.
         """
@@ -199,7 +199,7 @@ class StageFiles:
         """Return the ids for USER[:GROUP]. As in Docker, an unknown name stands for root."""
 
         async def look_up(path: str, name: str) -> list[int]:
-            """Return the numbers in the line of a name: its id, and the group of a user."""
+            """Look up a user or group name. Return its id and, for a user, the group id."""
             if name.isdecimal():
                 return [int(name)] * 2
             with suppress(NotFoundError):
@@ -222,12 +222,12 @@ def is_folder(source: Source) -> bool:
 
 
 class Resolved(NamedTuple):
-    """Where a path in a sandbox leads.
+    """The result of resolving a path in a sandbox.
 
     Attributes:
         path: The path without links.
         type: Such as "directory" or "file"; empty: nothing is there.
-        existing: The longest beginning of the path that exists.
+        existing: The longest prefix of the path that exists.
     """
 
     path: str
@@ -258,7 +258,7 @@ async def resolve(sandbox: AsyncSandbox, path: str) -> Resolved:
 
 
 async def _find_in(sandbox: AsyncSandbox, pattern: str) -> list[str] | None:
-    """Return the paths that a source means; None if the path before its wildcards is missing."""
+    """Return the paths that match a source; None if the part before its wildcards is missing."""
     before, parts = split_source(pattern)
     start = await resolve(sandbox, before)
     if not start.type:

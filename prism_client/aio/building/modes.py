@@ -24,7 +24,7 @@ def change_mode(text: str, mode: int, *, is_directory: bool = False) -> int:
     for clause in text.split(","):
         found = _CLAUSE.fullmatch(clause)
         if not found:
-            raise ValueError(f"--chmod: {shorten(text)} is no mode such as 755 or u+x")
+            raise ValueError(f"--chmod: {shorten(text)} is not a mode such as 755 or u+x")
         who = 0
         for letter in found[1] or "a":
             who |= _WHO[letter]

@@ -144,7 +144,7 @@ class _Mounts:
         await self._files.send_source(secret, target, _owner(options, "400"))
 
     async def _mount_cache(self, options: Mapping[str, str], target: str) -> None:
-        """Put the files of a cache at a path. They wait for the next command elsewhere."""
+        """Put the files of a cache at a path. Between commands, they are stored elsewhere."""
         await self._move_aside(target)
         key = sha256((options.get("id") or target).encode()).hexdigest()
         kept = f"{HIDDEN}/cache-{key[:32]}"
@@ -167,7 +167,7 @@ class _Mounts:
             await self._files.copy_to(self._step, [source], target, Owner(), options["from"])
 
     async def _move_aside(self, target: str) -> None:
-        """Move what is at a path elsewhere until the command has ended."""
+        """Move the existing file or directory at a path aside until the command has ended."""
         await self._files.make_directories(HIDDEN, _HIDDEN_OWNER)
         if await self._files.sandbox.files.exists(target):
             aside = f"{HIDDEN}/{uuid.uuid4().hex}"
@@ -183,7 +183,7 @@ class _Mounts:
         except PrismError as error:
             if error.reason != "FILE_EXDEV":
                 raise
-            # On an agent without root, a directory of the image can only be copied.
+            # On a node without root, a directory of the image can only be copied.
             done = await sandbox.exec(["mv", source, target], cwd="/", user="0")
             if done.exit_code:
                 raise ClientError(f"--mount: {target} cannot be replaced: {done.stderr}") from None

@@ -15,14 +15,14 @@ from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
 from prism_formats.archive.reader import ArchiveReader
 
-#: Files of the build itself in a sandbox, which images do not get.
+#: Where the build keeps its own files in a sandbox. They are left out of images.
 HIDDEN: Final = "/.prism-build"
-#: What is not copied with the root directory of a sandbox, because each has its own.
+#: Paths that are skipped when the root directory of a sandbox is copied: each sandbox has its own.
 OWN: Final = (HIDDEN, "/proc", "/sys", "/dev", "/etc/hostname", "/etc/hosts", "/etc/resolv.conf")
 
 
 class Owner(NamedTuple):
-    """Whom copied files belong to.
+    """The owner and the permissions of copied files.
 
     Attributes:
         uid: User id.
@@ -39,7 +39,7 @@ def pack(sources: Iterable[Source], owner: Owner) -> Generator[Part, None, None]
     """Yield an archive of files on this machine.
 
     Raises:
-        ClientError: A file became shorter meanwhile.
+        ClientError: A file was truncated while it was read.
         OSError: A file cannot be read.
     """
     buffer = bytearray()
@@ -163,7 +163,7 @@ def _encode(entry: Entry, mode: str) -> bytes:
 
 
 def _pack(source: Source, owner: Owner, names: dict[tuple[int, int], bytes]) -> Iterator[bytes]:
-    """Yield an entry. `names` has the first name of each file with several, by its inode."""
+    """Yield an archive entry. `names` maps the inode of each hard-linked file to its first name."""
     name = os.fsencode(source.name)
     entry = Entry(name, Kind.FILE, 0o644, *owner[:2])
     if isinstance(source.content, bytes):

@@ -8,19 +8,19 @@ from prism_client.errors import ClientError
 from prism_contract.limits import PATH_LENGTH_MAX
 from prism_contract.names import shorten
 
-#: Moves that a pattern remembers. Ordinary patterns have some hundred. With them, 12 patterns
-#: need 0.5 s for 20,000 paths instead of 4.6 s.
+#: State transitions that a pattern caches. Ordinary patterns have a few hundred. With the cache, 12
+#: patterns need 0.5 s for 20,000 paths instead of 4.6 s.
 _KNOWN_MAX: Final = 5000
 #: Docker knows no escapes on Windows.
 _ESCAPE: Final = "\\" if os.sep == "/" else ""
 
 
 class _State(dict[str, "_State"]):
-    """The places in a pattern that a path can have reached. The items are the known next states.
+    """A state of the automaton: a set of positions in a pattern. Its items cache transitions.
 
     Args:
         pattern: The pattern.
-        places: The places. Each has a bit.
+        places: The positions in the pattern, as a bit mask.
         inside: The `**` that have begun. They can end after each slash.
     """
 
@@ -44,23 +44,24 @@ class Pattern:
     `*` and `?` stand for characters of one name, `[a-z]` for one character, and `**` for any number
     of directories. `\` takes a wildcard literally.
 
-    Patterns come from images that others have made. A regular expression can need exponential time,
-    because it tries one way to match after the other. Here each character of the path moves all
-    places in the pattern at once, as bits of a number.
+    Patterns come from untrusted images. A regular expression can need exponential time, because it
+    backtracks. This class simulates an NFA instead: each character of the path advances all
+    positions in the pattern at once, as bits of a number.
 
     Raises:
-        ClientError: It is invalid.
+        ClientError: The pattern is invalid.
     """
 
     def __init__(self, text: str) -> None:
         if len(text) > PATH_LENGTH_MAX:
             raise ClientError(f"{shorten(text)}: no path is as long as this pattern")
-        #: The places before characters that stand for themselves, and before each `?`.
+        #: The positions before literal characters, and before each `?`.
         self._characters: dict[str, int] = {}
         self._any = 0
-        #: Place, ranges of characters, and whether all others are meant.
+        #: For each character class: its position, its ranges of characters, and whether it is
+        #: negated.
         self._sets: list[tuple[int, list[tuple[str, str]], bool]] = []
-        #: The places at `*`, at `**` for whole directories, and at `**` for any text.
+        #: The positions at `*`, at `**` for whole directories, and at `**` for any text.
         self._names = self._directories = self._texts = 0
         self._end = 1
         for token, argument in _tokens(text):
@@ -124,7 +125,7 @@ class Pattern:
         return self._enter((state.places & matching) << 1 | stays, state.inside)
 
     def _enter(self, places: int, inside: int) -> _State:
-        """Return the state with some places, and those behind wildcards that stand for nothing."""
+        """Return the state for some positions, plus those after wildcards that match no text."""
         # The addition carries a bit over all wildcards that stand side by side.
         places |= (self._skipped + (places & self._skipped)) ^ self._skipped
         inside |= places & self._directories
@@ -172,7 +173,7 @@ def _end_of_set(text: str, position: int) -> int:
 
 
 def _parse_set(text: str) -> tuple[list[tuple[str, str]], bool]:
-    """Return the ranges of a set such as `^a-z_`, and whether it means all other characters."""
+    """Return the ranges of a character class such as `^a-z_`, and whether it is negated."""
     is_negated, ranges = text.startswith("^"), []
     rest = iter(text[is_negated:])
     #: A `-` between two characters is None.
@@ -193,7 +194,7 @@ def _invalid(text: str) -> ClientError:
 
 
 class Patterns:
-    """Patterns of .dockerignore or `--exclude`. Of those that match a path, the last one counts.
+    """Patterns of .dockerignore or `--exclude`. The last pattern that matches a path wins.
 
     Raises:
         ClientError: One of them is invalid.

@@ -114,7 +114,7 @@ def make_plan(
 
 
 def check_step(step: Instruction) -> None:
-    """Refuse what is wrong whatever the variables are, before the first command runs.
+    """Validate an instruction before the build starts, as far as it needs no variables.
 
     Raises:
         DockerfileError: An option or a word is wrong.

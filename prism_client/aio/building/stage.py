@@ -39,7 +39,7 @@ _KEPT_PIECES: Final = 64
 _KEPT_LENGTH: Final = 4096
 _RUN_FLAGS: Final = {"network": ("default", "none"), "security": ("sandbox",)}
 _DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-#: In Docker, the processes that a command has left end with it.
+#: In Docker, the background processes of a RUN command are killed when the command ends.
 _KILL_ALL: Final = ("/bin/sh", "-c", "kill -9 -1")
 
 
@@ -99,7 +99,7 @@ class StageBuilder:
         self.may_download = True
         #: The variables for proxies, which only commands get.
         self.proxies: Mapping[str, str] = {}
-        #: The ARGs that no later ENV has replaced, also those of the stages below.
+        #: The ARGs that no later ENV has replaced, also those of the parent stages.
         self.arguments: dict[str, str] = {}
         #: Whether this stage has set a command, which a new entrypoint then keeps.
         self._has_command = False
@@ -110,14 +110,14 @@ class StageBuilder:
         return self.files.sandbox
 
     def take_triggers(self) -> list[Instruction]:
-        """Return the ONBUILD instructions of the image below, which apply only once."""
+        """Return the ONBUILD instructions of the base image, which apply only once."""
         triggers = [parse_change(text) for text in self.settings.pop("OnBuild", None) or ()]
         for each in triggers:
             check_step(each)
         return triggers
 
     def begin_stage(self) -> None:
-        """Continue as the next stage. It inherits the ARGs that are no variables of the image."""
+        """Continue as the next stage. It inherits the ARGs that are not variables of the image."""
         for name in settings.environment(self.settings):
             self.arguments.pop(name, None)
         self._has_command = False
@@ -130,7 +130,7 @@ class StageBuilder:
         return copied
 
     def skip(self, step: Instruction, known: Mapping[str, str], given: Mapping[str, str]) -> None:
-        """Change only the settings, because the files of the sandbox are as after the step."""
+        """Apply a cached step: change only the settings, since the sandbox has its files."""
         if step.name not in ("RUN", "COPY", "ADD"):
             self._change_settings(step, known, given)
 

@@ -12,7 +12,8 @@ from prism_formats.archive.compressed import CompressedFile, TooLargeError
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
 
-#: Of an archive. Devices are left out, so the disk of the sandbox does not limit them.
+#: Limit for the contents of an archive. Devices are left out, so the disk of the sandbox does not
+#: limit their size.
 _CONTENT_BYTES_MAX: Final = 256 * GIB
 #: `tarfile` reads all headers of a file into memory, such as long names. They can have any size.
 _HEADERS_BYTES_MAX: Final = 1 * MIB
@@ -26,7 +27,7 @@ _KINDS: Final = {
 
 
 class _Content:
-    """The content of an archive, as `tarfile` reads it. It can only go forwards."""
+    """The decompressed content of an archive, for `tarfile`. It can only seek forwards."""
 
     def __init__(self, file: CompressedFile) -> None:
         self._file = file
@@ -72,7 +73,7 @@ def is_tarball(path: Path) -> bool:
     """Return whether a file is a tar archive, which can be compressed.
 
     Raises:
-        ClientError: It is one that would need too much memory.
+        ClientError: The file is an archive that would need too much memory.
     """
     try:
         with _open(path) as (archive, _):
@@ -100,7 +101,7 @@ def unpack(path: Path) -> Generator[Part, None, None]:
                 content.left_bytes = _HEADERS_BYTES_MAX + member.size
                 yield from _unpack(archive, member)
                 content.left_bytes = _HEADERS_BYTES_MAX
-    # Headers that belong to each other can be nested without an end.
+    # Extended headers can be chained without limit.
     except (tarfile.TarError, OSError, ValueError, RecursionError) as error:
         raise _unreadable(error) from None
     yield Part(END)

@@ -1,4 +1,4 @@
-"""Waits until a service works, or its command has ended."""
+"""Waits until a service is healthy, or its command has ended."""
 
 import asyncio
 import json
@@ -25,7 +25,8 @@ _IDLE: Final = re.compile(
 )
 #: Docker Compose needs about this time from the start of a container to the first commands in it.
 _HEAD_START_S: Final = 1.5
-#: A service is quiet if it uses less than a part of a core for some time. Some never are.
+#: A service counts as idle if its CPU usage stays below this number of cores for some time. Some
+#: services never become idle.
 _QUIET_CORES: Final = 0.02
 _QUIET_S: Final = 0.3
 _QUIET_WAIT_MAX_S: Final = 10.0
@@ -39,7 +40,7 @@ async def read_image(connection: Connection, image: str) -> dict[str, Any]:
 
 
 def image_check(settings: dict[str, Any], changes: HealthCheck | None) -> HealthCheck | None:
-    """Return the check of an image, with the times of the compose file; None if it has none."""
+    """Return the image's health check with the compose file's timings; None if there is none."""
     described = settings.get("Healthcheck") or {}
     kind, *arguments = described.get("Test") or ["NONE"]
     if kind not in ("CMD", "CMD-SHELL") or not arguments:
@@ -70,7 +71,7 @@ async def wait_until_healthy(
         exec_id: Id of its command; empty: it has none.
 
     Raises:
-        ClientError: No try succeeded in the time for all of them, or the command has failed.
+        ClientError: No health check succeeded in the allowed time, or the command has failed.
     """
     loop = asyncio.get_running_loop()
     start_s, delay_s = loop.time(), _FIRST_S

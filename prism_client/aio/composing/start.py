@@ -265,7 +265,7 @@ class _Start:
             await sandbox.restart()
 
     async def run(self, service: Service, waits_for_quiet: bool) -> None:
-        """Start the command of a service after its dependencies, and wait for its health."""
+        """Start the command of a service after its dependencies, and wait until it is healthy."""
         sandbox = self.sandboxes[service.name]
         for name, condition in service.depends_on.items():
             await self._wait_for(service, name, condition)
@@ -324,6 +324,6 @@ class _Start:
         await check_command(self.sandboxes[service.name], service, exec_id)
 
     async def delete(self) -> None:
-        """Delete all sandboxes. The error that is the reason says more than an error here."""
+        """Delete all sandboxes. Errors are ignored, so that they do not hide the original error."""
         with suppress(PrismError):
             await delete_all(self._connection, [each.id for each in self.sandboxes.values()])

@@ -23,7 +23,7 @@ Result = TypeVar("Result")
 #: Runs an awaitable in the event loop of the connection, and returns its result.
 Run: TypeAlias = Callable[[Awaitable[Any]], Any]
 
-#: How often a copy is tried at least. A large copy may break long after the last attempt began.
+#: Minimum number of attempts for a copy. A large copy may break long after the last attempt began.
 _ATTEMPTS: Final = 5
 ReadRequest = pb.ReadArchiveRequest | ReadSnapshotArchiveRequest
 
@@ -42,9 +42,9 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
     """Return the result of `attempt`, which is called again if the connection broke.
 
     Args:
-        timeout_s: An agent may take a while to restart, so the attempts go on for at least this
-            time after the first failure.
-        attempt: Copies.
+        timeout_s: `prism-agent` may take a while to restart, so the attempts continue for at least
+            this time after the first failure.
+        attempt: Makes one attempt at the copy.
 
     Raises:
         PrismError: The last attempt failed.
@@ -121,7 +121,7 @@ async def send(
     Raises:
         RemoteError: The node reported an error, or the connection broke.
         ClientError: The node accepted nothing for the connection's timeout.
-        Exception: What the archive raised.
+        Exception: Any error from reading the archive.
     """
     timeout_s = connection.timeout_s
     link = await connection.connect(Deadline(timeout_s))

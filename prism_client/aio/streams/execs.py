@@ -24,9 +24,10 @@ from prism_contract.rpc.status import RemoteError
 #: Input that was sent this long before the connection broke has arrived: a connection that does not
 #: answer keep-alive pings is closed sooner.
 _INPUT_ARRIVED_S: Final = 30.0
-#: More than the buffers of all connections between the client and the command can hold.
+#: Bytes of input that are kept for retransmission: more than the buffers of all connections between
+#: the client and the command can hold.
 _KEPT_BYTES: Final = 16 * MIB
-#: Time in which the control plane learns that a node has saved a sandbox.
+#: Time for the control plane to learn that a node has checkpointed a sandbox.
 _SAVED_PAUSE_S: Final = 0.1
 
 
@@ -34,7 +35,7 @@ class ExecStream:
     """Sends the input of a command, and receives its output and its end.
 
     One task may receive while others send. Output is neither lost nor received twice when the
-    connection breaks, unless the client is away for so long that the node has dropped it.
+    connection breaks, unless the client is disconnected for so long that the node has dropped it.
 
     Args:
         connection: Its timeout limits the start, and the time that the connection may be broken.
@@ -42,11 +43,11 @@ class ExecStream:
         start: What to run; None: attach to `exec_id`.
         exec_id: The command to attach to.
         after_sequence: Skip this number of bytes of output.
-        skips_unread: Whether the command goes on if this client stops reading for 10 s.
+        skips_unread: Whether the command keeps running if this client stops reading for 10 s.
         is_reading: Whether somebody reads the output from the start; see `set_reading`.
-        may_lose_input: What to do if the connection breaks while input is sent, and the node does
-            not know how much has arrived: continue with a notice, because a person who types sees
-            what is missing; otherwise it is an error.
+        may_lose_input: Applies if the connection breaks while input is sent, and the node does not
+            know how much has arrived. True: continue with a notice, because a person at a terminal
+            sees what is missing. False: raise an error.
         on_notice: Called with messages for people, for example when the connection stays broken.
 
     Attributes:
@@ -190,7 +191,7 @@ class ExecStream:
                 await self._opened().write(self._request_type(reading=told))
 
     def close(self) -> None:
-        """Close the stream. The command goes on, unless it was started with ON_DISCONNECT_KILL."""
+        """Close the stream. The command keeps running, unless it has ON_DISCONNECT_KILL."""
         self.is_connected = False
         for task in filter(None, (self._repetition, self._telling)):
             task.cancel()
@@ -238,7 +239,8 @@ class ExecStream:
         self.pid = response.started.pid
         self._call, self.is_connected = call, True
         if lost or self._is_input_at_end:
-            # Not here: a command that waits until its output is read does not take the input.
+            # Do not send the input in this task: a command that is blocked until its output is read
+            # does not read its input.
             loop = asyncio.get_running_loop()
             self._repetition = loop.create_task(self._repeat_input(call, lost))
 
@@ -249,15 +251,16 @@ class ExecStream:
             ClientError: It did not come in time; mostly because the sandbox is not READY yet.
         """
         timeout_s, had_more_time = self._connection.timeout_s, False
-        # The read goes on while this task asks for the sandbox.
+        # The read continues while this task asks for the sandbox.
         reading = asyncio.gather(call.read())
         try:
             while not (await asyncio.wait((reading,), timeout=timeout_s))[0]:
                 sandbox = await get_latest(self._connection, pb.Sandbox(id=self._sandbox))
-                # The wait for a place can have ended a moment ago.
+                # The wait for capacity may have ended a moment ago.
                 has_more_time = will_start(sandbox) or (starts_now(sandbox) and not had_more_time)
                 had_more_time = starts_now(sandbox)
-                # A command that is saved with its sandbox goes on, however long that takes.
+                # A command that is checkpointed with its sandbox continues afterwards, however long
+                # that takes.
                 if reading.done() or has_more_time or (self.exec_id and sandbox.has_saved_memory):
                     continue
                 if sandbox.state not in (pb.SANDBOX_STATE_UNSPECIFIED, READY):
@@ -367,7 +370,7 @@ class ExecStream:
         return error
 
     def _name_sandbox(self, message: str) -> str:
-        """Return a message that says which sandbox has ended, and says it once."""
+        """Return a message that names the sandbox that has ended, exactly once."""
         if message.startswith("sandbox "):
             return message
         name = f"sandbox {self._sandbox}"
@@ -377,14 +380,15 @@ class ExecStream:
     # ── Input after a reconnection ───────────────────────────────────────────────────────────────
 
     def _numbered(self, sequence: int) -> int:
-        """Return the number for a part of the input. Only the client that started it counts."""
+        """Return the sequence number for input; 0 unless this client has started the command."""
         return sequence if self._start is not None else 0
 
     def _find_lost_input(self, started: pb.ExecStarted) -> list[tuple[bytes, int]]:
         """Return the input that did not reach the command, with its numbers.
 
         Raises:
-            ClientError: Some of it is not known any more; the reason is INPUT_INCOMPLETE.
+            ClientError: Some of the lost input is no longer buffered; the reason is
+                INPUT_INCOMPLETE.
         """
         if not self._input.sequence:
             return []
@@ -414,7 +418,7 @@ class ExecStream:
 
 
 class InputLog:
-    """Numbers the input of a command, and keeps the last part of it.
+    """Gives sequence numbers to the input of a command, and buffers the most recent input.
 
     Attributes:
         sequence: Number of bytes of all input.

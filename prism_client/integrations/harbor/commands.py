@@ -11,7 +11,7 @@ from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 
 
 class MeasuredResult(ExecResult):
-    """Harbor's result of a command, with what the sandbox has used meanwhile."""
+    """Harbor's result of a command, with the resource usage of the sandbox."""
 
     usage: Usage | None = None
 
@@ -28,7 +28,7 @@ async def run_command(
 ) -> ExecResult:
     """Run a command, and return both of its streams as `stdout`.
 
-    After a timeout or a cancellation the command goes on, and so do the servers that it has
+    After a timeout or a cancellation the command keeps running, and so do the servers that it has
     started.
 
     Raises:
@@ -39,7 +39,7 @@ async def run_command(
     reading = asyncio.gather(_read(process, on_output))
     try:
         await asyncio.wait((reading,), timeout=timeout_s or None)
-        # If its node is away, the command may have ended long ago. Only the node knows.
+        # If the node is unreachable, the command may have ended long ago. Only the node knows.
         if not reading.done() and any(
             each.id == process.id and each.is_running for each in await sandbox.execs()
         ):

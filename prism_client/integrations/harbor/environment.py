@@ -48,7 +48,7 @@ from prism_contract.limits import DISK_BYTES_DEFAULT
 _MIB: Final = 1 << 20
 #: How much of a build's output an error has.
 _KEPT_PIECES: Final = 200
-#: In a full cluster, a trial waits for room until Harbor's own limit for the start has passed.
+#: In a full cluster, a trial waits for capacity until Harbor's own limit for the start has passed.
 _START_TIMEOUT_S: Final = 24 * 3600.0
 #: Docker's exit status of a command that it cannot start.
 _CANNOT_START: Final = 126
@@ -70,7 +70,7 @@ class PrismOptions(EnvironmentOptions):
     )
     downloads: str = Field(
         default="",
-        description="Where the answers to HTTP requests of trials and builds come from: direct, "
+        description="Where the responses to HTTP requests of trials and builds come from: direct, "
         "cache, record:NAME or replay:NAME. Default: as the project says.",
     )
     history: float | str | None = Field(
@@ -138,7 +138,7 @@ class PrismEnvironment(BaseEnvironment):
 
     @property
     def capabilities(self) -> EnvironmentCapabilities:
-        """What a task can ask for. If no node has it, the start fails."""
+        """The features that a task can ask for. If no node has a feature, the start fails."""
         return EnvironmentCapabilities(
             docker_compose=True,
             gpus=True,
@@ -222,11 +222,12 @@ class PrismEnvironment(BaseEnvironment):
             await self._upload_environment_dir_after_start()
             await self.ensure_dirs(self._mount_targets(writable_only=True))
         except PrismError as error:
-            # Harbor takes some names of our errors for those of a model's API, and does not retry.
+            # Harbor mistakes some of our exception names for errors of a model's API, and does not
+            # retry.
             raise RuntimeError(error.message) from error
 
     def _read_project(self, force_build: bool) -> Project:
-        """Merge the compose files of the task with what Harbor puts below and above them."""
+        """Merge the task's compose files with Harbor's base and override files."""
         image = self.task_env_config.docker_image
         is_prebuilt = should_use_prebuilt_docker_image(
             self.environment_dir, docker_image=image, force_build=force_build
@@ -291,7 +292,7 @@ class PrismEnvironment(BaseEnvironment):
             str(each).removeprefix(f"{root}").lstrip("/") for each in (build.directory, dockerfile)
         ]
         modes = await asyncio.to_thread(_read_modes, root)
-        # An earlier image downloads nothing, so a new recording would lack its files.
+        # An image from an earlier build downloads nothing, so a new recording would lack its files.
         recording = parse_downloads(self.options.downloads).recording
         what = [
             self.environment_id,
@@ -344,7 +345,7 @@ class PrismEnvironment(BaseEnvironment):
         return options
 
     def _complete(self, service: Service) -> Service:
-        """Return a service with what the task and the job say. Its compose file counts more."""
+        """Return a service with the settings of the task and the job. The compose file wins."""
         options: dict[str, Any] = dict(self._common_options())
         if service.name == MAIN:
             options |= self._main_options()
@@ -416,8 +417,8 @@ class PrismEnvironment(BaseEnvironment):
         """Delete the sandboxes, or leave them as they are for a day.
 
         Raises:
-            RuntimeRequestError: The cluster has disturbed the trial. Harbor ignores errors while it
-                collects artifacts, and would grade the trial without them.
+            RuntimeRequestError: A fault of the cluster has affected the trial. Harbor ignores
+                errors while it collects artifacts, and would grade the trial without them.
         """
         await complete(lambda: self._release(delete))
         self._faults.raise_earlier()
@@ -451,7 +452,7 @@ class PrismEnvironment(BaseEnvironment):
                 self.logger.debug("No log of the connections of %s: %s", service, error)
                 continue
             if urls := [f"{each.url} ({each.detail})" for each in log if each.url]:
-                self.logger.warning("The recording lacks what %s has asked for: %s", service, urls)
+                self.logger.warning("The recording lacks requests of %s: %s", service, urls)
 
     async def stop_service(self, service: str) -> None:
         """End the processes of a service. Its files can still be downloaded."""
@@ -504,7 +505,7 @@ class PrismEnvironment(BaseEnvironment):
         timeout_sec: int | None = None,
         user: str | int | None = None,
     ) -> ExecResult:
-        """Run a command in a service. Those beside `main` may have no bash."""
+        """Run a command in a service. Services other than `main` may have no bash."""
         if service is None or service == MAIN:
             return await self.exec(command, cwd, env, timeout_sec, user)
         return await self._run(service, ["sh", "-c", command], cwd, env, timeout_sec, user)
@@ -578,7 +579,7 @@ class PrismEnvironment(BaseEnvironment):
         await self._download(service, f"{source_dir}/.", target_dir)
 
     async def _download(self, service: str | None, source: str, target: Path | str) -> None:
-        # Each reward leaves the sandbox this way, so none does after a fault.
+        # Every reward is downloaded through this method, so no reward is reported after a fault.
         await self._faults.check()
         async with self._faults.guard():
             await self._sandbox_of(service).files.download(source, target)

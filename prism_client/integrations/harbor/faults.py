@@ -1,4 +1,4 @@
-"""Tells faults of the cluster from failures of a task, so that no fault becomes a score."""
+"""Distinguishes faults of the cluster from failures of a task, so that no fault is scored."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -13,7 +13,7 @@ from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import UnreachableError
 from prism_contract.causes import DATA_UNAVAILABLE
 
-#: Errors of a node that do not say that another attempt helps.
+#: Errors that are faults of a node, although they do not say that a retry helps.
 _NODE_FAULTS: Final = frozenset(
     {"INTERNAL", "UNKNOWN", "DISK_FULL", "SANDBOX_RESTORED", DATA_UNAVAILABLE}
 )
@@ -22,7 +22,7 @@ _faults: Final[dict[object, str]] = {}
 
 
 class RuntimeRequestError(RuntimeError):
-    """The cluster has disturbed a trial, so its result says nothing about the agent.
+    """A fault of the cluster has affected a trial, so its result says nothing about the agent.
 
     Harbor decides by the name of an exception. With this name, it does not grade the trial, and
     repeats it. With a name that it does not know, it would grade the trial and accept the reward.
@@ -30,7 +30,7 @@ class RuntimeRequestError(RuntimeError):
 
 
 class Faults:
-    """Finds out whether the cluster has disturbed a trial, and remembers it.
+    """Detects and remembers faults of the cluster that affect a trial.
 
     Harbor and its agents ignore many errors, so each call after a fault fails too.
 
@@ -46,7 +46,7 @@ class Faults:
         self._watched: dict[str, pb.Sandbox] = {}
 
     async def watch(self, service: str, sandbox: AsyncSandbox) -> None:
-        """Remember how the sandbox of a service has begun."""
+        """Record the initial state of a service's sandbox."""
         await sandbox.info()  # waits for its start
         self._watched[service] = await self._get(sandbox.id)
 
@@ -68,7 +68,7 @@ class Faults:
 
     @asynccontextmanager
     async def guard(self) -> AsyncIterator[None]:
-        """Run calls to sandboxes. Errors for which the task is to blame stay as they are.
+        """Wrap calls to sandboxes. Errors that the task has caused pass through unchanged.
 
         Raises:
             RuntimeRequestError: There is a fault, or there was one before.
@@ -83,10 +83,10 @@ class Faults:
             raise
 
     async def check(self) -> None:
-        """Look for faults that no call has met, such as the end of another service.
+        """Look for faults that no call has noticed, such as the end of another service.
 
         Raises:
-            RuntimeRequestError: There is one, or the cluster cannot tell.
+            RuntimeRequestError: There is a fault, or the cluster cannot tell whether there is one.
         """
         self.raise_earlier()
         watched = list(self._watched.items())
@@ -96,7 +96,7 @@ class Faults:
                 raise self.record(f"service {service}: {fault}")
 
     async def _find(self, begin: pb.Sandbox) -> str:
-        """Return what has happened to a sandbox; empty: nothing."""
+        """Return the fault that has affected a sandbox; empty if there is none."""
         try:
             now = await self._get(begin.id)
             if now.state != READY:
@@ -110,18 +110,18 @@ class Faults:
             )
             if DATA_UNAVAILABLE in (now.reason, *(each.exit.reason for each in listed.execs)):
                 return "files of its image could not be read"
-            # Commands outlive the agent, but its DNS server does not. A command that has failed for
-            # this reason looks like any other.
+            # Commands survive a restart of `prism-agent`, but its DNS server does not. A command
+            # that has failed for this reason looks like any other.
             network = now.spec.network
             has_dns = network.mode == pb.NETWORK_MODE_EGRESS or network.HasField("private")
             if has_dns and now.usage.agent_start_time != begin.usage.agent_start_time:
-                return "the agent of its node was restarted, and names were not resolved meanwhile"
+                return "prism-agent was restarted on its node, and DNS did not work meanwhile"
         except PrismError as error:
             return error.message
         return ""
 
     async def _get(self, sandbox_id: str) -> pb.Sandbox:
-        """Return a sandbox. If it runs, wait until its agent tells its usage too."""
+        """Return a sandbox. If it runs, wait until its node reports its usage too."""
         request = pb.GetSandboxRequest(sandbox=sandbox_id, with_usage=True)
         reconnection = Reconnection(self._connection)
         while True:

@@ -26,8 +26,8 @@ def network_options(policy: NetworkPolicy) -> SandboxOptions:
 def follows_policy(service: Service) -> bool:
     """Return whether a service may reach what the policy of the current phase allows.
 
-    The others have no way out, or rules of their own in `x-prism`. The agent works in `main`, so a
-    compose file cannot give that service more than the policy does.
+    The other services have no external access, or have rules of their own in `x-prism`. The agent
+    works in `main`, so a compose file cannot give that service more than the policy does.
     """
     has_rules = service.name != MAIN and bool(service.options.keys() & INTERNET.keys())
     return not service.is_internal and not has_rules

@@ -353,7 +353,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         )
 
     def default_polling_interval(self) -> float:
-        """Return the seconds between two questions for the output of a background command."""
+        """Return the seconds between two polls for the output of a background command."""
         return 0.5
 
 
@@ -371,5 +371,5 @@ def _owner() -> str:
 
 
 def _to_label(text: str) -> str:
-    """Return a text as the value of a label, which has few characters."""
+    """Convert a string to a label value, which allows only a small set of characters."""
     return re.sub(r"[^A-Za-z0-9._-]", "-", text)[:63].strip("._-")

@@ -12,7 +12,7 @@ from typing import Final
 #: PATH of the image. The errors are in English.
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C"}
 
-#: A pipe could block the reader for ever.
+#: A pipe could block the reader forever.
 _READ: Final = """
 if [ -e "$1" ] && [ ! -f "$1" ] && [ ! -d "$1" ]; then echo "$1: Invalid argument" >&2; exit 1; fi
 exec head -c "$2" -- "$1"

@@ -8,12 +8,12 @@ import anyio
 
 from prism_client import AsyncExec, Usage
 
-#: Bytes of output in one answer: about 5,000 tokens.
+#: Bytes of output in one response: about 5,000 tokens.
 PAGE_BYTES: Final = 16 * 1024
-#: If there is more, the answer has this much of the beginning. The rest is from the end, where most
-#: programs write what went wrong.
+#: If there is more, the response has this much of the beginning. The rest is from the end, where
+#: most programs write what went wrong.
 _BEGINNING_BYTES: Final = 4 * 1024
-#: Smaller commands have no usage in their answers, where it would only cost tokens.
+#: Smaller commands have no usage in their responses, where it would only cost tokens.
 _NOTABLE_CPU_S: Final = 1.0
 
 
@@ -110,7 +110,7 @@ def _whole_characters(data: bytes) -> bytes:
 
 
 def describe(page: Page, command_id: str) -> str:
-    """Return a page as text, with a last line that says how to go on."""
+    """Return a page as text, with a last line that says how to continue."""
     parts = [page.beginning.decode(errors="replace")]
     if page.omitted:
         parts.append(

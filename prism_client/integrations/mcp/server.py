@@ -21,16 +21,16 @@ _INSTRUCTIONS: Final = (
     "Prism runs code in sandboxes: isolated Linux machines, in which nothing can harm the user's "
     "machine. Create one sandbox for a task, use it for all steps, and delete it at the end."
 )
-#: What the tools do, for clients that ask the user before some calls.
+#: Annotations of the tools, for clients that ask the user before some calls.
 _READS: Final = ToolAnnotations(read_only_hint=True, open_world_hint=False)
 _WRITES: Final = ToolAnnotations(read_only_hint=False, destructive_hint=False)
 _DESTROYS: Final = ToolAnnotations(read_only_hint=False, destructive_hint=True)
 
 
 class _Server(MCPServer[Any]):
-    """Refuses wrong arguments with a line that a model can follow.
+    """Refuses wrong arguments with a one-line message that a model can act on.
 
-    The library ignores unknown ones, so a model that has mistaken the name of an option would
+    The library ignores unknown arguments, so a model that has mistaken the name of an option would
     believe that it has an effect.
     """
 
@@ -107,7 +107,7 @@ def create_server(connect: Callable[[], Connection], expose: Expose) -> MCPServe
 
 
 def _with_messages(tool: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
-    """Return the tool so that the model sees why Prism refused a call."""
+    """Wrap a tool so that the model sees why Prism refused a call."""
 
     @functools.wraps(tool)
     async def call(*args: Any, **options: Any) -> Any:

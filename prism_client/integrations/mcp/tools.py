@@ -30,7 +30,8 @@ Expose = Callable[[Connection, pb.Sandbox, int], Awaitable[str]]
 _URL_S: Final = 86_400
 #: Files that are larger cannot be read or edited as a whole.
 _FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-#: Characters of a program that are sent as its command too. A history keeps no more.
+#: Limit for the characters of a program that are also sent as its listed command. A history keeps
+#: no more.
 _LISTED_CODE_MAX: Final = 16_384
 _ENTRIES_MAX: Final = 200
 _MATCHES_PER_FILE_MAX: Final = 20

@@ -64,7 +64,7 @@ class PrismSandboxClient(BaseSandboxClient[PrismSandboxClientOptions]):
             options: The options of the sandbox.
 
         Raises:
-            PrismError: The sandbox cannot start. None remains.
+            PrismError: The sandbox cannot start. No sandbox is left behind.
             ValueError: The manifest mounts a directory of this machine.
         """
         options = options or PrismSandboxClientOptions()
@@ -110,7 +110,7 @@ class PrismSandboxClient(BaseSandboxClient[PrismSandboxClientOptions]):
         return session
 
     def deserialize_session_state(self, payload: dict[str, object]) -> SandboxSessionState:
-        """Return the state that `serialize_session_state` has made JSON of."""
+        """Return the state from the JSON of `serialize_session_state`."""
         return self._deserialize_session_state_payload(payload, PrismSandboxSessionState)
 
     async def _create_sandbox(self, state: PrismSandboxSessionState) -> AsyncSandbox:

@@ -1,4 +1,4 @@
-"""Commands that go on running while the model does something else."""
+"""Commands that keep running while the model does something else."""
 
 import asyncio
 import codecs
@@ -101,7 +101,7 @@ class RunningCommand:
 
 
 class RunningCommands:
-    """The commands of a session that still run, by the numbers that the model knows them by."""
+    """The running commands of a session, by the session ids that the model uses."""
 
     def __init__(self) -> None:
         self._commands: dict[int, RunningCommand] = {}

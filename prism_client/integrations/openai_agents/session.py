@@ -45,7 +45,7 @@ from prism_contract.errors import PrismError
 Result = TypeVar("Result")
 
 _log = logging.getLogger(__name__)
-#: The Agents SDK checks each path with commands of its own, which are no steps of a history.
+#: The Agents SDK checks each path with commands of its own, which are not steps of a history.
 _is_checking_path: Final = ContextVar("is_checking_path", default=False)
 #: Rows and columns of the terminals that the model uses.
 _TERMINAL: Final = (24, 80)
@@ -190,7 +190,7 @@ class PrismSandboxSession(BaseSandboxSession):
         return self._root if self._has_workspace else "/"
 
     def supports_pty(self) -> bool:
-        """Return True: commands can go on running, and can have a terminal."""
+        """Return True: commands can run in the background, and can have a terminal."""
         return True
 
     async def pty_exec_start(
@@ -433,7 +433,7 @@ class PrismSandboxSession(BaseSandboxSession):
 
 
 async def _send_again_if_incomplete(send: Callable[[], Awaitable[Result]]) -> Result:
-    """Call a function that writes files, and call it again if the connection broke meanwhile."""
+    """Call a function that writes files, and retry it if the connection broke meanwhile."""
     for _ in range(_SEND_ATTEMPTS - 1):
         try:
             return await send()

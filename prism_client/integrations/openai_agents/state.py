@@ -1,4 +1,4 @@
-"""What the Agents SDK stores as JSON: the options of a sandbox, and the state of a session."""
+"""The JSON that the Agents SDK stores: the options of a sandbox, and the state of a session."""
 
 from typing import Literal, cast
 
@@ -21,7 +21,7 @@ class PrismSandboxClientOptions(BaseSandboxClientOptions):
             memory. `PrismSandboxClient.resume` then continues with it, and the cluster deletes it
             only at its `ttl` or `idle_timeout`.
 
-    The others are described in `prism_client.SandboxOptions`.
+    The other options are described in `prism_client.SandboxOptions`.
     """
 
     model_config = ConfigDict(extra="forbid")
@@ -53,11 +53,11 @@ class PrismSandboxClientOptions(BaseSandboxClientOptions):
 
 
 class PrismSandboxSessionState(SandboxSessionState):
-    """What is needed to continue a session, also in another process.
+    """The state that is needed to resume a session, also in another process.
 
     Attributes:
         sandbox_id: Id of the sandbox.
-        options: The options that it was created with, for a replacement.
+        options: The options that the sandbox was created with, to create a replacement.
     """
 
     type: Literal["prism"] = "prism"

@@ -129,7 +129,7 @@ async def create(
 async def _start_prepared(
     connection: Connection, request: pb.CreateSandboxRequest, name: str
 ) -> pb.Sandbox | None:
-    """Return a sandbox in which the program of its template goes on; None: that is not possible."""
+    """Start a sandbox from the template's checkpoint; None if that is not possible."""
     try:
         snapshot = await get_snapshot(connection, name, here_only=True)
     except NotFoundError:
@@ -154,7 +154,7 @@ async def _find_start(
     """Return the connection for a new sandbox, its image, its snapshot and its program.
 
     A template is a snapshot or an image that the cluster has, and the sandbox starts in its region.
-    In a registry, the same name could be an image of a stranger.
+    In a registry, the same name could be an unrelated, untrusted image.
 
     Raises:
         InvalidArgumentError: The client has chosen other regions than that of the template.
@@ -211,7 +211,7 @@ async def _find_volumes(connection: Connection, fields: Mapping[str, Any]) -> di
         raise InvalidArgumentError("volumeMounts: must be a list of objects", field="volumeMounts")
     found = {get_text(each, "name"): get_text(each, "path") for each in mounts}
     for name in found:
-        # Prism itself would create it.
+        # Prism itself would create a missing volume.
         await find_volume(connection, name)
     return found
 

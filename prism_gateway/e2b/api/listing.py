@@ -71,9 +71,9 @@ def parse_query(parameters: Mapping[str, str]) -> Query:
 async def find(
     connection: Connection, query: Query, settings: Settings
 ) -> tuple[list[pb.Sandbox], dict[str, str]]:
-    """Return a page of the sandboxes of all regions, and the headers of the answer.
+    """Return a page of the sandboxes of all regions, and the headers of the response.
 
-    They have the token of the next page if there is one, and the regions that do not answer.
+    The headers have the token of the next page if there is one, and the regions that do not answer.
     """
     request = pb.ListSandboxesRequest(
         label_selector={**CREATED_BY_E2B, **metadata_labels(query.metadata)}

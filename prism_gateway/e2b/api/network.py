@@ -1,4 +1,4 @@
-"""Where sandboxes may connect to, as E2B's requests say it."""
+"""Converts between E2B's network settings and the network rules of a sandbox."""
 
 from collections.abc import Mapping
 from typing import Any

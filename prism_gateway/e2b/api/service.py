@@ -146,7 +146,7 @@ class SandboxApi:
         return Response(status_code=204)
 
     async def _resume(self, request: Request) -> Response:
-        """Continue a paused sandbox, and see to it that it lives at least for the timeout."""
+        """Resume a paused sandbox, and make sure that it lives at least for the timeout."""
         connection = self._connect(request)
         fields = await read_fields(request)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX) or TIMEOUT_DEFAULT_S

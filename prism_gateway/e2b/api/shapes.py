@@ -30,7 +30,7 @@ _FOREVER: Final = timedelta(days=36_500)
 async def describe_access(
     connection: Connection, sandbox: pb.Sandbox, settings: Settings
 ) -> dict[str, Any]:
-    """Return what the client with this connection needs to use a sandbox."""
+    """Return the id and the tokens that a client needs to use a sandbox."""
     is_private = read_record(sandbox.spec.labels).is_private
     key = await settings.keys.find(connection)
     return {

@@ -14,7 +14,7 @@ from prism_contract.limits import CHUNK_BYTES_MAX, KIB, MIB
 #: Size of the headers of one file in a multipart body.
 _PART_HEADERS_BYTES_MAX: Final = 16 * KIB
 _FILES_MAX: Final = 1000
-#: Parts of a multipart body that are no files, and their size. They are ignored, but still read.
+#: Parts of a multipart body that are not files, and their size. They are ignored, but still read.
 _FIELDS_MAX: Final = 1000
 _FIELDS_BYTES_MAX: Final = 1 * MIB
 
@@ -140,7 +140,7 @@ class _PartEvents:
             return
         self._ignored_bytes += end - start
         if self._ignored_bytes > _FIELDS_BYTES_MAX:
-            raise InvalidArgumentError("the multipart body has large fields that are no files")
+            raise InvalidArgumentError("the multipart body has large fields that are not files")
 
     def _end(self) -> None:
         if self._is_file:

@@ -1,4 +1,4 @@
-"""What calls to `envd` have in common: the sandbox, the user, and paths in its home directory."""
+"""The context of a call to `envd`: the sandbox, the user, and paths in the home directory."""
 
 import base64
 import binascii

@@ -1,7 +1,8 @@
 """The Connect protocol with JSON, as E2B's SDKs speak it.
 
-A simple call has a JSON object as request and as answer. In a stream, each message has a prefix of
-five bytes: flags and length. The last message of an answer has the flag END, and the error, if any.
+A unary call has a JSON object as request and as response. In a stream, each message has a prefix of
+five bytes: flags and length. The last message of a response has the flag END, and the error, if
+any.
 """
 
 import asyncio
@@ -49,7 +50,7 @@ def error_code(error: PrismError) -> str:
 
 
 def describe_error(error: PrismError) -> tuple[int, dict[str, str]]:
-    """Return the HTTP status and the body for a simple call that failed."""
+    """Return the HTTP status and the body for a unary call that failed."""
     code = error_code(error)
     status = STATUS_OF_CODE.get("CANCELLED" if code == "canceled" else code.upper(), 500)
     return status, {"code": code, "message": error.message}
@@ -92,7 +93,7 @@ def frame(message: Mapping[str, Any], flags: int = 0) -> bytes:
 
 
 async def frame_all(messages: AsyncIterator[Mapping[str, Any]]) -> AsyncIterator[bytes]:
-    """Yield the messages of an answer with their prefixes, and how the stream ended."""
+    """Yield the messages of a response with their prefixes, and how the stream ended."""
     try:
         async for message in messages:
             yield frame(message)
@@ -140,7 +141,7 @@ async def with_keepalive(
 ) -> AsyncIterator[tuple[Item] | None]:
     """Yield each result of `receive` in a tuple; None when it takes longer than the interval.
 
-    The wait goes on meanwhile, so nothing is lost.
+    The wait continues meanwhile, so nothing is lost.
     """
     receiving: asyncio.Future[tuple[Item]] | None = None
     try:

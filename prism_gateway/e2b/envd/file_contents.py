@@ -20,14 +20,14 @@ from prism_gateway.e2b.file_streams import send_file, write_file
 from prism_gateway.hosts import Headers
 from prism_gateway.responses import Receive, RefusedError, Send, read_chunks, send_response
 
-#: Files of the kernel must be smaller.
+#: Size limit for files of the kernel, such as those in /proc.
 _KERNEL_FILE_BYTES_MAX: Final = 512 * KIB
 _KERNEL_FILE_TIMEOUT_S: Final = 10.0
 _METADATA_HEADER: Final = "x-metadata-"
 
 
 async def download(call: SandboxCall, path: str, receive: Receive, send: Send) -> None:
-    """Answer with the contents of a file."""
+    """Respond with the contents of a file."""
     request = pb.ReadFileRequest(sandbox=call.sandbox, path=await call.resolve(path))
     try:
         await send_file(call.connection, request, receive, send)

@@ -1,7 +1,7 @@
 """Calls for files and directories.
 
-As in E2B, they have the rights of root, and new files belong to the user. A client may name root as
-the user anyway.
+As in E2B, they have the permissions of root, and new files belong to the user. A client may name
+root as the user anyway.
 """
 
 import posixpath
@@ -32,7 +32,7 @@ METADATA: Final = "e2b."
 _Message = Mapping[str, Any]
 #: Entries that a recursive listing returns at most, as a single directory can have.
 _ENTRIES_MAX: Final = 10_000
-#: Their descriptions. Each can have 64 KiB of attributes.
+#: Limit for the total size of their descriptions. Each entry can have 64 KiB of attributes.
 _ENTRIES_BYTES_MAX: Final = 16 * MIB
 _LINKS_MAX: Final = 40
 _TYPES: Final = {
@@ -66,7 +66,7 @@ async def list_directory(call: SandboxCall, request: _Message) -> _Message:
         raise InvalidArgumentError("depth: must be at least 1", field="depth")
     found: list[pb.FileInfo] = []
     size = 0
-    #: Entries that follow, the next one last, each with the levels to list below it.
+    #: A stack of the remaining entries, each with the number of levels to list below it.
     waiting = [(each, depth - 1) for each in reversed(await _list(call, path))]
     while waiting:
         entry, left = waiting.pop()
@@ -89,7 +89,7 @@ async def make_directory(call: SandboxCall, request: _Message) -> _Message:
     """Create a directory with its parents.
 
     Raises:
-        AlreadyExistsError: It exists.
+        AlreadyExistsError: The directory already exists.
     """
     path = await call.resolve(get_text(request, "path"))
     with suppress(NotFoundError):
@@ -110,7 +110,7 @@ async def move(call: SandboxCall, request: _Message) -> _Message:
 
 
 async def remove(call: SandboxCall, request: _Message) -> _Message:
-    """Remove a file, or a directory with everything in it. It is no error if there is none."""
+    """Remove a file, or a directory with everything in it. A missing path is not an error."""
     path = await call.resolve(get_text(request, "path"))
     removal = pb.RemoveFileRequest(sandbox=call.sandbox, path=path, recursive=True)
     try:

@@ -1,4 +1,4 @@
-"""Files and directories of the user in places where only root may write.
+"""Creates files and directories for the user in places where only root may write.
 
 E2B's own `envd` runs as root, and gives what it creates to the user of the request. So its clients
 write to paths such as `/app/main.py`.
@@ -77,7 +77,7 @@ async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> boo
 
 
 async def give_to_user(call: SandboxCall, path: str) -> None:
-    """Let a file belong to the user."""
+    """Change the owner of a file to the user."""
     await _run_as_root(call, "chown", "-h", "--", _owner(call.user), path, check=True)
 
 

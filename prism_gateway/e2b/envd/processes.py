@@ -25,7 +25,7 @@ _SIGNALS: Final = {"SIGNAL_SIGTERM": 15, "SIGNAL_SIGKILL": 9, 15: 15, 9: 9}
 
 
 async def start(call: SandboxCall, request: _Message) -> AsyncIterator[_Message]:
-    """Start a command, and stream its output. It goes on if the client disconnects."""
+    """Start a command, and stream its output. It keeps running if the client disconnects."""
     process = get_object(request, "process")
     size = get_object(request, "pty").get("size")
     command = pb.ExecStart(

@@ -1,4 +1,4 @@
-"""Answers the requests that E2B's SDKs send to the `envd` of a sandbox."""
+"""Serves the requests that E2B's SDKs send to the `envd` of a sandbox."""
 
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
@@ -65,12 +65,12 @@ _STREAMS: Final[dict[str, Callable[[SandboxCall, _Message], AsyncIterator[_Messa
 }
 _CONNECT_TYPES: Final = ("application/json", connect.STREAM_TYPE)
 _STREAM_INPUT: Final = "/process.Process/StreamInput"
-#: Programs know these words from E2B's SDKs.
+#: Programs that use E2B's SDKs match this message.
 _KILLED: Final = "the sandbox was killed or reached its end of life"
 
 
 class Envd:
-    """Answers the requests for all sandboxes.
+    """Serves the requests for all sandboxes.
 
     Args:
         cluster: Access to the cluster.
@@ -96,7 +96,7 @@ class Envd:
         return partial(self._answer, sandbox_id)
 
     async def serve_signed(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer a request for a file whose URL is signed, but does not name the sandbox."""
+        """Serve a request for a file whose URL is signed, but does not name the sandbox."""
         client = scope["client"][0] if scope.get("client") else ""
         name = await self._urls.find(_parse_url(scope), client)
         await self._answer(name, scope, receive, send)
@@ -161,7 +161,7 @@ class Envd:
     async def _serve_connect(
         self, call: SandboxCall, path: str, receive: Receive, send: Send
     ) -> None:
-        """Answer a call of the Connect protocol."""
+        """Serve a call of the Connect protocol."""
         if path in self._calls:
             body = await read_body(receive, connect.MESSAGE_BYTES_MAX, is_known=True)
             message = parse_object(body)
@@ -180,7 +180,7 @@ class Envd:
             async def answer_once() -> AsyncIterator[_Message]:
                 yield await processes.stream_input(call, requests)
 
-            # The client gets the answer when all its input has arrived.
+            # The client gets the response when all its input has arrived.
             framed = [part async for part in connect.frame_all(answer_once())]
             await send_response(send, 200, b"".join(framed), connect.STREAM_TYPE.encode())
         else:
@@ -195,7 +195,7 @@ class Envd:
                 async for message in messages:
                     has_begun = True
                     if _was_killed(message):
-                        # Perhaps by the end of the sandbox.
+                        # The cause may be that the sandbox has ended.
                         await _check_running(call.connection, call.sandbox)
                     yield message
             except PrismError as error:
@@ -258,7 +258,7 @@ async def _check_running(connection: Connection, sandbox_id: str) -> None:
     """Check that a sandbox accepts commands.
 
     Raises:
-        NotFoundError: It does not.
+        NotFoundError: The sandbox does not accept commands.
     """
     sandbox = await get_sandbox(connection, sandbox_id)
     if sandbox.state != pb.SANDBOX_STATE_READY:

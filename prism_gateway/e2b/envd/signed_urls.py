@@ -1,9 +1,9 @@
 """Finds the sandbox of a signed URL that does not name it.
 
-E2B's packages make such URLs if they know only the address of the gateway. Only the token of one
-sandbox makes the signature, so the gateway must try those of all sandboxes. Everybody can send
-such requests, so their work has limits: the gateway lists the sandboxes at most once a second,
-searches for one URL at a time, and rests after each part of the work.
+E2B's packages make such URLs if they know only the address of the gateway. Only one sandbox's token
+produces the signature, so the gateway must try the tokens of all sandboxes. Anybody can send such
+requests, so the work is rate-limited: the gateway lists the sandboxes at most once a second,
+searches for one URL at a time, and sleeps after each part of the work.
 """
 
 import asyncio
@@ -26,11 +26,11 @@ from prism_gateway.responses import RefusedError
 _LIST_S: Final = 1.0
 #: Searches that wait, of all clients.
 _WAITING_MAX: Final = 32
-#: Signatures that are made at once. This takes about a millisecond.
+#: Number of signatures that are computed in one batch. A batch takes about a millisecond.
 _SIGNATURES_AT_ONCE: Final = 200
-#: The gateway rests for so many times as long as it has worked.
+#: After each batch, the search sleeps for this multiple of the time that the batch took.
 _REST: Final = 4
-#: URLs whose sandbox is remembered, since clients read a file in several parts.
+#: Size of the cache that maps URLs to sandboxes. Clients read a file in several parts.
 _FOUND_MAX: Final = 1000
 
 
@@ -38,7 +38,7 @@ class UrlSearch:
     """Finds the sandboxes of signed URLs.
 
     Args:
-        cluster: Access to the cluster, with the rights of an operator.
+        cluster: Access to the cluster, with the permissions of an operator.
         settings: The settings of the E2B API.
     """
 
@@ -90,7 +90,7 @@ class UrlSearch:
         return found
 
     async def _list(self, after_s: float) -> bool:
-        """List the sandboxes, unless this was done after a time. Return False then."""
+        """Refresh the list of sandboxes. Return False if it is already newer than a given time."""
         if self._listed_s >= after_s:
             return False
         async with self._listing:

@@ -1,4 +1,4 @@
-"""Watches of directories whose events the client fetches, as E2B's package without asyncio does.
+"""Directory watches whose events the client polls for, as E2B's synchronous SDK does.
 
 This is the only state that a gateway has. If another gateway gets a request for a watch, or the
 gateway has restarted, the client has to watch again.
@@ -24,9 +24,10 @@ from prism_gateway.e2b.fields import get_text
 
 _Message = Mapping[str, Any]
 _WATCHERS_MAX: Final = 1000
-#: Of one watch. Older events are dropped.
+#: Limit for the events of one watch. Older events are dropped.
 _EVENTS_MAX: Final = 10_000
-#: Of all watches, as JSON. An event can have the description of a file, with up to 64 KiB.
+#: Limit for the size of the events of all watches, as JSON. An event can have the description of a
+#: file, with up to 64 KiB.
 _EVENTS_BYTES_MAX: Final = 64 * MIB
 #: How long a client waits if there are no events.
 _WAIT_S: Final = 0.5
@@ -50,11 +51,11 @@ class Events:
         self._events: deque[bytes] = deque()
 
     def __len__(self) -> int:
-        """Return how many there are."""
+        """Return the number of events."""
         return len(self._events)
 
     def add(self, event: _Message) -> None:
-        """Add an event. If there is no room, drop older ones, and leave room for other projects."""
+        """Add an event. At the limit, drop older events, and leave memory for other projects."""
         self._events.append(json.dumps(event, ensure_ascii=False).encode())
         self._sizes[self._project] += len(self._events[-1])
         while self._events and (
@@ -143,7 +144,7 @@ class Watchers:
 
     def __init__(self) -> None:
         self._watchers: dict[str, _Watcher] = {}
-        #: How much memory the events of each project need.
+        #: The memory that the events of each project use.
         self._sizes: Counter[str] = Counter()
 
     async def create(self, call: SandboxCall, request: _Message) -> _Message:

@@ -35,7 +35,7 @@ _DIRECTORY: Final = f"/opt/prism/interpreter-{_DIGEST[:12]}"
 #: the first may have ended.
 _SAME_START_S: Final = 10
 _START_TIMEOUT_S: Final = 30.0
-#: First and longest time between two attempts to connect.
+#: Minimum and maximum backoff between two attempts to connect.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.2
 
 

@@ -1,7 +1,7 @@
 """Runs the builds of templates.
 
-A process of the gateway that has started a build runs it. If this gateway ends, the build ends too.
-The state is in a record that all gateways can read.
+A build runs in a child process of the gateway that has started it. If this gateway ends, the build
+ends too. The state is in a record that all gateways can read.
 """
 
 import asyncio
@@ -31,7 +31,8 @@ logger = logging.getLogger(__name__)
 
 #: Builds that run, or wait until the gateway has a process for them.
 _RUNNING_MAX: Final = 50
-#: Time between two updates of the record of a build, and after which its gateway has ended.
+#: The interval between updates of a build's record, and the time without an update after which its
+#: gateway counts as dead.
 _RECORD_S, _SILENCE_MAX_S = 2.0, 60.0
 #: Lines of output. The process of the build limits their length.
 _LINES_MAX: Final = 10_000
@@ -50,7 +51,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class Reason(msgspec.Struct, frozen=True):
-    """Why a build has failed, and the number of the step; "base": it is none of the client's."""
+    """Why a build has failed, and the number of the step; "base": not a step of the client."""
 
     message: str
     step: str = "base"
@@ -113,7 +114,7 @@ class Build(msgspec.Struct):
             self.entries.append(Entry(format_time(datetime.now(UTC)), message.line))
 
     def fail(self, reason: str, step: int = 0) -> None:
-        """Record why the build has failed, and at which step; 0: at none of the client's."""
+        """Record why the build has failed, and at which step; 0: not a step of the client."""
         self.reason = Reason(reason, str(step) if step else "base")
         self.status = "error"
 
@@ -175,7 +176,7 @@ class Builds:
         recipe: Recipe,
         options: SandboxOptions,
     ) -> None:
-        """Start a build. It goes on after the request.
+        """Start a build. It continues after the request.
 
         Raises:
             WrongStateError: It was started already.

@@ -29,13 +29,13 @@ from prism_gateway.e2b.templates.labels import Details, read_image
 from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference, to_image
 from prism_gateway.e2b.templates.programs import nodes_are_away
 
-#: Images whose settings are remembered. They never change.
+#: Size of the cache of image settings. The settings never change.
 _KNOWN_MAX: Final = 2000
-#: That of a UUID.
+#: The length of a UUID.
 _BUILD_LENGTH_MAX: Final = 36
 #: Images whose settings are requested at the same time.
 _REQUESTS_MAX: Final = 8
-#: Stands for the settings of an image whose nodes are away.
+#: A placeholder for the settings of an image whose nodes are unreachable.
 _AWAY: Final = Details()
 
 
@@ -64,8 +64,8 @@ class Catalog:
     """Finds the templates among the images of a project."""
 
     def __init__(self) -> None:
-        #: What the labels of images contain, by digest, without commands. An ordinary image has
-        #: nothing.
+        #: A cache of the template labels of images, by digest, without commands. The entry of an
+        #: ordinary image is empty.
         self._known: OrderedDict[str, Details | None] = OrderedDict()
         self._requests = asyncio.Semaphore(_REQUESTS_MAX)
 
@@ -77,8 +77,8 @@ class Catalog:
         Without `needs_all`, it leaves out the images that no node can describe at the moment.
 
         Raises:
-            RefusedError: No node can describe any image of the named template. With `needs_all`,
-                one such image is enough.
+            RefusedError: No node can describe any image of the named template. With `needs_all`, a
+                single image that no node can describe causes this error.
         """
         images, _ = await list_images(connection)
         named = []
@@ -192,7 +192,7 @@ def _describe(name: str, tags: Sequence[Tag]) -> dict[str, Any]:
 def describe_builds(
     tags: Sequence[Tag], parameters: Mapping[str, str]
 ) -> tuple[list[dict[str, Any]], dict[str, str]]:
-    """Return a page of the builds of a template, the latest first, and the headers of the answer.
+    """Return a page of the builds of a template, newest first, and the response headers.
 
     Raises:
         InvalidArgumentError: A parameter of the URL is invalid.

@@ -1,4 +1,4 @@
-"""What the configuration of an image says of a template.
+"""Reads the properties of a template from the configuration of its image.
 
 Anybody can make an image. So only the known fields are read, and a large configuration costs no
 memory.
@@ -10,12 +10,12 @@ from typing import Final
 
 import msgspec
 
-#: Label of an image with what E2B knows of a template and images do not.
+#: The image label with the properties of a template that images have no fields for.
 LABEL: Final = "e2b.template"
 
 
 class Details(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What E2B knows of a template and images do not.
+    """The properties of an E2B template that images have no fields for.
 
     Attributes:
         cpu: Cores of its sandboxes; None: the default.
@@ -23,9 +23,9 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
         build: Id of the build that has made the image.
         start: Command that starts its program.
         ready: Command that succeeds when the program is ready.
-        cpu_max: Most cores that a client can ask for; None: only quotas limit them.
-        memory_max: The same for memory, in MiB.
-        disk: Least free space of its sandboxes in MiB; None: the default.
+        cpu_max: Maximum number of cores that a client can ask for; None: only quotas limit them.
+        memory_max: Maximum memory that a client can ask for, in MiB; None: only quotas limit it.
+        disk: Minimum free disk space of its sandboxes in MiB; None: the default.
         has_directory: Whether the template has set the working directory of the image.
     """
 
@@ -41,10 +41,10 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class TemplateImage(msgspec.Struct, frozen=True):
-    """An image.
+    """The settings of an image that matter for templates.
 
     Attributes:
-        details: What its label contains; None: it is no template.
+        details: The contents of its label; None: the image is not a template.
         user: Its user; empty: root.
         directory: Where its commands begin; empty: in the root directory.
     """
@@ -74,7 +74,7 @@ def write_label(details: Details) -> str:
 
 
 def read_image(config_json: str) -> TemplateImage:
-    """Return what the configuration of an image says."""
+    """Parse the configuration of an image."""
     try:
         settings = msgspec.json.decode(config_json or "{}", type=_Config).config or _Settings()
     except msgspec.DecodeError:

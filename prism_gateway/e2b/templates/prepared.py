@@ -1,4 +1,4 @@
-"""Snapshots in which the program of a template runs already (docs/adr/0167).
+"""Checkpoints of templates: snapshots in which the start command already runs (docs/adr/0167).
 
 The first sandbox of a template makes one, if its runtime can save programs. Later ones start from
 it.
@@ -23,9 +23,10 @@ from prism_gateway.e2b.users import add_user
 
 logger = logging.getLogger(__name__)
 
-#: A snapshot is a cache. It ends by itself, so a template that is replaced or removed leaves none.
+#: The snapshot is a cache with this TTL, so a template that is replaced or removed leaves no
+#: snapshot behind.
 _KEPT_S: Final = 86_400
-#: The sandbox of which a snapshot is made ends by itself, in case the gateway does not delete it.
+#: TTL of the sandbox from which the snapshot is taken, in case the gateway does not delete it.
 _MAKER_TTL_S: Final = 600
 
 
@@ -41,7 +42,7 @@ def prepared_name(program: TemplateProgram, spec: pb.SandboxSpec) -> str:
 async def prepare(
     connection: Connection, program: TemplateProgram, first: pb.Sandbox, name: str
 ) -> None:
-    """Make the snapshot, if that is possible. The client has not got `first` yet.
+    """Take the snapshot, if that is possible. The client has not received `first` yet.
 
     Args:
         connection: The client's connection to the region of the sandbox.

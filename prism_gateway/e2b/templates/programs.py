@@ -21,21 +21,21 @@ from prism_gateway.e2b.templates.names import to_image
 from prism_gateway.e2b.users import USER
 from prism_gateway.responses import RefusedError
 
-#: Least and most cores of a sandbox, and the same for its memory in MiB.
+#: Minimum and maximum number of cores of a sandbox, and of its memory in MiB.
 CPU_RANGE: Final = (1, 256)
 MEMORY_RANGE: Final = (16, 4 * 1024 * 1024)
 _READY_TIMEOUT_S: Final = 50.0
-#: First and longest time between two attempts.
+#: Minimum and maximum backoff between two attempts.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.05, 1.0
-#: The sandbox that makes a node group grow ends by itself, in case the gateway does not delete it.
+#: TTL of the sandbox that makes a node group scale up, in case the gateway does not delete it.
 _WAKER_TTL_S: Final = 600
 
 
 class TemplateProgram:
-    """What a template says of its sandboxes. An ordinary image says nothing.
+    """The settings that a template defines for its sandboxes. An ordinary image has none.
 
     Args:
-        image: What the configuration of the image says; None: nothing.
+        image: The settings from the configuration of the image; None if there are none.
         reference: Name of the image.
         digest: Its digest.
 
@@ -67,7 +67,7 @@ class TemplateProgram:
         """Return the limits that a request asks for.
 
         Raises:
-            InvalidArgumentError: They are more than the template allows.
+            InvalidArgumentError: The limits are higher than the template allows.
         """
         cpu_max = self._details.cpu_max or CPU_RANGE[1]
         memory_max = self._details.memory_max or MEMORY_RANGE[1]
@@ -113,7 +113,7 @@ def sizes_of(details: Details) -> SandboxOptions:
 
 
 async def find_program(connection: Connection, image: str) -> TemplateProgram | None:
-    """Return what an image says of its sandboxes; None if the cluster does not have it.
+    """Return the template settings of an image; None if the cluster does not have the image.
 
     Raises:
         RefusedError: No node with the image answers.
@@ -127,7 +127,8 @@ async def find_program(connection: Connection, image: str) -> TemplateProgram | 
     except (NotFoundError, InvalidArgumentError):
         return None
     if not found.config_json and found.redundancy.in_object_store:
-        # No node can read it there. A node group grows from zero only for a sandbox that waits.
+        # No node can read the image in the object store. A node group scales up from zero only for
+        # a pending sandbox.
         options: SandboxOptions = {"ttl": _WAKER_TTL_S, "history": 0}
         async with AsyncSandbox(*await create_sandbox(connection, image, options)):
             found = await connection.call(lambda stubs: stubs.images.GetImage, request)

@@ -69,8 +69,8 @@ class Recipe:
 
     Attributes:
         dockerfile: The Dockerfile.
-        steps: The number of the step for each line of the Dockerfile. 0 is the image below.
-        titles: What the output of the build says of each step.
+        steps: The number of the step for each line of the Dockerfile. 0 is the base image.
+        titles: The title of each step in the build's output.
         files: Hashes of the archives that it needs.
         uses_cache: Whether steps of earlier builds may be skipped.
     """
@@ -136,7 +136,7 @@ def check_hash(files_hash: str) -> None:
     """Check the hash of uploaded files, which is the name of their archive.
 
     Raises:
-        InvalidArgumentError: It is no hash.
+        InvalidArgumentError: The text is not a hash.
     """
     if not _HASH.fullmatch(files_hash):
         raise InvalidArgumentError("filesHash: must be a SHA-256 in hexadecimal digits")
@@ -200,7 +200,7 @@ class _Writer:
         self.files.add(files_hash)
         directory = f"{_UPLOADS}/{files_hash}"
         self.add(step, "ADD", json.dumps([files_hash, f"{directory}/"]))
-        # With "./", no name is an option.
+        # With the prefix "./", no file name can be mistaken for an option.
         self._as_user(
             step,
             "root",

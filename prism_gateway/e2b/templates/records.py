@@ -37,13 +37,14 @@ _FILES: Final = "/build/files"
 _CLAIM: Final = "/build/started"
 #: The output has up to 1 MiB, but each of its characters can take 6 bytes.
 _STATE_BYTES_MAX: Final = 8 * MIB
-#: Of all files of a build.
+#: Limit for the total size of the files of a build.
 FILES_BYTES_MAX: Final = 4 * GIB
 #: At least this much of the gateway's disk stays free.
 _FREE_BYTES_MIN: Final = 2 * GIB
 #: How long a record is kept before the build. During the build, its gateway renews this.
 KEPT_S: Final = 3600.0
-#: The same after the build: for its client, and for the next build, which may need the same files.
+#: How long a record is kept after the build: for its client, and for the next build, which may need
+#: the same files.
 KEPT_AFTER_S: Final = 300.0
 
 
@@ -121,7 +122,7 @@ async def write_state(connection: Connection, record: pb.Sandbox, state: bytes) 
 
 
 async def claim(connection: Connection, record: pb.Sandbox) -> None:
-    """Note that a build is started.
+    """Claim a build for this gateway, so that it is started only once.
 
     Raises:
         WrongStateError: It was started already, perhaps by another gateway.

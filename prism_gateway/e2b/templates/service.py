@@ -207,7 +207,7 @@ class Templates:
         """Return the tags of the template in the path of a request.
 
         Raises:
-            NotFoundError: It has none.
+            NotFoundError: The sandbox has no history.
         """
         name = without_tag(request.path_params["name"])
         tags = await self._catalog.find(self._connect(request), name) if name else []
@@ -309,7 +309,7 @@ def _new_image(template: str, tag: str) -> str:
     """Return the image for a new template, or for a new tag of one.
 
     Raises:
-        InvalidArgumentError: The name is that of other images.
+        InvalidArgumentError: The name is reserved for other images.
     """
     if _BUILD_ID.fullmatch(tag):
         raise InvalidArgumentError(f"tags: {tag} looks like the id of a build; use another")

@@ -1,7 +1,7 @@
 """The process that builds one template: `python -m prism_gateway.e2b.templates.worker`.
 
-It reads `Setup` and `BuildJob` from its input, each as a line of JSON, and writes a `Message` for each
-line of the build's output.
+It reads `Setup` and `BuildJob` from its input, each as a line of JSON, and writes a `Message`
+for each line of the build's output.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ _OOM_SCORE: Final = "1000"
 #: Requests to the gateway come first.
 _NICENESS: Final = 10
 _LINE: Final = re.compile(r"line (\d{1,9}): ")
-#: What the builder says of the instructions of the Dockerfile, which clients do not know.
+#: Matches the builder's output about Dockerfile instructions, which clients do not know.
 _INSTRUCTION: Final = re.compile(r"\[\d+/\d+\] (cached: )?.*  \(line (\d{1,9})\)")
 _DURATION: Final = re.compile(r"\[\d+/\d+\] (took|failed after|keeping the files) .*")
 
@@ -98,7 +98,7 @@ class Output:
 
 
 def _restrict(gateway: int) -> None:
-    """Set the limits of this process, and give up its rights."""
+    """Set the resource limits of this process, and drop its privileges."""
     forbid_core_files()
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
     resource.setrlimit(resource.RLIMIT_CPU, (CPU_S, CPU_S + 10))
@@ -156,7 +156,7 @@ def main() -> None:
     setup = msgspec.json.decode(sys.stdin.buffer.readline(), type=Setup)
     connection = Connection(setup.cluster)  # reads the files for TLS
     _restrict(setup.gateway)
-    # Everything from the client comes after this.
+    # All input from the client is read after this point.
     job = msgspec.json.decode(sys.stdin.buffer.readline(), type=BuildJob)
     asyncio.run(_run(connection, job, Output(job.recipe, sys.stdout.buffer)))
     os._exit(0)  # gRPC could wait for its threads

@@ -1,7 +1,8 @@
 """Starts a process for each build of a template, and ends it when it reaches a limit.
 
-A build reads images and archives that clients have made. Whatever they do to it, the gateway goes
-on. The process has the rights of the client only (`worker.py`, docs/adr/0103).
+A build reads images and archives that clients have made. Even if they crash or exploit the build
+process, the gateway keeps running. The process has only the permissions of the client (`worker.py`,
+docs/adr/0103).
 """
 
 import asyncio
@@ -27,12 +28,12 @@ MEMORY_BYTES: Final = 256 * MIB
 CPU_S: Final = 600
 #: Time of a whole build, which other builds may wait for.
 TIME_S: Final = 4 * 3600.0
-#: Of one message: a line of output, in which each character can take 12 bytes.
+#: Size limit for one message: a line of output, in which each character can take 12 bytes.
 _MESSAGE_BYTES_MAX: Final = 256 * 1024
 PROGRAM: Final = "prism_gateway.e2b.templates.worker"
 #: Stacks of threads count as memory, and gRPC starts more threads on a machine with more CPUs.
 _START: Final = 'ulimit -Ss 2048 && exec "$0" "$@"'
-#: What a worker gets of the gateway's environment. The rest can contain secrets.
+#: The variables of the gateway's environment that a worker gets. The others can contain secrets.
 _VARIABLES: Final = ("LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYTHONPATH", "TZ")
 _MEMORY: Final = f"it needed more than {MEMORY_BYTES // MIB} MiB of memory in the gateway"
 #: Why a signal has ended a worker. Python and gRPC abort it if they get no more memory.
@@ -45,7 +46,7 @@ _ENDS: Final[dict[int, str]] = {
 
 
 class Setup(msgspec.Struct, frozen=True):
-    """What a worker gets before it gives up its rights.
+    """The settings that a worker gets before it drops its privileges.
 
     Attributes:
         cluster: Where the cluster is, and the client's token.
@@ -57,7 +58,7 @@ class Setup(msgspec.Struct, frozen=True):
 
 
 class BuildJob(msgspec.Struct, frozen=True):
-    """What a worker builds.
+    """The build that a worker runs.
 
     Attributes:
         build: Id of the build.
@@ -75,12 +76,12 @@ class BuildJob(msgspec.Struct, frozen=True):
 
 
 class Message(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a worker reports.
+    """A message from a worker to the gateway.
 
     Attributes:
         line: A line of output.
         failure: Why the build has failed.
-        step: The step that has failed; 0: the image below.
+        step: The step that has failed; 0: the base image.
         is_ready: Whether the image is stored. This is the last message.
     """
 
@@ -91,7 +92,7 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Workers:
-    """Runs the processes, so many at a time that there is memory for them.
+    """Runs the worker processes. It limits their number, so that they fit into memory.
 
     Args:
         count_max: How many run at the same time. Further builds wait.

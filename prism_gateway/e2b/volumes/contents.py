@@ -185,14 +185,14 @@ class VolumeContents:
 
 
 class _FileResponse(Response):
-    """Answers with the contents of a file."""
+    """Responds with the contents of a file."""
 
     def __init__(self, connection: Connection, reading: pb.ReadFileRequest) -> None:
         self._connection = connection
         self._reading = reading
 
     async def __call__(self, _scope: Any, receive: Any, send: Any) -> None:
-        """Send the answer."""
+        """Send the response."""
         await send_file(self._connection, self._reading, receive, send)
 
 

@@ -177,7 +177,7 @@ def test_no_score_is_wrong_if_the_agent_and_the_leader_are_killed(
     wait_for(lambda: socket.socket().connect_ex(("127.0.0.1", 7117)))
     cluster.run("up")
     results = release(prism, job, tasks)
-    assert "names were not resolved" in fault_of(results.pop("names"))
+    assert "DNS did not work" in fault_of(results.pop("names"))
     assert {name: reward(result) for name, result in results.items()} == dict.fromkeys(
         ("build", "start", "agent", "verifier"), 1
     )

@@ -109,10 +109,10 @@ class BashRunner:
 
 
 def make_runner(language, send):
-    """Return what runs the code of a language.
+    """Return the runner for a language.
 
     Raises:
-        LookupError: The image has nothing for it.
+        LookupError: The image cannot run this language.
     """
     if language == "bash":
         return BashRunner(send)
@@ -128,7 +128,7 @@ def make_runner(language, send):
 
 
 def run_context(language, request_pipe, result_pipe):
-    """Run what the server sends, until it closes the pipe."""
+    """Run the code that the server sends, until the server closes the pipe."""
     requests, results = os.fdopen(request_pipe, "r"), os.fdopen(result_pipe, "w")
     for pipe in (requests, results):
         os.set_inheritable(pipe.fileno(), False)

@@ -30,7 +30,7 @@ VARIABLES = {
     "python": ("__import__('os').environ[{}] = {}", "__import__('os').environ.pop({}, None)"),
     "r": ("do.call(Sys.setenv, setNames(list({1}), {0}))", "Sys.unsetenv({})"),
 }
-#: Types of results, and their names in the answers.
+#: Types of results, and their names in the responses.
 FORMS = {
     "text/plain": "text",
     "text/html": "html",
@@ -48,7 +48,7 @@ FORMS = {
 
 
 def find_kernel(language):
-    """Return the kernel of the image for a language, or the one with this name; None: none."""
+    """Return the image's kernel for a language, or the kernel with this name; else None."""
     found = KernelSpecManager().get_all_specs()
     # Kernels for TypeScript also run JavaScript.
     for wanted in (language, *(["typescript"] if language == "javascript" else ())):
@@ -59,7 +59,7 @@ def find_kernel(language):
 
 
 def to_literal(text):
-    """Return a text as code. That of JSON is the same, except for what it writes in two halves."""
+    """Return a string literal for source code. It is like JSON, but without surrogate pairs."""
     return json.dumps(text, ensure_ascii=False)
 
 

@@ -208,12 +208,12 @@ CONTEXTS = Contexts()
 
 
 class Handler(http.server.BaseHTTPRequestHandler):
-    """Answers the requests of E2B's packages."""
+    """Serves the requests of E2B's packages."""
 
     protocol_version = "HTTP/1.1"
 
     def answer(self, status, value):
-        """Answer with JSON."""
+        """Respond with JSON."""
         body = json.dumps(value).encode()
         self.send_response(status)
         self.send_header("Content-Type", "application/json")
@@ -226,7 +226,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         return {"id": context.id, "language": context.language, "cwd": context.cwd}
 
     def handle_request(self):
-        """Answer any request."""
+        """Serve any request."""
         size = int(self.headers.get("Content-Length") or 0)
         if size > BODY_BYTES_MAX:
             self.answer(413, {"message": "the request is too large"})
@@ -270,8 +270,9 @@ class Handler(http.server.BaseHTTPRequestHandler):
         if body.get("context_id") and body.get("language"):
             raise ValueError("context_id and language exclude each other")
         context_id, language = body.get("context_id"), find_language(body.get("language"))
-        # The answer does not wait for Python, which starts with the server: clients wait for
-        # headers only a short time. All other languages can be missing, which is another status.
+        # The response does not wait for Python, which starts with the server, because clients wait
+        # only a short time for headers. Any other language can be missing, which needs a different
+        # HTTP status.
         is_python = not context_id and language == "python"
         context = None if is_python else CONTEXTS.find(context_id, language)
         self.send_response(200)
@@ -301,7 +302,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
                 self.send_chunk(b"")
 
     def send_chunk(self, data):
-        """Send a part of the answer; an empty one is the last."""
+        """Send a part of the response; an empty one is the last."""
         self.wfile.write(b"%x\r\n%b\r\n" % (len(data), data))
         self.wfile.flush()
 
