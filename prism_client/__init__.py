@@ -140,3 +140,8 @@ def __getattr__(name: str) -> Any:
     value = getattr(importlib.import_module(_MODULE_OF[name]), name)
     globals()[name] = value
     return value
+
+
+def __dir__() -> list[str]:
+    """Return also the names that are not imported yet, for `dir()` and for completion."""
+    return sorted({*globals(), *__all__})

@@ -32,6 +32,7 @@ from prism_client.aio.models import Usage
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.shells import bash_or_sh
 from prism_client.sync.client import Client
+from prism_contract.errors import NotFoundError
 from prism_contract.limits import DISCONNECT_GRACE_S
 
 Interactive = Annotated[
@@ -227,7 +228,7 @@ def attach(
     """
     terminal = local_terminal(tty)
     with Client(settings.client_config()) as client:
-        exec_id = exec_id or (_newest_terminal(client, name) if tty else "") or "main"
+        exec_id = exec_id or (_newest_terminal(client, name) if tty else "main")
         if not interactive:
             explain_output_only(client, name, exec_id)
         attached = AttachedExec(
@@ -244,10 +245,18 @@ def attach(
 
 
 def _newest_terminal(client: Client, name: str) -> str:
-    """Return the id of the newest running command with a terminal; empty if there is none."""
+    """Return the id of the newest running command with a terminal, or else the image's own."""
     request = sandbox_pb2.ListExecsRequest(sandbox=name)
     listed = client.call(lambda stubs: stubs.sandboxes.ListExecs, request).execs
-    return next((it.exec_id for it in reversed(listed) if it.running and it.has_terminal), "")
+    for each in reversed(listed):
+        if each.running and each.has_terminal:
+            return str(each.exec_id)
+    if any(each.exec_id == "main" for each in listed):
+        return "main"
+    raise NotFoundError(
+        f"no command with a terminal is running in {name}; "
+        f"`prismctl sandbox execs {name}` lists those that have ended"
+    )
 
 
 @command(

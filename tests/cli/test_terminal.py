@@ -54,6 +54,23 @@ def test_detach_keys_leave_the_command_running(
     assert again.wait_for_exit() == 5
 
 
+def test_attaching_after_the_command_has_ended_says_so(start_terminal: StartTerminal) -> None:
+    session = start_terminal("sandbox", "exec", "-it", "web", "--", "exit", "0")
+    assert session.wait_for_exit() == 0
+    late = start_terminal("sandbox", "attach", "-it", "web")
+    late.wait_for_output(b"no command with a terminal is running in web")
+    assert late.wait_for_exit() == 125
+
+
+def test_attaching_without_a_running_terminal_shows_the_command_of_the_image(
+    start_terminal: StartTerminal, fake: FakePrism
+) -> None:
+    assert start_terminal("sandbox", "exec", "-it", "web", "--", "exit", "7").wait_for_exit() == 7
+    fake.execs["main"] = fake.execs.pop("ex-1")
+    fake.execs["main"].exec_id = "main"
+    assert start_terminal("sandbox", "attach", "-it", "web").wait_for_exit() == 7
+
+
 @pytest.mark.parametrize(
     "reads",
     [

@@ -135,3 +135,8 @@ def test_servers_and_sdk_can_be_installed_together(python: Path) -> None:
     assert f"{NAME}=={__version__}" in servers["project"]["dependencies"]
     typed = {path.parent.name for path in packages.glob("prism*/py.typed")}
     assert typed == of_sdk
+
+
+def test_dir_lists_the_names_that_are_not_imported_yet() -> None:
+    program = "import prism_client; assert {'Prism', 'Sandbox'} <= set(dir(prism_client))"
+    subprocess.run([sys.executable, "-c", program], cwd=ROOT, check=True)
