@@ -20,6 +20,7 @@ from prism_agent.runtime.gvisor import release
 from prism_agent.runtime.registry import AUTO, candidates
 from prism_agent.runtime.vm import qemu
 from prism_agent.runtime.vm.kernel import find_kernel
+from tests.installed import need
 from tests.integration.agent.control_plane import FakeControlPlane
 from tests.integration.agent.internet import (
     PUBLIC,
@@ -32,8 +33,7 @@ from tests.integration.agent.process import AgentProcess
 
 def why_no_sandboxes() -> str:
     """Return why sandboxes of the runtime `namespaces` cannot run here."""
-    if not os.access(SUPERVISOR, os.X_OK):
-        return "the supervisor is not built: pip install -e ."
+    need(str(SUPERVISOR))
     return user_namespace.problem()
 
 
@@ -52,8 +52,7 @@ def why_no_gvisor() -> str:
     """Return why this user or this machine cannot run sandboxes of gVisor."""
     if os.geteuid() != 0:
         return "needs root"
-    if not os.access(SUPERVISOR, os.X_OK):
-        return "the supervisor is not built: pip install -e ."
+    need(str(SUPERVISOR))
     if reason := why_no_cgroups():
         return reason
     release.find_runsc()  # without it, the tests must fail: `make gvisor` installs it
@@ -149,8 +148,7 @@ async def fake_agent(
 async def internet(tmp_path: Path) -> AsyncIterator[FakeInternet]:
     if reason := why_no_network_namespaces():
         pytest.skip(reason)
-    if not os.access(RELAY, os.X_OK):
-        pytest.skip("the relay is not built: pip install -e .")
+    need(str(RELAY))
     made = FakeInternet()
     try:
         await made.start(tmp_path)

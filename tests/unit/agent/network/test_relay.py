@@ -15,11 +15,9 @@ from prism_agent.linux.network_namespace import enter_new_network_namespace, run
 from prism_agent.network import relay_process, relay_table, tools
 from prism_agent.network.namespace import ADDRESS
 from prism_agent.network.reasons import Rule
-from prism_agent.paths import RELAY
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-    pytest.mark.skipif(not os.access(RELAY, os.X_OK), reason="the relay is not built"),
 ]
 
 _ICMP, _TCP, _UDP = 1, 6, 17
