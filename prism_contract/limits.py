@@ -43,7 +43,7 @@ NODE_IMAGES_MAX: Final = 256
 NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
 #: Objects that a node reports, and the length of the reference of one. The entry of the log that
 #: registers the node has them all. Later ones have the differences.
-NODE_ORIGINALS_MAX, ORIGINAL_LENGTH_MAX = 20_000, 200
+INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX = 20_000, 200
 #: Layers of a snapshot. Each is four times as large as the next, so ten are enough for all files.
 SNAPSHOT_LAYERS_MAX: Final = 16
 #: Packs with the steps of a history on one node. Each holds at least 2,000 steps.

@@ -59,13 +59,13 @@ class ReportedImages:
         """Return the differences to the last report."""
         before, self._reported, self._reported_s = self._reported.objects, now, time.monotonic()
         listed = [
-            agent_pb2.Original(reference=reference, is_partial=is_partial)
+            agent_pb2.ReportedObject(reference=reference, is_partial=is_partial)
             for reference, is_partial in now.objects.items()
             if before.get(reference) is not is_partial
         ]
         return agent_pb2.NodeImages(
             images=now.images,
-            originals=agent_pb2.Originals(listed=listed, unlisted=now.unlisted),
+            inventory=agent_pb2.Inventory(listed=listed, unlisted=now.unlisted),
             gone=before.keys() - now.objects.keys(),
         )
 

@@ -255,7 +255,7 @@ class Session:
             incarnation=self._incarnation,
             version=__version__,
             images=images.images,
-            originals=images.originals,
+            inventory=images.inventory,
             cluster_id=self._data.state.cluster_id,
             term=self._sandboxes.reconciler.term,
             sandboxes=self._sandboxes.reports(),

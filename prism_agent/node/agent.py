@@ -45,7 +45,7 @@ from prism_agent.data.images.source import NodeImages, names_to_report
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.object_store.bucket import Bucket
 from prism_agent.data.replicas.cluster_images import ClusterImages
-from prism_agent.data.replicas.originals import originals_to_report
+from prism_agent.data.replicas.inventory import build_inventory
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
@@ -472,7 +472,7 @@ class Agent:
         if self._downloads is not None:
             others += self._downloads.describe_unsaved()
         names = sorted(names_to_report(store, snapshots.references))
-        return NodeData(names, *originals_to_report(store, snapshots, others))
+        return NodeData(names, *build_inventory(store, snapshots, others))
 
     def _report_images(self) -> None:
         if self.session is not None:

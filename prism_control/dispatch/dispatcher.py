@@ -22,8 +22,8 @@ from prism_contract.errors import (
 )
 from prism_contract.limits import DUE_HISTORIES_MAX
 from prism_control.batching.admission import Admission
+from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.dispatch.messages import parse_images, parse_reports, welcome
-from prism_control.dispatch.originals import ReportedOriginals
 from prism_control.dispatch.sender import Sender
 from prism_control.dispatch.session import (
     LeaderContext,
@@ -50,7 +50,7 @@ from prism_control.state.events import (
     SecretChanged,
     VolumeRemoved,
 )
-from prism_control.state.nodes import Originals
+from prism_control.state.nodes import Inventory
 from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
 
@@ -69,7 +69,7 @@ _AGENTS_PER_S: Final = 1000.0
 #: Limit for the commit of a registration. After a change of leader all agents register together.
 _REGISTER_TIMEOUT_S: Final = 10.0
 #: About the size of an image or a snapshot in the report of a node.
-_ORIGINAL_BYTES: Final = 100
+_REPORTED_OBJECT_BYTES: Final = 100
 #: Characters of the reason why a node takes no new sandboxes.
 _SHORTAGE_LENGTH_MAX: Final = 200
 
@@ -218,11 +218,11 @@ class Dispatcher:
         if (previous := self._sessions.get(register.node_id)) is not None:
             previous.end(WrongStateError(f"node {register.name} has opened another session"))
         heartbeat_ms, lease_ms = context.liveness.intervals()
-        originals = ReportedOriginals()
-        originals.update(register.originals)
-        await self._register(context, register, originals.take_changes()[0], heartbeat_ms, lease_ms)
+        inventory = InventoryTracker()
+        inventory.update(register.inventory)
+        await self._register(context, register, inventory.take_changes()[0], heartbeat_ms, lease_ms)
         session = self._open_session(context, register)
-        session.originals = originals
+        session.inventory = inventory
         session.images = parse_images(agent_pb2.NodeImages(images=register.images))
         session.control_addresses = context.control_addresses()
         write = LockedWriter(write)
@@ -240,7 +240,7 @@ class Dispatcher:
         self,
         context: LeaderContext,
         register: agent_pb2.Register,
-        originals: Originals,
+        inventory: Inventory,
         heartbeat_ms: int,
         lease_ms: int,
     ) -> None:
@@ -256,7 +256,7 @@ class Dispatcher:
             lease_ms=lease_ms,
             heartbeat_ms=heartbeat_ms,
             reports=parse_reports(register.sandboxes),
-            originals=originals,
+            inventory=inventory,
         )
         size = register.ByteSize()
         context.liveness.registration_started(register.node_id, _monotonic_ms())
@@ -336,7 +336,7 @@ class Dispatcher:
                     await self._on_heartbeat(context, session, request.heartbeat, write)
                     if request.heartbeat.HasField("images"):
                         session.images = parse_images(images := request.heartbeat.images)
-                        session.originals.update(images.originals, images.gone)
+                        session.inventory.update(images.inventory, images.gone)
                         session.has_new_images = True
                     if session.has_new_images and not session.records_images:
                         session.records_images = True
@@ -393,17 +393,17 @@ class Dispatcher:
         """Propose the images of a node. If this fails, the next heartbeat tries again."""
         node_id = session.agent.node_id
         while session.has_new_images and session.error is None:
-            session.has_new_images, (new, gone) = False, session.originals.take_changes()
+            session.has_new_images, (new, gone) = False, session.inventory.take_changes()
             command = commands.SetNodeImages(
                 node_id, session.incarnation, session.images, new, gone
             )
             count = len(new.listed) + len(gone) + 1
-            size = sum(map(len, session.images)) + _ORIGINAL_BYTES * count
+            size = sum(map(len, session.images)) + _REPORTED_OBJECT_BYTES * count
             try:
                 await context.submit(command, size)
             except PrismError as error:
                 logger.info("the images of node %s are not recorded: %s", node_id, error)
-                session.originals.put_back(new, gone)
+                session.inventory.put_back(new, gone)
                 session.has_new_images = True
                 break
         session.records_images = False

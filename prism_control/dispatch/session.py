@@ -11,7 +11,7 @@ from prism.node.v1 import node_pb2
 
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
-from prism_control.dispatch.originals import ReportedOriginals
+from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.scheduler.assignments import AgentDispatch
 from prism_control.scheduler.liveness import Liveness
 from prism_control.state.commands import Command
@@ -112,7 +112,7 @@ class Session:
         self.shortage = ""
         #: What the agent has reported last, and whether that is not proposed yet.
         self.images: tuple[str, ...] = ()
-        self.originals = ReportedOriginals()
+        self.inventory = InventoryTracker()
         self.has_new_images = False
         #: Whether a proposal with them is on its way. They must be committed in their order.
         self.records_images = False

@@ -24,7 +24,7 @@ from prism_control.api.copies import sources
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.references import agent_of
 from prism_control.metrics import LeaderMetrics
-from prism_control.scheduler.replicas import ReplicaPlanner, Task, choose_bases, marks_of
+from prism_control.scheduler.replicas import ReplicaPlanner, Task, choose_bases, fingerprints_of
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
@@ -36,7 +36,7 @@ _INTERVAL_S: Final = 0.25
 #: A copy to a node and an upload may take this long, and a second more for each MiB.
 _COPY_S, _UPLOAD_S = 600.0, 3600.0
 #: Marks of one copy. Layers are equal from the lowest one on, so the first ones say enough.
-_MARKS_MAX: Final = 32
+_LAYER_FINGERPRINTS_MAX: Final = 32
 
 
 class Replicator:
@@ -126,14 +126,14 @@ class Replicator:
             raise WrongAnswerError("it has stored another image")
 
     async def _upload(self, task: Task, node: NodeRow) -> None:
-        api, (row, marks) = self._api, await self._describe(task.row, node)
+        api, (row, fingerprints) = self._api, await self._describe(task.row, node)
         folder = Folder(uuid.uuid4().hex, task.store, row.reference)
         request = agent_pb2.WriteFolderRequest(
             store=folder.store,
             folder=folder.name,
             reference=row.reference,
             content_digest=row.content_digest,
-            bases=choose_bases(api.machine().catalogue, task, marks),
+            bases=choose_bases(api.machine().catalogue, task, fingerprints),
         )
         # First, so that the folder is removed also if this leader never hears of it again.
         await commit(api, BeginUpload(folder), 512)
@@ -144,15 +144,17 @@ class Replicator:
         records.check_ids(node.name, *needs)
         if len(needs) > STORED_NEEDS_MAX:
             raise WrongAnswerError("it has written something else")
-        await commit(api, FinishUpload(StoredCopy(folder, needs, marks)), 2048)
+        await commit(api, FinishUpload(StoredCopy(folder, needs, fingerprints)), 2048)
 
     async def _describe(self, row: SavedRow, node: NodeRow) -> tuple[SavedRow, tuple[int, ...]]:
-        """Return a row with its `content_digest`, and its marks."""
+        """Return a row with its `content_digest`, and its fingerprints."""
         while row.is_snapshot:
             with contextlib.suppress(CopyInProgressError):
                 row = await sources.with_content_digest(self._api, row)
-                return row, marks_of((row.sandbox_id, row.reference, row.previous))
+                return row, fingerprints_of((row.sandbox_id, row.reference, row.previous))
             await asyncio.sleep(_INTERVAL_S)
         image, _ = await sources.ask_node(self._api, row, node)
         # The versions of a data set share chunks, but no layer.
-        return row, marks_of((row.id, without_tag(row.name), *image.layer_blobs[:_MARKS_MAX]))
+        return row, fingerprints_of(
+            (row.id, without_tag(row.name), *image.layer_blobs[:_LAYER_FINGERPRINTS_MAX])
+        )

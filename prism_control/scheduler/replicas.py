@@ -9,7 +9,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from prism_contract.downloads import owned_downloads, parse_version
-from prism_contract.limits import MIB, NODE_ORIGINALS_MAX
+from prism_contract.limits import INVENTORY_OBJECTS_MAX, MIB
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.machine import Machine
 from prism_control.state.node_groups import InstanceState
@@ -117,7 +117,7 @@ class _Nodes:
 
     def _add_ready(self, node: NodeRow, *, takes: bool) -> None:
         # A copy that the node could not report would not count.
-        takes = takes and len(self._machine.catalogue.reported(node.id)) < NODE_ORIGINALS_MAX
+        takes = takes and len(self._machine.catalogue.reported(node.id)) < INVENTORY_OBJECTS_MAX
         self.sources.add(node.id)
         if takes and (PULLS_IMAGES_LABEL, "") in node.labels:
             self._targets.append(node)
@@ -387,26 +387,26 @@ def _wants_copy(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
     return len(staying) < row.copies or (has_fixed_node and staying <= nodes.idle)
 
 
-def marks_of(texts: Iterable[str]) -> tuple[int, ...]:
-    """Return `StoredCopy.marks` for texts that related copies share, such as the ids of layers."""
+def fingerprints_of(texts: Iterable[str]) -> tuple[int, ...]:
+    """Return `StoredCopy.fingerprints` for texts that related copies share, such as the ids of layers."""
     return tuple(sorted({zlib.crc32(each.encode()) for each in texts if each}))
 
 
-def choose_bases(catalogue: Catalogue, upload: Task, marks: Iterable[int]) -> list[str]:
+def choose_bases(catalogue: Catalogue, upload: Task, fingerprints: Iterable[int]) -> list[str]:
     """Return the folders that probably have the most chunks of an upload.
 
     They are of the same owner. So no project can notice, or depend on, the data of another.
     """
-    left, bases = set(marks), list[str]()
+    left, bases = set(fingerprints), list[str]()
     related = [
         (row.create_ms, copy)
         for row in catalogue.of_owner(upload.row.owner)
         if (copy := catalogue.stored.copies.get(row.reference)) is not None
-        if copy.folder.store == upload.store and not left.isdisjoint(copy.marks)
+        if copy.folder.store == upload.store and not left.isdisjoint(copy.fingerprints)
     ]
     while related and len(bases) < _BASES_MAX:
-        _, best = max(related, key=lambda it: (len(left.intersection(it[1].marks)), it[0]))
+        _, best = max(related, key=lambda it: (len(left.intersection(it[1].fingerprints)), it[0]))
         bases.append(best.folder.name)
-        left.difference_update(best.marks)
-        related = [each for each in related if not left.isdisjoint(each[1].marks)]
+        left.difference_update(best.fingerprints)
+        related = [each for each in related if not left.isdisjoint(each[1].fingerprints)]
     return bases

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import SHARED, add_owner, short_name, split_owner, without_owner
 from prism_contract.limits import MIB
-from prism_control.state.nodes import Original, Originals
+from prism_control.state.nodes import Inventory, ReportedObject
 from prism_control.state.objects import OF_SANDBOXES, Kind, Lease, NodeReport, SavedRow, Series
 from prism_control.state.stored import StoredCopies
 from prism_daemon_base.objects import (
@@ -59,7 +59,7 @@ class Catalogue:
         #: By id. Each start of a control node adds at most one.
         self.series: dict[str, Series] = {}
         #: By node id and reference.
-        self._reports: dict[str, dict[str, Original]] = {}
+        self._reports: dict[str, dict[str, ReportedObject]] = {}
         #: By node id: the number of things for which its report had no room.
         self._unlisted: dict[str, int] = {}
         #: References of the objects, except caches, of which no node has ever reported a replica.
@@ -218,7 +218,7 @@ class Catalogue:
 
     # ── Replicas ─────────────────────────────────────────────────────────────────────────────
 
-    def reported(self, node_id: str) -> Mapping[str, Original]:
+    def reported(self, node_id: str) -> Mapping[str, ReportedObject]:
         """Return what a node has reported, by reference."""
         return self._reports.get(node_id, {})
 
@@ -385,27 +385,27 @@ class Catalogue:
         self._all_bytes += sign * row.row_bytes
 
     def set_report(
-        self, node_id: str, originals: Originals, gone: Iterable[str] | None = None
+        self, node_id: str, inventory: Inventory, gone: Iterable[str] | None = None
     ) -> None:
         """Change the report of a node, as `SetNodeImages` says."""
         report = self._reports.setdefault(node_id, {})
         if gone is None:
-            gone = report.keys() - {item.reference for item in originals.listed}
+            gone = report.keys() - {item.reference for item in inventory.listed}
         for reference in gone:
             if report.pop(reference, None) is not None:
                 self._reporters[reference].remove(node_id)
                 if not self._reporters[reference]:
                     del self._reporters[reference]
                     self._without_rows.discard(reference)
-        for item in originals.listed:
+        for item in inventory.listed:
             report[item.reference] = item
             self._reporters.setdefault(item.reference, set()).add(node_id)
             if item.reference not in self.rows and is_object(item.reference):
                 self._without_rows.add(item.reference)
             if not item.is_partial:
                 self.awaited.discard(item.reference)
-        self._unlisted[node_id] = originals.unlisted
-        if not (report or originals.unlisted):
+        self._unlisted[node_id] = inventory.unlisted
+        if not (report or inventory.unlisted):
             del self._reports[node_id], self._unlisted[node_id]
 
     # ── Snapshots of the state ───────────────────────────────────────────────────────────────
@@ -413,7 +413,7 @@ class Catalogue:
     def node_reports(self) -> tuple[NodeReport, ...]:
         """Return the reports of all nodes."""
         return tuple(
-            NodeReport(node_id, Originals(tuple(items.values()), self._unlisted[node_id]))
+            NodeReport(node_id, Inventory(tuple(items.values()), self._unlisted[node_id]))
             for node_id, items in self._reports.items()
         )
 
@@ -432,4 +432,4 @@ class Catalogue:
             self.pin(lease.pin)
         self.series = {each.id: each for each in series}
         for report in reports:
-            self.set_report(report.node_id, report.originals)
+            self.set_report(report.node_id, report.inventory)

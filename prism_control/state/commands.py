@@ -22,7 +22,7 @@ from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinToke
 from prism_control.state.model import ObservedState, PlacementRefusal
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
-from prism_control.state.nodes import NO_ORIGINALS, Originals, RuntimeRow
+from prism_control.state.nodes import EMPTY_INVENTORY, Inventory, RuntimeRow
 from prism_control.state.objects import (
     BeginSave,
     EndLeases,
@@ -272,7 +272,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
     lease_ms: int
     heartbeat_ms: int
     reports: tuple[Report, ...] = ()
-    originals: Originals = NO_ORIGINALS
+    inventory: Inventory = EMPTY_INVENTORY
 
 
 class SuspectNode(Struct, frozen=True, array_like=True, gc=False, tag=8):
@@ -419,13 +419,13 @@ class SetNodeImages(Struct, frozen=True, array_like=True, gc=False, tag=18):
 
     Attributes:
         images: Short references of the images, except `host`.
-        gone: References of objects that it no longer has; None: it has only `originals`.
+        gone: References of objects that it no longer has; None: it has only `inventory`.
     """
 
     node_id: str
     incarnation: str
     images: tuple[str, ...]
-    originals: Originals = NO_ORIGINALS
+    inventory: Inventory = EMPTY_INVENTORY
     gone: tuple[str, ...] | None = None
 
 

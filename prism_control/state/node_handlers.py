@@ -98,7 +98,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     is_leaving = instance is not None and instance.state is not InstanceState.WANTED
     # In its new session, the agent drops all that does not belong to its node yet.
     tables.cancel_moves(command.node_id)
-    tables.set_report(command.node_id, command.originals)
+    tables.set_report(command.node_id, command.inventory)
     node = tables.put_node(
         NodeRow(
             id=command.node_id,
@@ -279,13 +279,13 @@ def move(tables: Tables, command: MoveSandboxes) -> Applied:
 
 
 def set_images(tables: Tables, command: SetNodeImages) -> Applied:
-    """Replace the labels that list the images of a node, and its originals."""
+    """Replace the labels that list the images of a node, and its inventory."""
     node = tables.nodes.get(command.node_id)
     if node is None or node.incarnation != command.incarnation:
         return Applied()
     others = {label for label in node.labels if not label[0].startswith(IMAGE_LABEL)}
     labels = tuple(sorted(others | {(IMAGE_LABEL + image, "") for image in command.images}))
-    tables.set_report(node.id, command.originals, command.gone)
+    tables.set_report(node.id, command.inventory, command.gone)
     if labels != node.labels:
         tables.put_node(replace(node, labels=labels))
     return Applied()

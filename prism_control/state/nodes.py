@@ -73,25 +73,25 @@ class RuntimeRow(Struct, frozen=True, array_like=True, gc=False):
     memory_format: str = ""
 
 
-class Original(Struct, frozen=True, array_like=True, gc=False):
-    """An object that a node reports; see prism.agent.v1.Original."""
+class ReportedObject(Struct, frozen=True, array_like=True, gc=False):
+    """An object that a node reports; see prism.agent.v1.ReportedObject."""
 
     reference: str
     is_partial: bool = False
 
 
-class Originals(Struct, frozen=True, array_like=True, gc=False):
+class Inventory(Struct, frozen=True, array_like=True, gc=False):
     """The snapshots and images on a node that concern the catalogue.
 
     Attributes:
         unlisted: The number of those for which the report has no room.
     """
 
-    listed: tuple[Original, ...] = ()
+    listed: tuple[ReportedObject, ...] = ()
     unlisted: int = 0
 
 
-NO_ORIGINALS: Final = Originals()
+EMPTY_INVENTORY: Final = Inventory()
 
 
 class NodeRow(Struct, frozen=True, array_like=True, gc=False):

@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
-from prism_control.state.nodes import Originals
+from prism_control.state.nodes import Inventory
 from prism_control.state.specs import Pairs
 
 _ROW_BYTES: Final = 1024
@@ -195,7 +195,7 @@ class NodeReport(Struct, frozen=True, array_like=True, gc=False):
     """What a node has reported last, for a snapshot of the state."""
 
     node_id: str
-    originals: Originals
+    inventory: Inventory
 
 
 class BeginSave(Struct, frozen=True, array_like=True, gc=False, tag=130):

@@ -13,7 +13,7 @@ from prism_contract.downloads import parse_version
 from prism_contract.image_names import BUILD_CACHE_VOLUME, OTHER_DATA, SHARED, SNAPSHOT, split_owner
 from prism_control.state.catalogue import Status
 from prism_control.state.node_groups import InstanceState
-from prism_control.state.nodes import NodeRow, NodeState, Original, object_store_of
+from prism_control.state.nodes import NodeRow, NodeState, ReportedObject, object_store_of
 from prism_control.state.objects import Kind
 from prism_control.state.specs import plain_name
 from prism_control.state.tables import Tables
@@ -56,12 +56,14 @@ class OnlyCopies:
         """Return what would be lost with a node, such as "volume data"; empty: nothing."""
         found = sorted(map(_describe_volume, self._volumes.get(node.id, ())))
         reported = [*self._catalogue.reported(node.id).values()]
-        reported += (Original(it.reference) for it in self._unreported if it.node_id == node.id)
+        reported += (
+            ReportedObject(it.reference) for it in self._unreported if it.node_id == node.id
+        )
         found += sorted(text for each in reported if (text := self._loss(node.id, each)))
         more = len(found[_NAMED_MAX:]) + self._catalogue.unlisted(node.id)
         return [*found[:_NAMED_MAX], f"{more} more"] if more else found
 
-    def _loss(self, node_id: str, item: Original) -> str:
+    def _loss(self, node_id: str, item: ReportedObject) -> str:
         """Return the name of something that a node reports, if it would be lost with the node."""
         if item.reference.startswith(OTHER_DATA):
             return item.reference.removeprefix(OTHER_DATA)

@@ -25,7 +25,7 @@ from prism_control.state.joining import Admission, JoinToken
 from prism_control.state.model import PlacementRefusal, SandboxRow
 from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
-from prism_control.state.nodes import NodeRow, Original
+from prism_control.state.nodes import NodeRow, ReportedObject
 from prism_control.state.objects import Lease, NodeReport, SavedRow, Series
 from prism_control.state.projects import ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
@@ -81,7 +81,7 @@ class SnapshotView(Struct, frozen=True):
     saved: Sequence[SavedRow] = ()
     leases: Sequence[Lease] = ()
     series: Sequence[Series] = ()
-    awaited: Sequence[Original] = ()
+    awaited: Sequence[ReportedObject] = ()
     node_reports: Sequence[NodeReport] = ()
     moves: Sequence[MoveRow] = ()
     stored: Sequence[StoredCopy] = ()
@@ -130,7 +130,7 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     35: ("garbage", Folder),
     37: ("leases", Lease),
     38: ("series", Series),
-    39: ("awaited", Original),
+    39: ("awaited", ReportedObject),
     40: ("moves", MoveRow),
 }
 

@@ -46,12 +46,12 @@ class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         needs: Names of the other folders that have some of its chunks.
-        marks: Copies with equal marks probably have equal chunks.
+        fingerprints: Copies with equal fingerprints probably have equal chunks.
     """
 
     folder: Folder
     needs: tuple[str, ...] = ()
-    marks: tuple[int, ...] = ()
+    fingerprints: tuple[int, ...] = ()
 
     @property
     def names(self) -> set[str]:

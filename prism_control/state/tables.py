@@ -44,7 +44,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.moves import MoveRow, is_at_rest
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
-from prism_control.state.nodes import NO_ORIGINALS, NodeRow, NodeState, Original, Originals
+from prism_control.state.nodes import EMPTY_INVENTORY, Inventory, NodeRow, NodeState, ReportedObject
 from prism_control.state.placed import PlacedSandboxes
 from prism_control.state.projects import ProjectAmounts, ProjectIndex, ProjectRow
 from prism_control.state.regions import RegionAccess, RegionRow
@@ -330,12 +330,12 @@ class Tables:
         return has_all and row.state in _STARTED
 
     def set_report(
-        self, node_id: str, originals: Originals, gone: Iterable[str] | None = None
+        self, node_id: str, inventory: Inventory, gone: Iterable[str] | None = None
     ) -> None:
         """Take the report of a node. Its sandboxes give up the snapshots that it has loaded."""
         before = self.catalogue.reported(node_id)
-        new = {it.reference for it in originals.listed if before.get(it.reference) != it}
-        self.catalogue.set_report(node_id, originals, gone)
+        new = {it.reference for it in inventory.listed if before.get(it.reference) != it}
+        self.catalogue.set_report(node_id, inventory, gone)
         if any(each.startswith(SNAPSHOT) for each in new):
             for sandbox_id in sorted(self.placed.by_node.get(node_id, ())):
                 row = self.sandboxes[sandbox_id]
@@ -370,7 +370,7 @@ class Tables:
         self._emit(NodeRemoved(row, self.revision + 1))
         del self.nodes[row.id]
         del self.node_names[row.name]
-        self.catalogue.set_report(row.id, NO_ORIGINALS)
+        self.catalogue.set_report(row.id, EMPTY_INVENTORY)
 
     def put_registry_login(self, login: RegistryLogin) -> None:
         """Add or replace the credentials for a registry."""
@@ -538,7 +538,7 @@ class Tables:
             saved=tuple(self.catalogue.rows.values()),
             leases=tuple(self.catalogue.leases.values()),
             series=tuple(self.catalogue.series.values()),
-            awaited=tuple(map(Original, sorted(self.catalogue.awaited))),
+            awaited=tuple(map(ReportedObject, sorted(self.catalogue.awaited))),
             node_reports=self.catalogue.node_reports(),
             moves=tuple(self.moves.values()),
             stored=tuple(self.catalogue.stored.copies.values()),

@@ -23,7 +23,7 @@ from prism_control.api.forward import Context, time_left_s
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.name_holders import free_names
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, create_command, with_memory_of
-from prism_control.api.snapshots.saving import find_original, save_disk
+from prism_control.api.snapshots.saving import find_source_sandbox, save_disk
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.encoding.rows import sandbox_proto, spec_proto
 from prism_control.state.commands import CreateGang, CreateSandbox, Member
@@ -77,7 +77,7 @@ class ForkHandler:
             command = CreateGang(tuple(members), known.sandbox.spec, current_project())
             rows = await self._commit(command, COMMAND_BYTES * len(members))
         else:
-            original, node = await find_original(
+            original, node = await find_source_sandbox(
                 self._api, machine, request.sandbox, time_left_s(context)
             )
             rows = await self._create(request, original, node, context)

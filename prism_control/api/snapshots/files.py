@@ -22,7 +22,7 @@ from prism_control.api.copies.sources import not_found, unreachable
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
 from prism_control.api.histories.steps import find_step, start_before_recovery
-from prism_control.api.snapshots.saving import find_original
+from prism_control.api.snapshots.saving import find_source_sandbox
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
@@ -108,7 +108,7 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
             node = _choose(machine, rows)
         else:
             left_s = time_left_s(context)
-            sandbox, node = await find_original(self._api, machine, request.sandbox, left_s)
+            sandbox, node = await find_source_sandbox(self._api, machine, request.sandbox, left_s)
             wanted.sandbox = sandbox.id
         # A node asks the leader for what it lacks, and the leader has to know that it may.
         lacks = any(node.id not in machine.catalogue.holders(row) for row in rows)

@@ -19,7 +19,7 @@ from prism_control.state.objects import FinishSave
 from prism_daemon_base.objects import known_as, object_reference
 
 
-async def find_original(
+async def find_source_sandbox(
     api: ApiContext, machine: Machine, reference: str, left_s: float
 ) -> tuple[SandboxRow, NodeRow]:
     """Return a sandbox whose disk is to be saved, and its node. Wait if it still starts.

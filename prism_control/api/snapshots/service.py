@@ -41,7 +41,7 @@ from prism_control.api.snapshots.messages import (
     snapshots_of,
     without_owners,
 )
-from prism_control.api.snapshots.saving import find_original, save_disk
+from prism_control.api.snapshots.saving import find_source_sandbox, save_disk
 from prism_control.state.catalogue_handlers import snapshot_exists
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NODE_LABEL, NodeRow
@@ -91,7 +91,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             return first
         try:
             async with self._quota.snapshot(machine, current_project()) as room:
-                sandbox, _ = await find_original(
+                sandbox, _ = await find_source_sandbox(
                     self._api, machine, request.sandbox, time_left_s(context)
                 )
                 request.data_bytes_max = room.bytes_max

@@ -195,13 +195,13 @@ class Leader(Process):
 
     async def _serve(self, agent: Agent, changed: asyncio.Event) -> None:
         await agent.serves.wait()
-        node, (names, originals), reports = agent.node, agent.images(), agent.reports()
+        node, (names, inventory), reports = agent.node, agent.images(), agent.reports()
         labels = [(PULLS_IMAGES_LABEL, ""), (SNAPSHOTS_LABEL, "")]
         labels += ((IMAGE_LABEL + each, "") for each in names)
         labels += [(OBJECT_STORE_LABEL, node.bucket.name)] if node.bucket else []
         await delay()
         await self.submit(
-            registration(node.id, node.name, agent.incarnation, labels, reports, originals)
+            registration(node.id, node.name, agent.incarnation, labels, reports, inventory)
         )
         agent.leader, who = LEADER, (node.id, agent.incarnation)
         changed.set()

@@ -22,7 +22,7 @@ from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.source import NodeImages, names_to_report
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
-from prism_agent.data.replicas.originals import originals_to_report
+from prism_agent.data.replicas.inventory import build_inventory
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.saving import Saved
@@ -46,7 +46,7 @@ from prism_control.state.model import (
     SandboxState,
     start_image,
 )
-from prism_control.state.nodes import Original, Originals
+from prism_control.state.nodes import Inventory, ReportedObject
 from prism_daemon_base.objects import object_reference
 from tests.sim.data.disk import MemoryPath
 from tests.sim.data.mounts import fetch_mounts, read_mounts
@@ -213,10 +213,10 @@ class Agent(Process):
 
     # ── the session ──
 
-    def images(self) -> tuple[tuple[str, ...], Originals]:
-        listed, _ = originals_to_report(self.store, self.snapshots, ())
+    def images(self) -> tuple[tuple[str, ...], Inventory]:
+        listed, _ = build_inventory(self.store, self.snapshots, ())
         names = tuple(sorted(names_to_report(self.store, self.snapshots.references)))
-        return names, Originals(tuple(Original(*each) for each in sorted(listed.items())))
+        return names, Inventory(tuple(ReportedObject(*each) for each in sorted(listed.items())))
 
     def reports(self) -> tuple[Report, ...]:
         return tuple(each.report for each in self.node.sandboxes.values() if each.report)

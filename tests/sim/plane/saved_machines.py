@@ -18,7 +18,7 @@ from prism_control.state.commands import PauseSandbox, ResumeSandbox, SetNodeIma
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow
-from prism_control.state.nodes import Original, Originals
+from prism_control.state.nodes import Inventory, ReportedObject
 from prism_control.state.objects import BeginSave, FinishSave, Kind, SavedRow
 from prism_control.state.results import Applied, Leased
 from prism_control.state.saved_copies import PutCopy
@@ -174,8 +174,8 @@ class SavedMachines:
         await member.submit(PutCopy(row.id, row.generation, row.start_count, copy), 256)
         # Its holder never learns that a copy is outdated.
         if (node := member.replica.machine.node(target.node_id)) is not None:
-            held = (Original(key) for key, (_, at) in self._copies.items() if at == node.id)
-            report = SetNodeImages(node.id, node.incarnation, (), Originals(tuple(held)))
+            held = (ReportedObject(key) for key, (_, at) in self._copies.items() if at == node.id)
+            report = SetNodeImages(node.id, node.incarnation, (), Inventory(tuple(held)))
             await member.submit(report, 256)
 
     async def _move(self, member: SimMember, move: MoveRow) -> bool:

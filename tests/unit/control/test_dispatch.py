@@ -84,7 +84,7 @@ async def test_only_the_differences_of_a_nodes_objects_get_into_the_log(control:
             control.refusal = None
         command = control.submitted[-1]
         assert isinstance(command, commands.SetNodeImages)
-        sizes.append(len(command.originals.listed) + len(command.gone or ()))
+        sizes.append(len(command.inventory.listed) + len(command.gone or ()))
     assert sizes == [99, 2, 2]
 
 

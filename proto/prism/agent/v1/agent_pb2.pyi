@@ -750,7 +750,7 @@ class Register(_message.Message):
     SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
-    ORIGINALS_FIELD_NUMBER: _builtins.int
+    INVENTORY_FIELD_NUMBER: _builtins.int
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
@@ -807,8 +807,8 @@ class Register(_message.Message):
         """What the machine has."""
 
     @_builtins.property
-    def originals(self) -> Global___Originals:
-        """Its objects, which the leader compares with the catalogue."""
+    def inventory(self) -> Global___Inventory:
+        """The objects on the node, which the leader compares with the catalogue."""
 
     def __init__(
         self,
@@ -832,12 +832,12 @@ class Register(_message.Message):
         shared_volumes: _builtins.str = ...,
         total: _node_pb2.ResourceAmounts | None = ...,
         cluster_id: _builtins.str = ...,
-        originals: Global___Originals | None = ...,
+        inventory: Global___Inventory | None = ...,
         architecture: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "originals", b"originals", "total", b"total"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "inventory", b"inventory", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "name", b"name", "node_id", b"node_id", "object_store", b"object_store", "originals", b"originals", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "name", b"name", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -850,7 +850,7 @@ class NodeImages(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     IMAGES_FIELD_NUMBER: _builtins.int
-    ORIGINALS_FIELD_NUMBER: _builtins.int
+    INVENTORY_FIELD_NUMBER: _builtins.int
     GONE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def images(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -859,7 +859,7 @@ class NodeImages(_message.Message):
         """
 
     @_builtins.property
-    def originals(self) -> Global___Originals:
+    def inventory(self) -> Global___Inventory:
         """The objects that are new or different since the last message of the session."""
 
     @_builtins.property
@@ -870,35 +870,35 @@ class NodeImages(_message.Message):
         self,
         *,
         images: _abc.Iterable[_builtins.str] | None = ...,
-        originals: Global___Originals | None = ...,
+        inventory: Global___Inventory | None = ...,
         gone: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["originals", b"originals"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["inventory", b"inventory"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "images", b"images", "originals", b"originals"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gone", b"gone", "images", b"images", "inventory", b"inventory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeImages: _TypeAlias = NodeImages  # noqa: Y015
 
 @_typing.final
-class Originals(_message.Message):
-    """The objects on a node."""
+class Inventory(_message.Message):
+    """The objects on a node, both those that it created and replicas."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     LISTED_FIELD_NUMBER: _builtins.int
     UNLISTED_FIELD_NUMBER: _builtins.int
     unlisted: _builtins.int
-    """The number of the other whole ones."""
+    """The number of complete objects that did not fit into the list."""
     @_builtins.property
-    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Original]:
-        """A node reports up to 20,000: first the whole ones."""
+    def listed(self) -> _containers.RepeatedCompositeFieldContainer[Global___ReportedObject]:
+        """A node lists up to 20,000 objects. Complete objects come first."""
 
     def __init__(
         self,
         *,
-        listed: _abc.Iterable[Global___Original] | None = ...,
+        listed: _abc.Iterable[Global___ReportedObject] | None = ...,
         unlisted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
@@ -907,10 +907,10 @@ class Originals(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Originals: _TypeAlias = Originals  # noqa: Y015
+Global___Inventory: _TypeAlias = Inventory  # noqa: Y015
 
 @_typing.final
-class Original(_message.Message):
+class ReportedObject(_message.Message):
     """An object on a node: a snapshot or a saved image."""
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -935,7 +935,7 @@ class Original(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Original: _TypeAlias = Original  # noqa: Y015
+Global___ReportedObject: _TypeAlias = ReportedObject  # noqa: Y015
 
 @_typing.final
 class RegisterPart(_message.Message):

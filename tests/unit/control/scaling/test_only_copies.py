@@ -9,10 +9,10 @@ from prism.node.v1 import node_pb2
 
 from prism_control.api.leader_memory import LeaderMemory
 from prism_control.api.nodes import NodeServicer
-from prism_control.dispatch.originals import ReportedOriginals
+from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.state import commands as c
 from prism_control.state.node_groups import ChangeInstances, InstanceChange, PutNodeGroup
-from prism_control.state.nodes import OBJECT_STORE_LABEL, Originals
+from prism_control.state.nodes import OBJECT_STORE_LABEL, Inventory
 from prism_control.state.objects import (
     EndLeases,
     FinishSave,
@@ -148,15 +148,18 @@ def test_a_copy_on_a_node_that_is_lost_drained_or_taken_away_does_not_count():
         assert "a" in idle(fleet)
 
 
-def parse_originals(message: agent_pb2.Originals) -> Originals:
-    reported = ReportedOriginals()
+def parse_inventory(message: agent_pb2.Inventory) -> Inventory:
+    reported = InventoryTracker()
     reported.update(message)
     return reported.take_changes()[0]
 
 
 def test_a_node_with_data_outside_the_catalogue_stays():
-    fleet, disk = fleet_with(a=(), b=()), agent_pb2.Original(reference="/disk rescued/vol-1.2")
-    fleet.run(c.SetNodeImages("a", "i1", (), parse_originals(agent_pb2.Originals(listed=[disk]))))
+    fleet, disk = (
+        fleet_with(a=(), b=()),
+        agent_pb2.ReportedObject(reference="/disk rescued/vol-1.2"),
+    )
+    fleet.run(c.SetNodeImages("a", "i1", (), parse_inventory(agent_pb2.Inventory(listed=[disk]))))
     assert idle(fleet) == ["a"]
     machine = fleet.driver.machine
     assert machine.only_copies().on(machine.node("a")) == ["disk rescued/vol-1.2"]
@@ -172,16 +175,16 @@ def test_a_group_returns_to_zero_when_the_object_store_has_a_copy():
 
 
 def test_a_node_with_more_than_it_can_report_stays(monkeypatch):
-    monkeypatch.setattr("prism_control.dispatch.originals.NODE_ORIGINALS_MAX", 2000)
+    monkeypatch.setattr("prism_control.dispatch.inventory.INVENTORY_OBJECTS_MAX", 2000)
     fleet = fleet_with(a=(), b=())
     lease = fleet.driver.begin_save("app:1").lease
     rows = [
         SavedRow(object_reference("", lease, k), f"app:{k}", Kind.IMAGE, "1") for k in range(2044)
     ]
     fleet.run(FinishSave(lease, tuple(rows)))
-    many = [agent_pb2.Original(reference=row.reference) for row in rows]
-    originals = parse_originals(agent_pb2.Originals(listed=many, unlisted=1))
-    fleet.run(*(c.SetNodeImages(name, "i1", (), originals) for name in "ab"))
+    many = [agent_pb2.ReportedObject(reference=row.reference) for row in rows]
+    inventory = parse_inventory(agent_pb2.Inventory(listed=many, unlisted=1))
+    fleet.run(*(c.SetNodeImages(name, "i1", (), inventory) for name in "ab"))
     assert idle(fleet) == ["a", "b"]
     machine = fleet.driver.machine
     assert machine.only_copies().on(machine.node("a")) == ["45 more"]

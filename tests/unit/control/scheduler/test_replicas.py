@@ -224,10 +224,12 @@ def test_the_store_counts_as_one_copy_and_is_a_source():
 def test_bases_are_the_latest_related_copies_of_the_same_owner():
     cluster = cluster_with(a="s")
     cluster.driver.add_owners("p.1")
-    for time_ms, (name, marks) in enumerate(
+    for time_ms, (name, fingerprints) in enumerate(
         {"old": (1, 2), "new": (1, 2), "image": (3,), "other": (4,), "p.1//all": (1, 2, 3)}.items()
     ):
-        cluster.driver.upload(cluster.save(f"{name}:1", create_ms=time_ms), marks=marks)
+        cluster.driver.upload(
+            cluster.save(f"{name}:1", create_ms=time_ms), fingerprints=fingerprints
+        )
     bases = choose_bases(cluster.machine.catalogue, Task(cluster.save(READY), "a", "s"), (1, 2, 3))
     assert bases == ["new:1", "image:1"]
 

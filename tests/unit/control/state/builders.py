@@ -21,7 +21,7 @@ from prism_control.state.model import (
     is_placed,
     pins_of,
 )
-from prism_control.state.nodes import NodeState, Original, Originals, RuntimeRow
+from prism_control.state.nodes import Inventory, NodeState, ReportedObject, RuntimeRow
 from prism_control.state.objects import (
     OF_SANDBOXES,
     BeginSave,
@@ -153,8 +153,8 @@ class Driver:
     def hold(self, node_id: str, *references: str, is_partial: bool = False) -> None:
         """Let a node report more objects."""
         items = dict(self.machine.catalogue.reported(node_id))
-        items |= {each: Original(each, is_partial) for each in references}
-        self.run(c.SetNodeImages(node_id, "i1", (), Originals(tuple(items.values()))))
+        items |= {each: ReportedObject(each, is_partial) for each in references}
+        self.run(c.SetNodeImages(node_id, "i1", (), Inventory(tuple(items.values()))))
 
     def upload(self, row: SavedRow, store: str = "s", **changes: Any) -> None:
         """Give an object a copy in the object store, in a folder with the object's name."""

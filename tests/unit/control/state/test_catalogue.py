@@ -7,7 +7,7 @@ from prism_control.state import catalogue
 from prism_control.state import commands as c
 from prism_control.state.catalogue import Status
 from prism_control.state.model import ObservedState, SandboxState
-from prism_control.state.nodes import Original, Originals
+from prism_control.state.nodes import Inventory, ReportedObject
 from prism_control.state.objects import EndLeases, PinSandboxes, SavedRow
 from prism_control.state.projects import DeleteProject
 from prism_control.state.results import Refused
@@ -85,7 +85,9 @@ def test_the_old_image_of_a_node_that_was_away_is_garbage_and_no_sandbox_gets_it
     old = state.save("app:1", "n1")
     state.run(c.LoseNode("n1", "i1", 0))
     new = state.save("app:1", id=old.id)
-    state.run(register(originals=Originals((Original(old.reference),))), create(image="app:1"))
+    state.run(
+        register(inventory=Inventory((ReportedObject(old.reference),))), create(image="app:1")
+    )
     assert state.machine.catalogue.reported_as(Status.TOMBSTONE) == [old.reference]
     assert (state.sandbox().pin, state.machine.catalogue.holders(new)) == (new.reference, [])
 

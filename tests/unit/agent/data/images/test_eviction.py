@@ -20,7 +20,7 @@ from prism_agent.data.images import cache, data_sets, loading, writer
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.replicas.originals import originals_to_report
+from prism_agent.data.replicas.inventory import build_inventory
 from prism_contract.errors import NoLeaderError
 from prism_contract.limits import MIB
 from tests.image_builder import file, layer
@@ -122,7 +122,7 @@ async def test_data_set_that_is_twice_as_large_as_the_space_can_be_read_again_an
         assert stored_bytes(tmp_path / "own") < LIMIT_BYTES + 4 * MIB
         with refused("IMAGE_DISK_FULL", "raise --image-disk"):
             await node.store.complete(image)
-        assert originals_to_report(node.store, open_store(tmp_path / "n"), ())[0] == {LARGE: True}
+        assert build_inventory(node.store, open_store(tmp_path / "n"), ())[0] == {LARGE: True}
     async with using_large(tmp_path, leader) as (node, image):  # the next agent process
         await wait_until(lambda: node.store.chunks.used_bytes > LIMIT_BYTES / 2)
         await check_files(image, "defghijk")
@@ -141,7 +141,7 @@ async def test_replica_keeps_all_its_chunks_also_those_that_it_shares(
             )
         assert list(results) == [None, None]
         await check_files(image, NAMES[LARGE])
-        reported, _ = originals_to_report(node.store, open_store(tmp_path / "n"), ())
+        reported, _ = build_inventory(node.store, open_store(tmp_path / "n"), ())
         assert reported == {LARGE: True, SMALL: False}
         assert node.store.chunks.open(blobs(replica)[0]).missing() == []
 

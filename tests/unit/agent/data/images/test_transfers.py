@@ -27,7 +27,7 @@ from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.source import NodeImages
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
-from prism_agent.data.replicas.originals import originals_to_report
+from prism_agent.data.replicas.inventory import build_inventory
 from prism_contract.errors import CopyInProgressError, PrismError
 from prism_contract.image_names import BUILD_CACHE
 from prism_contract.limits import MIB
@@ -151,12 +151,12 @@ async def test_only_objects_are_kept_and_reported_and_a_node_waits_while_another
     await store.save_as(store.list()[0].image, reference)
     async with run_node(tmp_path, other) as node:
         record = node.store.record(image := await node.fetch())
-        assert not originals_to_report(node.store, snapshots, ())[0]
+        assert not build_inventory(node.store, snapshots, ())[0]
         other.refusals = (CopyInProgressError("wait"),)
         await node.cluster.pull(reference, lambda _: None)
         assert record.names == {LOCAL: False, reference: True}
         for is_partial in (True, False):
-            assert originals_to_report(node.store, snapshots, ()) == ({reference: is_partial}, 0)
+            assert build_inventory(node.store, snapshots, ()) == ({reference: is_partial}, 0)
             await node.store.complete(image)
         await node.store.remove(image.digest)  # only the collector removes an object
         assert record.names == {reference: True}

@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_contract.image_names import OTHER_DATA, split_owner
-from prism_contract.limits import NODE_ORIGINALS_MAX, ORIGINAL_LENGTH_MAX
+from prism_contract.limits import INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX
 from prism_daemon_base.objects import is_object
 
 
-def originals_to_report(
+def build_inventory(
     images: ImageStore, snapshots: SnapshotStore, others: Iterable[str]
 ) -> tuple[dict[str, bool], int]:
     """Return whether each object of this node is partial, and how many whole ones are left out.
@@ -20,16 +20,16 @@ def originals_to_report(
     found = _snapshots(images, snapshots)
     for record in images.records():
         found |= dict.fromkeys(filter(is_object, record.names), not record.is_complete)
-    found |= {(OTHER_DATA + each)[:ORIGINAL_LENGTH_MAX]: False for each in others}
-    if len(found) <= NODE_ORIGINALS_MAX:
+    found |= {(OTHER_DATA + each)[:INVENTORY_REFERENCE_LENGTH_MAX]: False for each in others}
+    if len(found) <= INVENTORY_OBJECTS_MAX:
         return found, 0
     caches = {name for it in images.records() for name, is_kept in it.names.items() if not is_kept}
     caches.update(reference for reference, is_partial in found.items() if is_partial)
     counts = Counter(split_owner(each)[0] for each in found)
     # First those that could be lost. The project with the most objects loses its places.
     order = sorted(found, key=lambda it: (it in caches, counts[split_owner(it)[0]], it))
-    listed = {each: found[each] for each in order[:NODE_ORIGINALS_MAX]}
-    return listed, sum(each not in caches for each in order[NODE_ORIGINALS_MAX:])
+    listed = {each: found[each] for each in order[:INVENTORY_OBJECTS_MAX]}
+    return listed, sum(each not in caches for each in order[INVENTORY_OBJECTS_MAX:])
 
 
 def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> dict[str, bool]:

@@ -4,43 +4,47 @@ from collections.abc import Iterable
 
 from prism.agent.v1 import agent_pb2
 
-from prism_contract.limits import NODE_ORIGINALS_MAX, ORIGINAL_LENGTH_MAX
-from prism_control.state.nodes import Original, Originals
+from prism_contract.limits import INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX
+from prism_control.state.nodes import Inventory, ReportedObject
 
 
-class ReportedOriginals:
+class InventoryTracker:
     """What an agent has reported in its session. Objects beyond the limits are only counted."""
 
     def __init__(self) -> None:
-        self._objects: dict[str, Original] = {}
+        self._objects: dict[str, ReportedObject] = {}
         #: Whole objects that the agent has left out, and that this has.
         self._unlisted = self._refused = 0
         #: As keys: references about which the state may say something else.
         self._changed: dict[str, None] = {}
 
-    def update(self, message: agent_pb2.Originals, gone: Iterable[str] = ()) -> None:
+    def update(self, message: agent_pb2.Inventory, gone: Iterable[str] = ()) -> None:
         """Apply a message of the agent."""
         for reference in gone:
             if self._objects.pop(reference, None) is not None:
                 self._changed[reference] = None
         self._unlisted = message.unlisted
-        self._refused += len(message.listed[NODE_ORIGINALS_MAX:])
-        for each in message.listed[:NODE_ORIGINALS_MAX]:
+        self._refused += len(message.listed[INVENTORY_OBJECTS_MAX:])
+        for each in message.listed[:INVENTORY_OBJECTS_MAX]:
             reference = each.reference
-            has_room = len(self._objects) < NODE_ORIGINALS_MAX or reference in self._objects
-            if has_room and len(reference) <= ORIGINAL_LENGTH_MAX and reference.isprintable():
-                self._objects[reference] = Original(reference, each.is_partial)
+            has_room = len(self._objects) < INVENTORY_OBJECTS_MAX or reference in self._objects
+            if (
+                has_room
+                and len(reference) <= INVENTORY_REFERENCE_LENGTH_MAX
+                and reference.isprintable()
+            ):
+                self._objects[reference] = ReportedObject(reference, each.is_partial)
                 self._changed[reference] = None
             else:
                 self._refused += not each.is_partial
 
-    def take_changes(self) -> tuple[Originals, tuple[str, ...]]:
+    def take_changes(self) -> tuple[Inventory, tuple[str, ...]]:
         """Return the new and the removed objects since the last call, as for `SetNodeImages`."""
         changed, self._changed = self._changed, {}
         listed = tuple(filter(None, map(self._objects.get, changed)))
         gone = tuple(each for each in changed if each not in self._objects)
-        return Originals(listed, self._unlisted + self._refused), gone
+        return Inventory(listed, self._unlisted + self._refused), gone
 
-    def put_back(self, originals: Originals, gone: Iterable[str]) -> None:
+    def put_back(self, inventory: Inventory, gone: Iterable[str]) -> None:
         """Undo `take_changes`, because its result may not have been committed."""
-        self._changed |= dict.fromkeys((*(each.reference for each in originals.listed), *gone))
+        self._changed |= dict.fromkeys((*(each.reference for each in inventory.listed), *gone))
