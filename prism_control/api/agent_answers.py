@@ -14,11 +14,11 @@ from google.protobuf.message import Message
 from prism_contract import limits
 from prism_contract.errors import PrismError
 
-#: Items of a list. Each takes a control node some microseconds, in which it does nothing else.
+#: Maximum items in a list. Each item blocks a control node for some microseconds.
 _ITEMS_MAX: Final = 50_000
-#: Values of an answer, with those of its parts. The check takes about 2 µs for each.
+#: Maximum values in a response, including nested messages. The check takes about 2 µs for each.
 _VALUES_MAX: Final = 500_000
-#: Other calls have their turn after so many values.
+#: After this number of values, the check yields to the event loop.
 _VALUES_AT_ONCE: Final = 2000
 #: Size of an item of a list. It must fit into a response, together with a full page of others.
 _ITEM_BYTES_MAX: Final = 1 * limits.MIB
@@ -30,7 +30,7 @@ _SECONDS: Final = {
 
 
 class WrongAnswerError(PrismError):
-    """An agent has answered something that cannot be true."""
+    """An agent has sent a response with impossible values."""
 
     reason = "WRONG_ANSWER"
 

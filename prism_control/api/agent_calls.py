@@ -43,7 +43,7 @@ _CALLS_MAX: Final = 64
 def call_options(timeout_s: float | None) -> dict[str, Any]:
     """Return the arguments for a call to an agent: its timeout, and who makes it.
 
-    The agent needs the client for its limits, and the rest for its logs.
+    The agent needs the client for its per-client limits, and the other metadata for its logs.
     """
     return {"timeout": timeout_s, "metadata": caller.agent_metadata()}
 
@@ -113,7 +113,7 @@ async def call_leader(
     requests: Message | AsyncIterator[Message | bytes],
     context: Context,
 ) -> AsyncGenerator[bytes, None]:
-    """Let the leader serve a call with a stream, and yield its encoded responses.
+    """Forward a streaming call to the leader, and yield its encoded responses.
 
     The arguments are those of `open_call`.
     """
@@ -145,7 +145,7 @@ def method_kind(method: str) -> str:
 
 
 def encode(message: Message | bytes) -> bytes:
-    """Return a message encoded, if it is not."""
+    """Return the bytes of a message, which may be encoded already."""
     return message if isinstance(message, bytes) else message.SerializeToString()
 
 
@@ -157,7 +157,7 @@ async def pass_on(
     Args:
         call: The call.
         node_name: The agent's node, for errors.
-        end: Has the status of the call; None: the call has just been started.
+        end: Provides the final status of the call; None: the call has just been started.
 
     Raises:
         RemoteError: The agent reported an error.

@@ -28,9 +28,10 @@ from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_daemon_base import caller
 
 _ID_LENGTH_MAX: Final = 64
-#: Names in a certificate. A node that is being renamed has two.
+#: Maximum names in a certificate. A node that is being renamed has two.
 _NAMES_MAX: Final = 16
-#: Runtimes of a node, and kinds of its devices. The summary for other regions has their names.
+#: Maximum runtimes of a node, and kinds of its devices. The summary for other regions lists their
+#: names.
 _KINDS_MAX: Final = 32
 #: gRPC would take the port of these hosts for the name of a socket on the control node's machine.
 _SOCKET_HOSTS: Final = frozenset({"unix", "unix-abstract"})
@@ -42,8 +43,8 @@ _NODE_BYTES_MAX: Final = 64 * 1024
 _REGISTER_BYTES_MAX: Final = 16 * limits.MIB
 #: Sandboxes in a registration. Each takes the leader about 2 µs, even if it is small.
 _SANDBOXES_MAX: Final = 200_000
-#: Streams of one node. An agent needs one, but the leader may not know yet that earlier ones are
-#: dead.
+#: Maximum streams of one node. An agent needs one, but the leader may not know yet that earlier
+#: ones are dead.
 _STREAMS_MAX: Final = 3
 #: A stream is closed if the agent has not registered within this time.
 _REGISTER_TIMEOUT_S: Final = 10.0
@@ -132,7 +133,7 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
     async def CheckPeer(
         self, request: agent_pb2.CheckPeerRequest, context: Context
     ) -> agent_pb2.CheckPeerResponse:
-        """Say whether the certificate of another agent is that of a node of this cluster."""
+        """Return whether another agent's certificate belongs to a node of this cluster."""
         self._check_leads()
         if len(request.names) > _NAMES_MAX:
             raise _invalid("names", f"has more than {_NAMES_MAX} names")
@@ -241,7 +242,7 @@ def _validate(register: agent_pb2.Register) -> None:
         for name in (runtime.name, *runtime.capabilities):
             validate_name(name, "register.runtimes")
     _validate_amounts(register.capacity, "register.capacity", limits.AMOUNT_MAX)
-    # This one is only shown.
+    # The total is only displayed, so it needs no upper limit.
     _validate_amounts(register.total, "register.total", math.inf)
 
 

@@ -56,7 +56,8 @@ class ClusterView:
         backup: Returns the current state as records. Iterate over them in another thread, because
             each step encodes a record.
         machine: Returns the replicated state.
-        expect: Returns when the control node at a Raft address has got the authority.
+        expect: Returns when the control node at a Raft address has received the certificate
+            authority.
         is_region: Returns whether the cluster is a region.
         list_regions: Serves ListRegions, here or on the leader.
     """

@@ -25,7 +25,8 @@ from prism_daemon_base.notifier import KeyedNotifier, Notifier
 
 #: How long a read waits for the leader's confirmation. An election is over by then.
 _BARRIER_TIMEOUT_S: Final = 6.0
-#: Deleted sandboxes among which an unknown name is searched. They have no index of names.
+#: Number of recently deleted sandboxes that are searched for an unknown name. Tombstones have no
+#: index of names.
 _DELETED_MAX: Final = 1000
 #: What users call the default project. In the state its name is empty.
 DEFAULT_PROJECT: Final = "default"
@@ -53,9 +54,9 @@ class ApiContext:
             reported yet. The next sandboxes are placed accordingly. Works only on the leader.
         cipher: Encrypts secrets for the log.
         region: Returns the name of this region; empty: this cluster is none.
-        admission: Makes creates wait for their turn.
+        admission: Admission control, which makes creates wait when there are too many.
         copies_wanted: How many nodes should have a new snapshot or saved image.
-        memory: What this member knows about images and snapshots as the leader.
+        memory: The leader's in-memory state about images and snapshots.
     """
 
     machine: Callable[[], Machine]
@@ -88,7 +89,8 @@ async def latest_machine(api: ApiContext, context: Context) -> Machine:
     """
     await wait_for_writes(api.read_barrier, time_left_s(context))
     machine, token_id = api.machine(), caller.identity.get().token_id
-    # It was checked with an older state. By now, the name of its project can belong to a new one.
+    # The token was checked against an older state. By now, the name of its project can belong to a
+    # new project.
     if token_id and machine.tokens.find(token_id) is None:
         raise UnauthenticatedError("the token was revoked")
     return machine
@@ -99,7 +101,7 @@ async def wait_for_writes(read_barrier: Callable[[], Awaitable[None]], left_s: f
 
     Args:
         read_barrier: See `ApiContext`.
-        left_s: For how long the caller waits.
+        left_s: The time until the caller's deadline.
 
     Raises:
         NoLeaderError: No leader confirmed the read in time.
@@ -132,7 +134,7 @@ async def commit(api: ApiContext, command: Command, size: int) -> Result:
 
 
 def current_project() -> str:
-    """Return the project to which the call applies that is being served; "" is the default one."""
+    """Return the project of the current call; "" is the default project."""
     name = caller.identity.get().project
     return "" if name == DEFAULT_PROJECT else name
 
@@ -186,7 +188,7 @@ def find_exact_sandbox(machine: Machine, reference: str) -> SandboxRow:
 
 
 def last_with_name(machine: Machine, name: str, project: str) -> SandboxRow | None:
-    """Return the sandbox that had a name, if it is one of the last that were deleted."""
+    """Return the most recently deleted sandbox with this name, among the latest tombstones."""
     deleted = machine.deleted_since(0, _DELETED_MAX)
     return next((row for row in deleted if row.name == name and row.project == project), None)
 

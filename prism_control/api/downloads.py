@@ -1,7 +1,7 @@
-"""DownloadService: lets one node download an answer, and commits the versions of recordings.
+"""DownloadService: lets one node fetch each download, and commits the versions of recordings.
 
-Who has which answer is only in the leader's memory. A new leader lets one node download each answer
-again, unless a node finds it on its own disk (docs/adr/0154).
+Only the leader's memory records which node has cached which response. A new leader lets one node
+download each response again, unless a node finds it on its own disk (docs/adr/0154).
 """
 
 import asyncio
@@ -29,9 +29,9 @@ from prism_control.state.objects import FinishSave, SavedRow
 from prism_control.state.recordings import details_for, heads
 from prism_daemon_base.objects import known_as, object_reference
 
-#: Answers that are remembered, the most recently needed ones. Each takes up to 2 KiB.
+#: Maximum responses to remember; the least recently needed are evicted. Each takes up to 2 KiB.
 _ANSWERS_MAX: Final = 100_000
-#: Nodes that are remembered for an answer. Those that read it pass it on.
+#: Maximum nodes to remember for one response. Each node that reads it becomes a source too.
 _HOLDERS_MAX: Final = 8
 #: Length of a key or a ticket.
 _TEXT_MAX: Final = 64
@@ -40,7 +40,7 @@ _EXTEND_S: Final = 600.0
 
 
 class _Holder(NamedTuple):
-    """A node that has an answer, or is getting it."""
+    """A node that has cached a response, or is downloading it."""
 
     node_id: str
     ticket: str
@@ -54,13 +54,14 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
         self._quota = quota
         #: By the scope and the key.
         self._holders: dict[tuple[str, str], list[_Holder]] = {}
-        #: By the scope: held while a node stores a version, so that each builds on the last one.
+        #: By scope: a lock that is held while a node stores a version, so that each version builds
+        #: on the last one.
         self._saving = WeakValueDictionary[str, asyncio.Lock]()
 
     async def FindAnswer(
         self, request: pb.FindAnswerRequest, context: Context
     ) -> pb.FindAnswerResponse:
-        """Return a node with an answer, and remember that the caller will have it too."""
+        """Return a node that has cached a response, and record that the caller will have it too."""
         machine, node, downloads, _ = await self._check(request, context)
         if request.settle:
             machine = await settle(self._api, downloads)
@@ -72,7 +73,8 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
             return response
         key = downloads.scope, request.key[:_TEXT_MAX]
         holders = self._holders.pop(key, [])
-        # The others have read from that node, or it has read from them.
+        # Forget all holders: they have read from the node that has failed, or it has read from
+        # them.
         if any(each.ticket == request.failed_ticket for each in holders):
             holders = []
         holders = [it for it in holders if it.node_id != node.id and _is_ready(machine, it.node_id)]

@@ -1,4 +1,4 @@
-"""Serves a write on any control node: here if this member leads, else by a call to the leader."""
+"""Serves a write on any control node: locally on the leader, otherwise by forwarding it."""
 
 import asyncio
 import functools
@@ -108,7 +108,7 @@ def forwarded_metadata(
 def regional_metadata(region: str) -> tuple[tuple[str, str | bytes], ...]:
     """Return the metadata with which the current call is sent on to another region.
 
-    It names the region, so that this one does not send the call on again.
+    The metadata names the region, so that the region does not forward the call again.
     """
     metadata = forwarded_metadata(caller.metadata.get())
     return ((REGION, region), *(pair for pair in metadata if pair[0] not in (FORWARDED, REGION)))
@@ -121,7 +121,7 @@ def _return_or_raise(outcome: Response | PrismError) -> Response:
 
 
 def accept_missing(outcome: Any) -> Any:
-    """Accept that something is missing after an attempt that may have removed it.
+    """Treat NOT_FOUND as success after an earlier attempt of a delete that may have succeeded.
 
     Pass this as `resolve_retry` to `Forwarder.call`, if the response has no fields.
     """
@@ -155,7 +155,7 @@ class Forwarder:
         local: Callable[[Request, float], Awaitable[Response]],
         resolve_retry: Callable[[Response | PrismError], Response] = _return_or_raise,
     ) -> Response:
-        """Serve a write, and return its response; from another node as bytes, whatever its type.
+        """Serve a write, and return its response. A forwarded call returns it as encoded bytes.
 
         The request may be sent more than once, so it needs a request id or must be idempotent.
 
@@ -259,8 +259,8 @@ class Forwarder:
     ) -> None:
         """Cancel a forwarded call after another member was elected.
 
-        A former leader that hangs may answer only much later. One that works answers by itself, and
-        gets a short time to do so.
+        A former leader that hangs may respond only much later. A healthy one responds by itself,
+        and gets a short time to do so.
         """
         while not self._view.leads and self._view.leader_api_address in ("", address):
             await self._view.changed.wait()

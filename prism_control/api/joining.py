@@ -32,7 +32,8 @@ from prism_daemon_base import tokens
 
 _TTL_S: Final = 3600.0
 _TTL_S_MAX: Final = 366 * 86_400.0
-#: For so long `prismctl control-node add` waits until the new control node has the authority.
+#: How long `prismctl control-node add` waits until the new control node has the certificate
+#: authority.
 _EXPECT_S: Final = 10.0
 _COMMAND_BYTES: Final = 200
 
@@ -43,8 +44,9 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
     Args:
         api: The replicated state and the leader.
         authority: Signs certificates of agents; None: this control node cannot.
-        confirm: Returns when the state has all writes that were acknowledged before. Strangers can
-            cause calls of it, so all callers must share one question to the leader.
+        confirm: Returns when the state has all writes that were acknowledged before.
+            Unauthenticated clients can trigger it, so concurrent callers must share one request to
+            the leader.
         cluster_id: Returns the id of this cluster.
     """
 
@@ -140,7 +142,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         )
 
     async def expect(self, raft_address: str) -> None:
-        """Let the control node at an address get the authority, and wait until it has it."""
+        """Permit the control node at an address to fetch the authority, and wait until it has."""
         if self._authority is None or not self._authority.is_own:
             return
         expire_ms = time.time_ns() // 1_000_000 + int(_EXPECT_S * 1000)
@@ -173,7 +175,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
 
         async def store(request: pb.SetMachineTokensRequest, left_s: float) -> empty_pb2.Empty:
             await self._put_operator(MACHINE_PREFIX + request.control_node, request.operator_digest)
-            # All control nodes have the same one. No user can choose this name.
+            # The given token is the same on all control nodes. No user can choose this name.
             await self._put_operator("@given", request.given_digest)
             if request.agent_digest:
                 token = JoinToken(

@@ -1,4 +1,4 @@
-"""What only the leader knows about saved data. A new leader needs none of it."""
+"""The leader's in-memory state about saved data. A new leader can start without it."""
 
 import asyncio
 import secrets
@@ -8,12 +8,13 @@ from prism_control.scheduler.moves import MovePlanner
 
 
 class LeaderMemory:
-    """The calls that are saving something now, and hints that let the leader's duties act early."""
+    """The saves in progress, and hints that wake the leader's background tasks early."""
 
     def __init__(self) -> None:
-        #: Of the leases of this process. A restored state thus never repeats the id of an object.
+        #: The id of the series of this process's leases. It is random, so a restored state never
+        #: repeats the id of an object.
         self.series = secrets.token_hex(6)
-        #: The `Lease.holder` of each call that is saving something.
+        #: The `Lease.holder` of each save in progress.
         self.holders: set[str] = set()
         #: References of the objects that were committed since the planner's last pass.
         self.new_rows: set[str] = set()
@@ -21,17 +22,17 @@ class LeaderMemory:
         #: By node id: the ids of the sandboxes whose histories are urgent, and of other due ones.
         self.due_histories: dict[str, tuple[Sequence[str], Sequence[str]]] = {}
         self.has_due_histories = asyncio.Event()
-        #: Set when a call has left something for the collector.
+        #: Set when a call may have left garbage for the collector.
         self.has_garbage = asyncio.Event()
         #: Chooses the moves of volumes and stopped sandboxes, and knows why some have failed.
         self.moves = MovePlanner()
 
     def notice(self, references: Iterable[str]) -> None:
-        """Let the planner look at new objects now."""
+        """Wake the replica planner to examine new objects now."""
         self.new_rows.update(references)
         self.has_new_rows.set()
 
     def note_histories(self, node_id: str, urgent: Sequence[str], others: Sequence[str]) -> None:
-        """Take the histories that a heartbeat has named."""
+        """Record the histories that a heartbeat has reported as due."""
         self.due_histories[node_id] = urgent, others
         self.has_due_histories.set()

@@ -28,7 +28,8 @@ _SCHEDULES_MAX: Final = 16
 _IDLE_S: Final = 60.0
 _IDLE_S_MAX: Final = 24 * 3600.0
 _START_S: Final = 600.0
-#: Less than any machine needs: it would be started again and again.
+#: Minimum start timeout. No machine boots faster, so with less it would be replaced again and
+#: again.
 _START_MS_MIN: Final = 10_000
 _START_S_MAX: Final = 7 * 24 * 3600.0
 

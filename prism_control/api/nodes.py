@@ -37,7 +37,7 @@ Response = TypeVar("Response")
 
 #: Events that a watch reads from the state at a time.
 _EVENTS_PER_READ_MAX: Final = 500
-#: So often a watch looks for changes of allocated resources: a burst changes them very often.
+#: How often a watch looks for changes of allocated resources, which a burst changes very often.
 _COMPARE_INTERVAL_S: Final = 1.0
 #: Longest deadline of a drain: more than planned maintenance of a machine takes.
 _DRAIN_S_MAX: Final = 7 * 24 * 3600.0
@@ -209,7 +209,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         return await self._api.forwarder.call(request, context, propose)
 
     def _details(self, machine: Machine, row: NodeRow) -> node_pb2.Node:
-        """Return a single node. Only operators learn of its data, which is that of all projects."""
+        """Return one node. Only operators see the data on it, which belongs to all projects."""
         node = self._proto(machine, row)
         if caller.identity.get().role >= caller.Role.OPERATOR:
             node.only_copies.extend(machine.only_copies().on(row))

@@ -29,7 +29,7 @@ from prism_control.state.objects import SavedRow
 from prism_control.state.recordings import by_recording, heads, not_recorded
 
 _ENDING: Final = STOPPING_STATES | {SandboxState.DELETING}
-#: Time to wait for sandboxes that are ending. Their nodes may be away.
+#: Timeout for sandboxes that are ending. Their nodes may be unreachable.
 _SETTLE_S: Final = 20.0
 
 
@@ -61,7 +61,7 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
     async def DeleteRecording(
         self, request: pb.DeleteRecordingRequest, context: Context
     ) -> empty_pb2.Empty:
-        """Remove all versions of a recording that no sandbox has."""
+        """Remove all versions of a recording, if no sandbox uses it."""
         name = validate_name(request.name, "name")
 
         async def remove(_request: object, _left_s: float) -> empty_pb2.Empty:
@@ -94,7 +94,7 @@ def users_of(machine: Machine, downloads: Downloads) -> list[SandboxRow]:
 
 
 async def settle(api: ApiContext, downloads: Downloads) -> Machine:
-    """Return the state after the sandboxes of a recording that are ending now have ended.
+    """Wait for the sandboxes of a recording that are ending now, and return the latest state.
 
     Their nodes save the recording first, and clients do not wait for the end of a sandbox.
     """

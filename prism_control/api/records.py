@@ -51,7 +51,7 @@ _ID: Final = re.compile(r"[-:a-z0-9]{0,140}")
 
 @contextlib.asynccontextmanager
 async def leased(api: ApiContext, sandbox_id: str = "") -> AsyncIterator[str]:
-    """Return a new lease. Unless the block commits a `FinishSave`, the collector ends it.
+    """Take a lease for the block. Unless the block commits a `FinishSave`, the collector ends it.
 
     So a call can fail or be cancelled at any moment, and needs to clean up nothing.
 
@@ -100,7 +100,7 @@ def snapshot_save(
 ) -> FinishSave:
     """Return the command that adds a snapshot, and its image as the next part of the lease.
 
-    Errors: as `image_row`.
+    Raises the same errors as `image_row`.
     """
     digests = snapshot.image_digest, snapshot.image_content_digest
     check_ids(node.name, snapshot.id, snapshot.content_digest, *digests)
@@ -140,12 +140,12 @@ def check_ids(node_name: str, *texts: str) -> None:
 
 
 def is_build_cache(reference: str) -> bool:
-    """Return whether builds keep an image as their cache."""
+    """Return whether an image is a part of the build cache."""
     return without_owner(reference).startswith(f"{BUILD_CACHE}:")
 
 
 async def announce(api: ApiContext, rows: Sequence[SavedRow]) -> None:
-    """Let new objects get their replicas soon, and wait until the state shows the first ones."""
+    """Trigger the replication of new objects, and wait until their first replica is reported."""
     catalogue = api.machine().catalogue
     for row in filter(None, (catalogue.rows.get(each.reference) for each in rows)):
         api.memory.new_rows.update((row.reference, row.parent))
@@ -161,7 +161,7 @@ async def announce(api: ApiContext, rows: Sequence[SavedRow]) -> None:
 
 
 async def drop_tags(api: ApiContext, rows: Sequence[SavedRow]) -> None:
-    """Let nodes remove what they have pulled under the names of objects. Nothing would use it."""
+    """Remove pulled images from nodes if new objects have taken their names, and so hide them."""
     labels = {(IMAGE_LABEL + row.name, "") for row in rows if not row.is_snapshot}
 
     async def drop(node: NodeRow) -> None:
@@ -173,7 +173,7 @@ async def drop_tags(api: ApiContext, rows: Sequence[SavedRow]) -> None:
 
 
 async def remove_names(api: ApiContext, rows: Sequence[SavedRow]) -> None:
-    """Take their names from objects. Wait a moment until the space of the unused ones is free.
+    """Remove the names of objects, and wait briefly until nodes have deleted the unused ones.
 
     Raises:
         NotFoundError: None of them has its name any more.
@@ -218,7 +218,7 @@ async def drop_copy(api: ApiContext, node: NodeRow, reference: str) -> None:
 async def wait_for_report(api: ApiContext, is_reported: Callable[[Machine], bool]) -> None:
     """Wait until the state shows what a node has done, so that the caller's next call sees it.
 
-    After a timeout, the call goes on: the catalogue is right anyway.
+    After a timeout, the call continues, because the catalogue is correct anyway.
     """
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_REPORT_TIMEOUT_S):
@@ -227,13 +227,13 @@ async def wait_for_report(api: ApiContext, is_reported: Callable[[Machine], bool
 
 
 def holders(machine: Machine, row: SavedRow) -> list[NodeRow]:
-    """Return the nodes that have a copy, also those that are away, in order of their names."""
+    """Return the nodes that have a replica, even unreachable ones, ordered by name."""
     nodes = (machine.node(node_id) for node_id in machine.catalogue.holders(row))
     return sorted((node for node in nodes if node is not None), key=lambda node: node.name)
 
 
 def redundancy(machine: Machine, row: SavedRow) -> image_pb2.Redundancy:
-    """Return how many copies something should have, and how many can be reached."""
+    """Return how many replicas an object should have, and how many are reachable."""
     reachable = sum(node.state is NodeState.READY for node in holders(machine, row))
     is_stored = bool(machine.catalogue.store_of(row))
     return image_pb2.Redundancy(
@@ -247,13 +247,13 @@ async def ask_for_copy(
     ask: Callable[[NodeRow], Awaitable[Answer]],
     is_enough: Callable[[Answer], bool] = lambda _: True,
 ) -> list[Answer]:
-    """Return the answers of the nodes that have a copy; first that of the node that made it.
+    """Ask the nodes that have a replica. The response of the node that created it comes first.
 
     Args:
         machine: The replicated state.
         row: The image or the snapshot.
         ask: Asks one node. Raises a PrismError if it does not have what the row describes.
-        is_enough: Unless it accepts an answer, all other nodes are asked too.
+        is_enough: If it accepts none of the responses, all other nodes are asked too.
     """
     likely = {row.node_id, *machine.catalogue.holders(row)}
     nodes = ready_nodes(machine)
@@ -269,7 +269,7 @@ async def ask_for_copy(
 
 
 def why_unreachable(machine: Machine, row: SavedRow) -> str:
-    """Return where the copies are of something that no node has sent, and what helps."""
+    """Explain to users where the replicas of an unreachable object are, and what to do."""
     nodes = holders(machine, row)
     if machine.catalogue.store_of(row):
         return "no node can read its copy in the object store: check --object-store, and the store"

@@ -1,7 +1,7 @@
-"""Limits the calls that a control node passes on: to the leader, to a region, or to an agent.
+"""Limits the calls that a control node forwards to the leader, to a region, or to an agent.
 
-The calls of all projects to one server share a connection. When HTTP/2 has no room on it, further
-calls wait without an error. So each project gets only a part of it.
+The calls of all projects to one server share a connection. When HTTP/2 has no free stream on it,
+further calls wait without an error. So each project gets only a part of the streams.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 #: Calls in progress on one connection, which carries twice the calls of one client. The rest is for
 #: the control node's own calls, such as the one that learns of revoked tokens.
 _CALLS_MAX: Final = limits.CALLS_PER_CLIENT_MAX * 8 // 5
-#: So a slow server leaves room for the calls to other ones.
+#: Half of the total limit, so that a slow server leaves room for the calls to other servers.
 _BYTES_MAX: Final = limits.CALL_BYTES_MAX // 2
 
 _limiters: Final[WeakKeyDictionary[grpc.aio.Channel, CallLimiter]] = WeakKeyDictionary()

@@ -32,7 +32,7 @@ from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
 
 #: Time after which a list of volumes does not wait for the sizes on a node.
 _USAGE_TIMEOUT_S: Final = 2.0
-#: Number of sandboxes that a volume names.
+#: Maximum number of sandboxes that the description of a volume names.
 _SANDBOXES_MAX: Final = 100
 
 

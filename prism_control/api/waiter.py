@@ -81,16 +81,17 @@ class SandboxWaiter:
         )
 
     async def wait_while_saved(self, sandbox_id: str, deadline_s: float) -> SandboxRow:
-        """Return a sandbox when its saved programs run, whoever wakes it. Errors: `wait_ready`."""
+        """Wait until a saved sandbox runs again, whoever wakes it. Raises as `wait_ready` does."""
         await self._wait_until(
             sandbox_id, lambda row: row is None or not is_saved_or_saving(row), deadline_s
         )
         return await self.wait_ready(sandbox_id, deadline_s)
 
     async def wait_if_starting(self, row: SandboxRow, left_s: float) -> SandboxRow:
-        """Return a sandbox; if its node starts it at this moment, then when it runs.
+        """Return a sandbox. If its node is starting it, wait until it is READY.
 
-        Clients get a sandbox before it runs, and use it at once. But nobody waits for an image.
+        Clients get a sandbox before it runs, and use it at once. This method does not wait while
+        the node is pulling the image.
 
         Args:
             row: The sandbox.
@@ -172,7 +173,8 @@ class SandboxWaiter:
             if is_recovering_from_history(row) or (
                 row.recovery != before.recovery and row.state in _READY
             ):
-                # The repeated call waits for the next node, which names the step.
+                # The client retries, and the retry waits for the new node, which reports the
+                # recovered step.
                 return SandboxSavedError(f"sandbox {row.name} moves to another node: repeat it")
             if error.reason != SandboxGoneError.reason:
                 return gone_error(row) or state_error(row)
@@ -248,8 +250,7 @@ def _place_of(row: SandboxRow) -> tuple[int, str]:
 def _has_ended(row: SandboxRow) -> bool:
     """Return whether a sandbox will not become READY by itself.
 
-    One that stops because its node is drained, or because another one takes its place, has not
-    ended: it starts again.
+    A sandbox that stops because of a drain or a preemption has not ended: it starts again.
     """
     return row.state in _NEVER_READY and row.state not in RESTARTING_STATES
 
@@ -272,7 +273,7 @@ def _refusals(row: SandboxRow) -> str:
 
 
 def condition_of(row: SandboxRow) -> Condition:
-    """Return what explains to clients why a sandbox does not run."""
+    """Return the `Condition` that explains to clients why a sandbox does not run."""
     if row.wait_reason == NO_SUITABLE_NODE:
         return Condition(row.name, row.state.public.name, NO_SUITABLE_NODE)
     has_moved = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY)
@@ -303,7 +304,7 @@ def gone_error(row: SandboxRow) -> SandboxGoneError | None:
 
 
 def recovery_error(row: SandboxRow) -> WrongStateError:
-    """Return the error that says to which step a sandbox has gone back."""
+    """Return the error that tells the client from which step a sandbox has recovered."""
     back = row.recovery or Recovery()
     return restored(
         row.id, row.name, back.step, back.cause, back.message, back.count, back.earlier_steps
@@ -329,9 +330,10 @@ def _not_ready(sandbox_id: str, row: SandboxRow | None) -> WrongStateError | San
 
 
 async def wait_if_leaving(api: ApiContext, users: Collection[SandboxRow], left_s: float) -> None:
-    """Wait until sandboxes are deleted, if that has begun for all of them.
+    """If all of these sandboxes are being deleted, wait until they are gone.
 
-    Clients delete a sandbox, and at once the volume or the secret that only this sandbox has used.
+    Clients often delete a sandbox, and immediately afterwards the volume or the secret that only
+    this sandbox has used.
 
     Args:
         api: The leader's context.

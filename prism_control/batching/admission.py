@@ -1,4 +1,4 @@
-"""Lets new work into the event loop only as fast as the loop finishes its other work.
+"""Admission control: lets new work into the event loop only as fast as the loop can handle it.
 
 Each iteration of the loop runs everything that is ready. Heartbeats, reports, deletes and the steps
 of Raft need one or several iterations each, so they are quick as long as iterations are short.
@@ -17,31 +17,32 @@ from prism_control.batching.project_queue import ProjectQueue
 
 # Costs are roughly microseconds of CPU time.
 
-#: What may begin in one iteration of the loop. The work that follows takes five times as long.
+#: The total cost that may begin in one iteration of the loop. The work that follows takes five
+#: times as long.
 _TURN_COST: Final = 2000
-#: A call or a message, and each sandbox that a call creates.
+#: The cost of a call or a message, and of each sandbox that a call creates.
 _CALL_COST: Final = 200
 _CREATE_COST: Final = 10
-#: So many deletes may begin for each create, so that they do not fall behind.
+#: A delete costs this many times less than a create, so that deletes do not fall behind.
 _DELETES_PER_CREATE: Final = 10
-#: Each sandbox in a registration, or in the list of assignments that answers it.
+#: The cost of each sandbox in a registration, or in the list of assignments that answers it.
 _LISTED_COST: Final = 10
-#: Refusals in one iteration. At the end of a burst, thousands can be due at once.
+#: Maximum refusals in one iteration. At the end of a burst, thousands can be due at once.
 _REFUSALS_MAX: Final = 500
 #: A control node is overloaded if creates have waited without a break for this long. A burst of
 #: 10,000 calls is over sooner.
 _BURST_S: Final = 5.0
-#: Then it refuses the creates that have waited for longer than this.
+#: An overloaded control node refuses the creates that have waited longer than this.
 _WAIT_MAX_S: Final = 0.5
-#: Refused calls are told to come back one after the other, at this interval and within these
-#: limits. Otherwise the refusals of their retries would use up the time.
+#: The retry hints of refused calls are spread out at this interval, within these limits. Otherwise
+#: refusing their retries would use up the time of the loop.
 _RETRY_INTERVAL_S: Final = 0.001
 _RETRY_MIN_S: Final = 0.5
 _RETRY_MAX_S: Final = 20.0
 
 
 class _Waiter(NamedTuple):
-    #: Gets whether it may begin.
+    #: Resolved with whether the work may begin.
     turn: asyncio.Future[bool]
     cost: int
     #: Loop time after which an overloaded control node refuses it.
@@ -51,8 +52,8 @@ class _Waiter(NamedTuple):
 class Admission:
     """Makes creates and agents wait for their turn. Agents come first, and are never refused.
 
-    Projects take turns, and so do the clients of a project. So those who cause an overload wait
-    longest, and get the refusals.
+    Projects take turns, and so do the clients of a project. So the clients that cause an overload
+    wait longest, and get the refusals.
 
     Args:
         weight_of: Returns the weight of a project.
@@ -63,7 +64,7 @@ class Admission:
         self._registrations = ProjectQueue[_Waiter](weight_of)
         self._assignments = ProjectQueue[_Waiter](weight_of)
         self._clients = ProjectQueue[_Waiter](weight_of)
-        #: Cost of what has begun in this iteration, plus what earlier ones have taken too much.
+        #: Cost of the work that has begun in this iteration, plus the excess of earlier iterations.
         #: Invariant: `_next_turn` is scheduled if it is above 0, and nobody waits if it is 0.
         self._spent = 0
         #: Loop time at which the queue of creates was last empty.

@@ -71,13 +71,13 @@ _LINGER_MAX_S: Final = 0.03
 _LINGER_MAX_RATE: Final = 2500.0
 #: Wait of placements and reports. Each stands for many sandboxes, and one commit serves them all.
 _LINGER_OTHER_S: Final = 0.01
-#: Admission lets a burst in a few creates at a time. An entry for each few would multiply the
-#: messages to followers and agents. So while more are coming, all queues wait until so many creates
-#: are here, but at most for this time.
+#: Admission control admits a burst only a few creates at a time. An entry for each few creates
+#: would multiply the messages to followers and agents. So while more creates are coming, all queues
+#: wait until this number has arrived, but at most for this time.
 _BURST_ITEMS: Final = 128
 _LINGER_BURST_S: Final = 0.1
-#: After a request of a quiet project, or one such as a stop, that wait is off for this time. The
-#: caller also waits for the report of an agent.
+#: After a request of a quiet project, or a request such as a stop, the wait for bursts is disabled
+#: for this time, because the caller also waits for the report of an agent.
 _BYSTANDER_S: Final = 0.5
 #: Interval at which the batcher checks whether waiting requests are due.
 _TICK_S: Final = 0.0025
@@ -231,7 +231,8 @@ class Batcher:
         self._rate = _RequestRate()
         self._timer: asyncio.TimerHandle | None = None
         self._projects = QuietOwners()
-        #: Whether a create or delete waits that should not wait for others.
+        #: Whether a waiting create or delete should be proposed promptly, without waiting for
+        #: others.
         self._is_prompt = False
         #: When the last request of a user arrived that was no part of a burst.
         self._bystander_s = -math.inf

@@ -29,7 +29,7 @@ _PLACEMENT_BYTES: Final = 64
 
 
 class Placements:
-    """Proposes the placements of one leader's scheduler, and tells it what became of them.
+    """Proposes the placements of one leader's scheduler, and reports their results to it.
 
     Args:
         scheduler: Chooses the nodes.
@@ -49,7 +49,7 @@ class Placements:
         self._changed = Notifier()
 
     def place_new(self, requests: Sequence[PendingRequest]) -> Sequence[PendingRequest]:
-        """Return what the entry with these creates also needs so that it places their sandboxes."""
+        """Return the additional requests with which the entry of these creates places them too."""
         creates = [each.command for each in requests if isinstance(each.command, CreateSandbox)]
         command, unplaced = self.scheduler.decide_creates(creates)
         if not command.placements and not unplaced:
@@ -57,7 +57,7 @@ class Placements:
         return (PendingRequest(command, _COMMAND_BYTES, _Outcome(self, command, unplaced)),)
 
     def protect_kept_room(self, requests: Sequence[PendingRequest]) -> None:
-        """Tell the commands that take room without a placement which room is kept for others."""
+        """Add the scheduler's reservations to the commands that take room without a placement."""
         asking = {each: each.command for each in requests if isinstance(each.command, TakesRoom)}
         if asking:
             told = self.scheduler.with_kept_room(list(asking.values()), monotonic_ms())

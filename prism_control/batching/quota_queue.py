@@ -19,7 +19,7 @@ T = TypeVar("T")
 #: Waiting creates of one project. Each is a call in progress, and a control node serves only some
 #: 40,000 of them at a time, for all projects together.
 _WAITING_MAX: Final = 5000
-#: When to try again if there are more.
+#: Retry hint for a create that finds the queue full.
 _RETRY_AFTER_S: Final = 5.0
 
 
@@ -118,7 +118,8 @@ class QuotaQueue:
                 finally:
                     project.proposed.remove(spec)
                     if project.waiting:
-                        # The first one has counted this sandbox, perhaps twice or in vain.
+                        # The first waiting create has counted this sandbox, perhaps twice or
+                        # although it was refused.
                         self._changed.notify()
                 project.waiting.appendleft(turn)
         finally:

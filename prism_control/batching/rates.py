@@ -1,4 +1,4 @@
-"""Limits how many sandboxes each project creates per second, and the work for its watches.
+"""Rate limits for each project: creates per second, and the CPU time of its watches.
 
 Only the leader limits creates, before it proposes them, so a refused request costs no log entry. A
 new leader starts with full allowances.
@@ -13,12 +13,13 @@ from prism_contract.errors import QuotaExceededError
 from prism_control.state.commands import Command, CreateGang, CreateSandbox
 from prism_control.state.machine import Machine
 
-#: Longest hint for a retry. With more refused requests than that, the last ones ask again in vain.
+#: Maximum retry hint. If more requests are refused than fit into this time, the last ones retry too
+#: early.
 _RETRY_MAX_S: Final = 30.0
-#: CPU time to send a message, and to find out that there is none.
+#: CPU time to send a message, and to check for messages.
 _MESSAGE_S: Final = 0.0001
 _LOOK_S: Final = 0.00002
-#: The part of a core that the watches of one project may use for long.
+#: The fraction of a core that the watches of one project may use continuously.
 _SHARE: Final = 0.2
 #: CPU time that a project can use at once: for a burst of some 5,000 messages.
 _BURST_S: Final = 0.5
@@ -38,7 +39,7 @@ class _Allowance:
     def take(self, now_s: float, per_second: int, count: int) -> float:
         """Take some creates and return 0, or return the seconds after which to try again.
 
-        A gang can take more than there are. Then the next request waits longer.
+        A gang can take more tokens than the bucket has. Then the next request waits longer.
         """
         earned = (now_s - self.updated_s) * per_second
         self.creates = min(self.creates + earned, float(per_second))
@@ -124,7 +125,7 @@ class WatchRates:
         self._now_s = now_s
         self._sleep = sleep
         self._is_shared = is_shared
-        #: By project: when it may use CPU time again if it had no burst.
+        #: By project: the time at which its used CPU time is paid off, at the allowed share.
         self._free_s: dict[str, float] = {}
 
     async def spend(self, project: str | None, messages: int) -> None:

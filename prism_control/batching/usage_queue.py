@@ -1,4 +1,4 @@
-"""The used resources that nodes report, until the leader records them: one log entry a minute."""
+"""Queues the usage that nodes report, until the leader records it: one log entry a minute."""
 
 from collections.abc import Iterable
 from typing import Final

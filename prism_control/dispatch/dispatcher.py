@@ -68,9 +68,9 @@ _AGENTS_AT_ONCE: Final = 64
 _AGENTS_PER_S: Final = 1000.0
 #: Limit for the commit of a registration. After a change of leader all agents register together.
 _REGISTER_TIMEOUT_S: Final = 10.0
-#: About the size of an image or a snapshot in the report of a node.
+#: Approximate size of one object in the inventory of a node.
 _REPORTED_OBJECT_BYTES: Final = 100
-#: Characters of the reason why a node takes no new sandboxes.
+#: Maximum characters of the reason why a node takes no new sandboxes.
 _SHORTAGE_LENGTH_MAX: Final = 200
 
 
@@ -80,7 +80,8 @@ class Dispatcher:
     Args:
         metrics: Metrics of the leader.
         cipher: Decrypts secrets for agents.
-        admission: Makes agents wait for their turn. After a change of leader all come at once.
+        admission: Makes agents wait for their turn. After a change of leader, all agents register
+            at once.
     """
 
     def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher, admission: Admission) -> None:
@@ -198,7 +199,8 @@ class Dispatcher:
         context = self._context
         if context is None:
             raise NotLeaderError("this control node does not serve agents now", retry_after_s=0.1)
-        # The agent would leave after the welcome, but its node would be READY and get sandboxes.
+        # Refuse it here: the agent would leave after the welcome, but its node would be READY and
+        # get sandboxes.
         if register.cluster_id not in ("", context.cluster_id):
             raise WrongStateError(
                 f"the node belongs to another cluster than {context.cluster_id}; to join this one, "
@@ -214,7 +216,8 @@ class Dispatcher:
         self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
         await self._admission.admit_registration(len(register.sandboxes))
         self._check_leads(context)
-        # Now, so that none of its differences is proposed after this complete report.
+        # End the old session now, so that none of its inventory changes is proposed after this
+        # complete inventory.
         if (previous := self._sessions.get(register.node_id)) is not None:
             previous.end(WrongStateError(f"node {register.name} has opened another session"))
         heartbeat_ms, lease_ms = context.liveness.intervals()
@@ -376,7 +379,7 @@ class Dispatcher:
             urgent, others = ([it[:64] for it in each[:DUE_HISTORIES_MAX]] for each in lists)
             self.on_histories(node_id, urgent, others)
         if heartbeat.HasField("usage"):
-            # Invented projects would fill the table of the usage.
+            # Ignore unknown projects, with which an agent could fill the usage table.
             totals = (
                 each
                 for each in heartbeat.usage.totals[:PROJECTS_MAX]

@@ -1,4 +1,4 @@
-"""Follows which objects a node has, so that only the differences get into the log."""
+"""Tracks the inventory of a node, so that only the differences get into the log."""
 
 from collections.abc import Iterable
 
@@ -9,13 +9,14 @@ from prism_control.state.nodes import Inventory, ReportedObject
 
 
 class InventoryTracker:
-    """What an agent has reported in its session. Objects beyond the limits are only counted."""
+    """The objects that an agent has reported in its session. Any beyond the limits are counted."""
 
     def __init__(self) -> None:
         self._objects: dict[str, ReportedObject] = {}
-        #: Whole objects that the agent has left out, and that this has.
+        #: Numbers of complete objects that the agent has left out, and that this tracker has
+        #: refused.
         self._unlisted = self._refused = 0
-        #: As keys: references about which the state may say something else.
+        #: An ordered set of the references for which the replicated state may be outdated.
         self._changed: dict[str, None] = {}
 
     def update(self, message: agent_pb2.Inventory, gone: Iterable[str] = ()) -> None:

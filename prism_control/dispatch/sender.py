@@ -61,7 +61,8 @@ class Sender:
         for part in parts:
             await self._send_assignments(context, session, part, write)
         await self._send_assignments(context, session, last, write, complete=True)
-        # Only now, because the agent would delete sandboxes that a move has brought before.
+        # Send moves only after the complete list, because the agent would delete the sandboxes that
+        # a move has brought before that list.
         session.needs_volumes |= bool(context.machine.moves())
         loop = asyncio.get_running_loop()
         busy = False

@@ -23,12 +23,12 @@ from prism_daemon_base.notifier import Notifier
 #: second, and up to this many in a burst.
 _UNPACED_MESSAGES_PER_S: Final = 200.0
 _UNPACED_MESSAGES_BURST: Final = 64.0
-#: The pace at which one node may send, as seconds for each thing. It is far above what an agent
-#: needs, and takes the leader a small part of its time.
+#: Rate limit for one node, as the seconds that each message, item and byte counts. It is far above
+#: what an agent needs, and takes the leader a small part of its time.
 _MESSAGE_S: Final = {"register": 0.2, "heartbeat": 0.02, "reports": 0.0005}
 _ITEM_S: Final = 0.00005
 _BYTE_S: Final = 1 / (4 * MIB)
-#: A node may be so far ahead of this pace. That is enough to register with 100,000 sandboxes.
+#: The burst allowance of a node, in these seconds. It is enough to register with 100,000 sandboxes.
 _AHEAD_MAX_S: Final = 10.0
 
 #: Writes a response to a session's stream.
@@ -104,17 +104,19 @@ class Session:
         self.architecture = ""
         #: The addresses of control nodes that the agent knows.
         self.control_addresses: Sequence[str] = ()
-        #: What the machine has.
+        #: The total resources of the machine.
         self.total = total
-        #: What its processes use; None before the first heartbeat.
+        #: The resources that the machine's processes use; None before the first heartbeat.
         self.used: node_pb2.ResourceAmounts | None = None
         #: Why the node takes no new sandboxes now; empty: it takes them.
         self.shortage = ""
-        #: What the agent has reported last, and whether that is not proposed yet.
+        #: The images and the inventory that the agent has reported last, and whether they have
+        #: changes that are not proposed yet.
         self.images: tuple[str, ...] = ()
         self.inventory = InventoryTracker()
         self.has_new_images = False
-        #: Whether a proposal with them is on its way. They must be committed in their order.
+        #: Whether a proposal with these changes is in flight. The changes must be committed in
+        #: order.
         self.records_images = False
 
     def schedule_send(self, send_at_s: float) -> None:
@@ -165,8 +167,8 @@ class NodePace:
     """Limits how fast each node sends, so that none can keep the leader busy or flood the log."""
 
     def __init__(self) -> None:
-        #: By the name of a node, so that a new session does not help it: the loop time at which
-        #: its messages would have arrived at the allowed pace.
+        #: By node name, so that a new session does not reset the limit: the loop time at which the
+        #: node's messages would have arrived at the allowed rate.
         self._due_s: dict[str, float] = {}
 
     def wait_s(self, name: str) -> float:

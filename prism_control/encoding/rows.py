@@ -58,7 +58,7 @@ _EGRESS_MESSAGE_LENGTH_MAX: Final = 200
 _STORE_LENGTH_MAX: Final = 400
 #: The same for the message and the version of a runtime.
 _RUNTIME_TEXT_LENGTH_MAX: Final = 2000
-#: The same for the kind of a machine.
+#: The same for the memory format of a runtime.
 MEMORY_FORMAT_LENGTH_MAX: Final = 200
 #: Characters with which a text could control the terminal that shows it.
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")

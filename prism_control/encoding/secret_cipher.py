@@ -179,7 +179,7 @@ class SecretCipher:
         raise _error(self.disagreement())
 
     def common_key(self) -> str:
-        """Return the first key that all members have for sure; empty if there is none."""
+        """Return the first key that all members are known to have; empty if there is none."""
         reported = [self._reported.get(member.id, frozenset()) for member in self.members()]
         return next((key for key in self._ciphers if all(key in keys for keys in reported)), "")
 

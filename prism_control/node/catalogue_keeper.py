@@ -1,4 +1,4 @@
-"""Runs the duties of the leader for saved data (docs/data.md)."""
+"""Runs the leader's background tasks for saved data (docs/data.md)."""
 
 import asyncio
 from collections.abc import Callable, Collection
@@ -12,16 +12,16 @@ from prism_control.node.history_keeper import HistoryKeeper
 from prism_control.node.replicator import Replicator
 from prism_control.node.saved_copies import SavedCopies
 
-#: Time between two looks whether this member leads.
+#: Interval between checks whether this member is the leader.
 _INTERVAL_S: Final = 0.25
 
 
 class CatalogueKeeper:
-    """Brings the nodes in line with the catalogue while this member leads.
+    """Reconciles the data on the nodes with the catalogue while this member is the leader.
 
     Args:
         api: This control node.
-        copies: Lets nodes read what they are told to get.
+        copies: Permits nodes to read the objects that they are told to fetch.
         short_nodes: Returns the ids of the nodes that have a shortage.
         metrics: Metrics of the leader.
     """

@@ -1,8 +1,8 @@
-"""The garbage collector: the one duty of the leader that deletes saved data (docs/data.md).
+"""The garbage collector: the only task of the leader that deletes saved data (docs/data.md).
 
-The state machine decides what is garbage, and never takes that back. So a deletion may be late, be
-repeated, or come from a former leader. The collector also gives up the references that nobody else
-would: the leases of calls that have ended, and names that were not meant to last.
+The state machine decides what is garbage, and never reverses that. So a deletion may be late, be
+repeated, or come from a former leader. The collector also releases the references that nothing else
+would release: the leases of calls that have ended, and the names of temporary objects.
 """
 
 import asyncio
@@ -40,24 +40,24 @@ from prism_control.state.stored import Folder, ForgetFolders
 
 logger = logging.getLogger(__name__)
 
-#: Time between two looks at the leases and the nodes, unless a call has left garbage.
+#: Interval between checks of the leases and the nodes, unless a call has left garbage.
 _INTERVAL_S: Final = 0.25
 #: A node is told again to delete an object after this time, if it still reports it.
 _AGAIN_S: Final = 2.0
-#: Time between two lists of a node whose report is incomplete.
+#: Interval between two listings of a node whose inventory is incomplete.
 _CROWDED_S: Final = 30.0
-#: Time between two searches for names that have ended, and what one command names at most.
+#: Interval between two searches for expired names, and the maximum items in one command.
 _NAMES_S, _ITEMS_MAX = 5.0, 1000
 #: Time in which a node reports what it has stored.
 _REPORT_MS: Final = 10_000
-#: Time between two looks at the object store. It doubles while no folder can be removed.
+#: Interval between two sweeps of the object store. It doubles while no folder can be removed.
 _STORE_MIN_S, _STORE_MAX_S = 1.0, 300.0
-#: Folders that are removed at the same time, and the time for one.
+#: Maximum folders that are removed at the same time, and the timeout for one removal.
 _FOLDERS_MAX, _REMOVE_S = 16, 600.0
 
 
 class Collector:
-    """Deletes what has a tombstone. Each new leader creates a new one.
+    """Deletes the data of tombstoned objects. Each new leader creates a new instance.
 
     Args:
         api: This control node.
@@ -67,7 +67,7 @@ class Collector:
     def __init__(self, api: ApiContext, is_replicating: Callable[[str], bool]) -> None:
         self._api = api
         self._is_replicating = is_replicating
-        #: By node id and reference: the time of the event loop before which no order is repeated.
+        #: By node id and reference: the loop time before which the delete is not repeated.
         self._again_s: dict[tuple[str, str], float] = {}
 
     async def run(self) -> None:
@@ -114,7 +114,8 @@ class Collector:
                 if last.create_ms + last.steps.keep_ms <= now_ms and not machine.is_recorded(key):
                     ended += machine.catalogue.versions(key)
             ended += replaced_versions(machine, by_recording(rows).values())
-            # Otherwise a recording that grows fast would never get its second replica.
+            # Skip versions that are being replicated. Otherwise a recording that grows fast would
+            # never get its second replica.
             references = [row.reference for row in ended if not self._is_replicating(row.reference)]
             await self._propose(RemoveNames, references)
 
@@ -140,7 +141,7 @@ class Collector:
         return found
 
     async def _sweep_crowded(self) -> None:
-        """Look for garbage on the nodes that have more objects than fit into their reports."""
+        """Look for garbage on the nodes that have more objects than fit into their inventories."""
 
         async def sweep(node: NodeRow) -> None:
             options = call_options(AGENT_TIMEOUT_S)
@@ -197,7 +198,7 @@ class Collector:
         due = [each for each in garbage.values() if each.store in nodes]
         # An upload that still runs would write into its folder again.
         due = [each for each in due if not self._is_replicating(each.reference)]
-        # At random, so that no node and no folder that fails holds up the others.
+        # Choose at random, so that a failing node or folder does not block the others.
         chosen = random.sample(due, min(len(due), _FOLDERS_MAX))
         return [(each, random.choice(nodes[each.store])) for each in chosen]  # noqa: S311
 

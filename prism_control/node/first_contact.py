@@ -1,9 +1,9 @@
-"""How a new control node gets the authority of its cluster (docs/adr/0122).
+"""How a new control node gets the certificate authority of its cluster (docs/adr/0122).
 
 Each new control node begins with an authority of its own. It asks the addresses in --join for
 theirs, and proves in one of three ways that it may have it:
 
-- With a join token. Its fingerprint also tells which server to believe.
+- With a join token. The fingerprint in the token also authenticates the server.
 - With the secret in --join-secret. The server proves that it has the secret too.
 - By its address. The server connects to the addresses that it expects, and looks for the caller's
   certificate there. While it has no cluster, it expects those in its own --join. After that it
@@ -49,13 +49,14 @@ _RETRY_S: Final = 0.3
 _CONNECT_TIMEOUT_S: Final = 2.0
 #: The server may have to connect to others, or to wait for a leader.
 _CALL_TIMEOUT_S: Final = 5.0
-#: Strangers can make a server look at the expected addresses, but only once in this time.
+#: Rate limit: unauthenticated callers can make a server connect to the expected addresses only once
+#: in this time.
 _LOOK_AGAIN_S: Final = 0.2
 _SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
 
 
 class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
-    """Gets the authority from other control nodes, and gives it to those that may have it.
+    """Fetches the authority from other control nodes, and sends it to authorized callers.
 
     Args:
         own: The authority of this control node.
@@ -84,7 +85,8 @@ class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
         self._confirm = confirm
         self.problem = ""
         self._looking = asyncio.Lock()
-        #: The certificates at the expected addresses, and the monotonic time of that look.
+        #: The certificates at the expected addresses, and the monotonic time at which they were
+        #: fetched.
         self._shown: list[bytes] = []
         self._shown_s = float("-inf")
 
@@ -119,7 +121,10 @@ class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
         self.problem = ""
 
     async def _ask(self, address: str) -> str:
-        """Adopt the authority of a control node, if it should win. Return what prevents that."""
+        """Adopt another control node's authority if it takes precedence.
+
+        Return the problem, if any.
+        """
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 authority = (await trust.ask_server(address)).authority

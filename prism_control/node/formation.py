@@ -210,7 +210,7 @@ class ClusterFormation:
                 try:
                     return await self._try_to_join(pool)
                 except StartupError as error:
-                    # It has lost its disk. It joins as soon as the old member is removed.
+                    # This node has lost its disk. It joins as soon as its old member is removed.
                     self._report_waiting(error.message)
             case formation.Wait():
                 self._report_waiting(decision.reason)

@@ -16,7 +16,7 @@ from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxState
 from prism_control.state.nodes import NodeState
 
-#: Projects with metrics of their own. Each has up to nine series.
+#: Maximum projects with their own metrics. Each has up to nine series.
 _PROJECTS_MAX: Final = 500
 
 

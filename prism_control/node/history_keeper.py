@@ -1,6 +1,7 @@
-"""The leader's duty to put the new steps of histories into the catalogue (docs/adr/0200).
+"""The leader's task that adds the new steps of histories to the catalogue (docs/adr/0200).
 
-Nodes say in their heartbeats which histories are due. Those of one node share a lease and a commit.
+Nodes report in their heartbeats which histories are due. The histories of one node share a lease
+and a commit.
 """
 
 import asyncio
@@ -35,17 +36,17 @@ from prism_daemon_base.objects import object_reference
 
 logger = logging.getLogger(__name__)
 
-#: Histories in one commit, and the size of their specs.
+#: Maximum histories in one commit, and the maximum size of their specs.
 _BATCH_MAX, _BATCH_BYTES_MAX = 200, MIB
-#: A node syncs its disk for this.
+#: Timeout for a save, for which the node syncs its disk.
 _SAVE_S: Final = 120.0
 #: Pause after a failure.
 _RETRY_S: Final = 1.0
 #: A history gets no new version while the last one waits for its replica, at most for this time.
 _HELD_MS: Final = 30_000
-#: Time between two searches for old versions, and for which the room in a quota is remembered.
+#: Interval between two searches for old versions, and how long the remaining quota is cached.
 _TIDY_S, _ROOM_S = 1.0, 5.0
-#: What a node may say about one version, without the spec.
+#: Maximum size of a node's description of one version, without the spec.
 _ANSWER_BYTES_MAX: Final = 16 * 1024
 
 
@@ -110,7 +111,7 @@ class HistoryKeeper:
             await call_agent(call, node.name)
 
     def _is_held(self, sandbox_id: str) -> bool:
-        """Return whether a new version would only compete with the replica of the last one."""
+        """Return whether a new version should wait, because the last one is still replicating."""
         machine = self._api.machine()
         for last in machine.catalogue.versions(sandbox_id)[-1:]:
             is_young = time.time_ns() // 1_000_000 < last.create_ms + _HELD_MS
@@ -148,7 +149,7 @@ class HistoryKeeper:
     def _version(
         self, node: NodeRow, lease: str, part: int, row: SandboxRow, saved: steps_pb2.SavedHistory
     ) -> HistoryVersion:
-        """Return a version. The node describes the data; everything else is the leader's word."""
+        """Return a version. The node only describes the data; the leader sets all other fields."""
         machine, snapshot = self._api.machine(), saved.snapshot
         _check(node, snapshot)
         snapshot.id, snapshot.kind = row.id, snapshot_pb2.SNAPSHOT_KIND_HISTORY
@@ -176,7 +177,7 @@ class HistoryKeeper:
         return HistoryVersion(saved.generation, version, save.base)
 
     async def _measure_rooms(self, projects: Iterable[str]) -> dict[str, int]:
-        """Return what the quota leaves for snapshots, for those of some projects that have one."""
+        """Return the remaining snapshot quota of each of these projects that has such a quota."""
         machine, now_s, found = self._api.machine(), time.monotonic(), {}
         self._rooms = {key: it for key, it in self._rooms.items() if now_s < it[0] + _ROOM_S}
         for project in projects:
@@ -197,7 +198,8 @@ class HistoryKeeper:
                 versions = machine.catalogue.versions(key)
                 if len({row.steps.first for row in versions}) == len(versions):
                     self._untidy.remove(key)
-                # Otherwise a history that grows fast would never get its second replica.
+                # Skip versions that are being replicated. Otherwise a history that grows fast would
+                # never get its second replica.
                 found = (row.reference for row in machine.superseded_versions(key))
                 old += (each for each in found if not self._is_replicating(each))
             if old := old[: 5 * _BATCH_MAX]:

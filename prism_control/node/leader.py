@@ -78,7 +78,8 @@ class LeaderDuties:
         cipher: Encrypts secrets.
         providers: Start and stop nodes.
         peers: Channels to control nodes of other regions.
-        region_api: Where they reach this cluster; none: at its control nodes.
+        region_api: The addresses at which other regions reach this cluster; empty: those of its
+            control nodes.
     """
 
     def __init__(

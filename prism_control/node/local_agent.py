@@ -1,7 +1,7 @@
-"""The agent that a control node starts beside itself, as a process of its own.
+"""The agent that a control node starts on its own machine, as a separate process.
 
-It ends when the control node is stopped. If the control node crashes, the agent goes on with the
-other control nodes, and the next `prismd` takes it over.
+The agent ends when the control node is stopped. If the control node crashes, the agent continues
+with the other control nodes, and the next `prismd` adopts it.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 #: With -P, Python does not import modules from the working directory.
 _PROGRAM: Final = (sys.executable, "-P", "-m", "prism_agent.main")
 _LOOK_S: Final = 0.5
-#: An agent that cannot work on this machine is started less and less often.
+#: Backoff between restarts, for an agent that cannot work on this machine.
 _PAUSE_MIN_S, _PAUSE_MAX_S = 1.0, 300.0
 #: With --on-exit=delete, an agent needs up to 30 s.
 _STOP_S: Final = 40.0
@@ -98,7 +98,7 @@ class LocalAgent:
     def _start(self) -> None:
         has_store = any(each.startswith("--object-store") for each in self._command)
         environment = agent_environment(has_object_store=has_store)
-        # In a session of its own, Ctrl-C does not reach it before the control node.
+        # In its own session, the agent does not get Ctrl-C before the control node does.
         self._child = child = subprocess.Popen(  # noqa: S603
             self._command, stdin=subprocess.DEVNULL, env=environment, start_new_session=True
         )

@@ -82,7 +82,7 @@ class MachineTokens:
                 await asyncio.sleep(_RETRY_S)
 
     async def _create(self) -> str:
-        """Store both tokens, and return that of the operator; empty with --insecure."""
+        """Store both tokens, and return the operator's token; empty with --insecure."""
         settings, operator, agent = self._settings, "", ""
         if not settings.insecure:
             table, known = await self._confirm(), operator_file.read(self._file)
@@ -114,7 +114,8 @@ class MachineTokens:
             agent_digest=agent,
             given_digest=given,
         )
-        # The path of a socket is limited to 107 bytes. This one is short, wherever the data is.
+        # The path of a socket is limited to 107 bytes. This path is short, wherever the data
+        # directory is.
         directory = os.open(self._settings.data_dir, os.O_PATH | os.O_CLOEXEC)
         try:
             target = f"unix:/proc/self/fd/{directory}/{SOCKET_NAME}"

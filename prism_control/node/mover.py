@@ -1,4 +1,4 @@
-"""The leader's duty to move volumes and stopped sandboxes off nodes (docs/adr/0140).
+"""The leader's task that moves volumes and stopped sandboxes off nodes (docs/adr/0140).
 
 The pure module `scheduler.moves` chooses the moves, and the state machine decides how each ends.
 """
@@ -29,9 +29,9 @@ logger = logging.getLogger(__name__)
 
 #: Time between two passes, unless a move ends earlier.
 _INTERVAL_S: Final = 0.5
-#: Each step may take this long, and a second more for each MiB that the disks can hold.
+#: Timeout for each step of a move, plus one second for each MiB that the disks can hold.
 _STEP_S: Final = 600.0
-#: Characters of an agent's error that operators see.
+#: Maximum characters of an agent's error that operators see.
 _PROBLEM_LENGTH_MAX: Final = 300
 
 
@@ -69,7 +69,7 @@ class Mover:
             while api.forwarder.leads:
                 self._wake.clear()
                 running = {move: task for move, task in running.items() if not task.done()}
-                # Those that have failed, and those of earlier leaders.
+                # Cancel the moves that have failed, and the moves of earlier leaders.
                 for move in set(api.machine().moves()) - running.keys():
                     with contextlib.suppress(PrismError):  # the next pass finds it again
                         await api.submit(CancelMove(move.id), 64)

@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 #: All tokens contain the fingerprint of the authority, so it must outlive the cluster.
 _AUTHORITY_DAYS: Final = 30 * 365
-#: Begins the file of an authority that a running cluster has given to this control node.
+#: First line of the file of an authority that a running cluster has given to this control node.
 _FINAL: Final = b"# of a cluster\n"
 _CHECK_S: Final = 3600.0
 
@@ -34,10 +34,10 @@ class OwnAuthority:
 
     Args:
         data_dir: The data directory.
-        hosts: Names and addresses of this machine. Only other gRPC clients than Prism's need them.
+        hosts: Names and addresses of this machine. Only gRPC clients other than Prism's need them.
 
     Attributes:
-        file: Has the key and the certificate of the authority. The other files follow from it.
+        file: Has the key and the certificate of the authority. The other files are derived from it.
 
     Raises:
         StartupError: The files cannot be read or written.

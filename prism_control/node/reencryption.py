@@ -18,7 +18,8 @@ logger = logging.getLogger(__name__)
 _INTERVAL_S: Final = 2.0
 #: Limits the length of a line in the log.
 _LOGGED_NAMES_MAX: Final = 100
-#: A younger text waits: another change in the same millisecond would be lost.
+#: A secret that is younger than this is not encrypted again yet, because another change in the same
+#: millisecond would be lost.
 _AGE_MIN_MS: Final = 1000
 
 
@@ -40,7 +41,7 @@ async def keep_encrypted(cipher: SecretCipher, replica: Replica, batcher: Batche
     finished: str | None = None
     while True:
         key_id = cipher.common_key()
-        # Secrets without a key can get one: somebody stores them again.
+        # An unreadable secret becomes readable when somebody stores it again.
         if key_id != finished or cipher.unreadable:
             stored = list(_stored(replica.machine))
             _check(cipher, [each for each in stored if not cipher.can_decrypt(each.value)])

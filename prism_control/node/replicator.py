@@ -1,4 +1,4 @@
-"""The leader's duty to make replicas, on nodes and in the object store.
+"""The leader's task that creates replicas, on nodes and in the object store.
 
 The pure module `scheduler.replicas` decides which ones.
 """
@@ -33,18 +33,19 @@ logger = logging.getLogger(__name__)
 
 #: Time between two passes, unless a task ends earlier.
 _INTERVAL_S: Final = 0.25
-#: A copy to a node and an upload may take this long, and a second more for each MiB.
+#: Timeouts for a copy to a node and for an upload, each plus one second for each MiB.
 _COPY_S, _UPLOAD_S = 600.0, 3600.0
-#: Marks of one copy. Layers are equal from the lowest one on, so the first ones say enough.
+#: Maximum layers in the fingerprints of one copy. Related images share their lowest layers, so the
+#: first ones are enough.
 _LAYER_FINGERPRINTS_MAX: Final = 32
 
 
 class Replicator:
-    """Lets nodes make the replicas that are missing. Each new leader creates a new one.
+    """Orders nodes to create missing replicas. Each new leader creates a new instance.
 
     Args:
         api: This control node.
-        copies: Lets nodes read what they are told to get.
+        copies: Permits nodes to read the objects that they are told to fetch.
         short_nodes: Returns the ids of the nodes that have a shortage.
         metrics: Metrics of the leader.
     """
@@ -135,7 +136,8 @@ class Replicator:
             content_digest=row.content_digest,
             bases=choose_bases(api.machine().catalogue, task, fingerprints),
         )
-        # First, so that the folder is removed also if this leader never hears of it again.
+        # Commit this first, so that the folder is garbage-collected even if this leader fails
+        # during the upload.
         await commit(api, BeginUpload(folder), 512)
         agent: agent_pb2_grpc.ObjectStoreServiceAsyncStub
         agent = agent_pb2_grpc.ObjectStoreServiceStub(api.channel_to(node))

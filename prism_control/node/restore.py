@@ -32,7 +32,8 @@ from prism_control.storage.snapshots import SnapshotStore, read_records
 
 #: Term of the restored snapshot. The restored member starts its first election in the next term.
 _TERM = 1
-#: The first entry after writes may have been lost. Its time 0 leaves the clock of the state alone.
+#: The first entry after writes may have been lost. Its time is 0, so it does not change the clock
+#: of the state.
 _WRITES_LOST = encode(Proposal(0, (DistrustCopies(),)))
 
 

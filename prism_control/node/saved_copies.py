@@ -1,6 +1,6 @@
-"""The leader's duty to give each saved sandbox a copy, as a snapshot (docs/adr/0166).
+"""The leader's task that copies each saved sandbox, as a snapshot (docs/adr/0166).
 
-The catalogue then brings it to a second node or the object store, like each other snapshot.
+The snapshot is then replicated to a second node or the object store, like any other snapshot.
 """
 
 import asyncio
@@ -24,14 +24,14 @@ from prism_control.state.saved_copies import PutCopy
 logger = logging.getLogger(__name__)
 
 _INTERVAL_S: Final = 1.0
-#: Copies at the same time, one on each node. They share the disks with sandboxes.
+#: Maximum concurrent copies, at most one on each node. They share the disks with sandboxes.
 _COPIES_MAX: Final = 8
-#: A copy may take this long, and a second more for each MiB. After a failure, its sandbox waits.
+#: Timeout for a copy, plus one second for each MiB; and the delay before a retry.
 _COPY_S, _RETRY_S = 600.0, 30.0
 
 
 class SavedCopies:
-    """Makes the copies. Each new leader creates a new one."""
+    """Creates the copies of saved sandboxes. Each new leader creates a new instance."""
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
@@ -63,7 +63,7 @@ class SavedCopies:
                 logger.warning("saved sandbox %s has got no copy: %s", row.id, error)
 
     async def _copy(self, row: SandboxRow) -> None:
-        """Record a snapshot of a sandbox. The sandbox is its only reference."""
+        """Take a snapshot of a saved sandbox. Only the pin of the sandbox keeps the snapshot."""
         api, node = self._api, self._api.machine().find_node(row.node_id)
         request = snapshot_pb2.CreateSnapshotRequest(
             name=paused_copy_name(row.name), kind=snapshot_pb2.SNAPSHOT_KIND_PAUSED

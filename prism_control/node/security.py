@@ -90,7 +90,7 @@ class Security:
     def add_services(self, server: RpcServer, raft: RaftServicer) -> None:
         """Add the services of the Raft port to its server, after it is bound."""
         self._raft = server.address
-        # Strangers can call the other services, and must not use up the calls of Raft.
+        # Raft gets its own limiter, because unauthenticated clients can call the other services.
         register = raft_pb2_grpc.add_RaftServiceServicer_to_server
         server.add(register, raft, PeerRole.CONTROL, limiter=CallLimiter())
         if self._contact is not None:

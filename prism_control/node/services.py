@@ -67,7 +67,7 @@ def add_services(
         view: What this member knows about the cluster.
         access: Creates and checks tokens.
         login: Logs people in with an identity provider.
-        joining: Lets new machines in.
+        joining: Admits new machines.
         nodes: Shows and changes nodes.
         gateway: Serves the sessions of the agents.
         regions: Connects this cluster with others.
@@ -113,7 +113,8 @@ def add_services(
         downloads_pb2_grpc.add_DownloadServiceServicer_to_server,
         DownloadServicer(context, quota),
         PeerRole.AGENT,
-        # Sandboxes cause these calls. They must not take the room for those of clients.
+        # Sandboxes cause these calls. They get their own limiter, so that they cannot block
+        # clients.
         limiter=CallLimiter(),
     )
     return copies

@@ -22,7 +22,7 @@ API_PORT: Final = 8008
 METRICS_PORT: Final = 9420
 #: Socket in the data directory. Whoever can open it has the role of an operator.
 SOCKET_NAME: Final = "api.sock"
-#: Whoever answers at an address in --join can try secrets without limit, so it must be long.
+#: Any server at an address in --join can guess secrets without limit, so the secret must be long.
 _SECRET_LENGTH_MIN: Final = 20
 
 
@@ -46,9 +46,10 @@ class NodeSettings:
         audit: Records the calls of the API; None: they are not recorded.
         login: The identity provider with which people log in; None: they need a token.
         providers: Directory with the programs that start and stop nodes.
-        region_api: Where other regions reach this cluster; none: at its control nodes.
+        region_api: The addresses at which other regions reach this cluster; empty: those of its
+            control nodes.
         copies: How many nodes keep each new snapshot and saved image.
-        cost_max: Most that the nodes of all node groups may cost in an hour; 0: no limit.
+        cost_max: Maximum hourly cost of the nodes of all node groups; 0: no limit.
         authority_key: Key of the authority in --tls-ca; None: there is none.
         insecure: Whether to work without TLS, and without tokens until there is one.
         join_token: Admits this node to a running cluster; empty: it has none.

@@ -197,7 +197,7 @@ class NodeStatus:
     def _shown_contact(self, member_id: MemberId) -> float | None:
         """Return the monotonic time of the last contact, if it says something about the member.
 
-        Followers only hear from each other in elections. An old one would look like a failure.
+        Followers only contact each other in elections, so an old contact would look like a failure.
         """
         is_quiet = not self._driver.leads and member_id != self._driver.soft_state.leader
         if is_quiet and self._is_reachable(member_id):

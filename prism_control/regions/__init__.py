@@ -1,1 +1,1 @@
-"""Other regions: what they have told, and calls that they serve."""
+"""The data that regions exchange: tokens, projects, and summaries of free capacity."""

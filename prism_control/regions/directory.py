@@ -1,7 +1,7 @@
-"""What a region tells the others: its tokens and projects, all regions, and a summary.
+"""What a region sends to the others: its tokens and projects, all regions, and a summary.
 
-Each part has a version, and is only sent to a region that has another one. Add new fields at the
-end, with a default: a region of the release before ignores them.
+Each part has a version, and is only sent to a region that has a different version. Add new fields
+at the end, with a default: a region that runs the previous release ignores them.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from prism_daemon_base import tokens
 
 T = TypeVar("T")
 
-#: A summary is used for this time, because it takes 20 ms to make one for 1,000 nodes.
+#: A summary is cached for this time, because it takes 20 ms to compute one for 1,000 nodes.
 _SUMMARY_AGE_MAX_S: Final = 0.5
 #: In the year 6429. The API cannot show times after the year 9999.
 _TIME_MAX_MS: Final = 1 << 47
@@ -58,7 +58,8 @@ class Summary(Struct, frozen=True, array_like=True):
     """How large a region is, and what is free there.
 
     Attributes:
-        offers: Its room. Whoever sends a sandbox there takes the room from its own copy.
+        offers: The free capacity. A region that sends a sandbox there subtracts its resources from
+            its own copy of the offers.
         used: What the projects use there, by their ids.
     """
 
@@ -69,7 +70,7 @@ class Summary(Struct, frozen=True, array_like=True):
 
 
 class Part(NamedTuple):
-    """Something that a region tells: encoded, and with a digest as its version."""
+    """An encoded part of a region's description, with a digest as its version."""
 
     version: bytes
     content: bytes
@@ -79,7 +80,7 @@ _encoder: Final = msgspec.msgpack.Encoder(order="deterministic")
 
 
 class OwnRegion:
-    """Describes this region. Many others ask all the time, so each part is made only once.
+    """Describes this region. Other regions poll it all the time, so each part is cached.
 
     Args:
         machine: Returns the replicated state.
@@ -235,7 +236,7 @@ def new_secret(cipher: SecretCipher) -> tuple[PutSecret, bytes]:
 
 
 def proof(machine: Machine, cipher: SecretCipher) -> tuple[tuple[str, str], ...]:
-    """Return the metadata with which this region proves who it is.
+    """Return the metadata with which this region authenticates to other regions.
 
     Raises:
         WrongStateError: This control node cannot decrypt the secret, or there is none.

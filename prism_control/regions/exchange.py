@@ -1,4 +1,4 @@
-"""Asks the other regions what has changed. Only the leader does it.
+"""Long-polls the other regions for changes. Only the leader does this.
 
 A region answers at once if its tokens or projects change, and otherwise after two seconds, with few
 bytes. If it does not answer for an hour, its tokens are refused here: some may have been revoked.
@@ -43,9 +43,10 @@ from prism_control.state.results import Result
 
 logger = logging.getLogger(__name__)
 
-#: For how long a region may wait with its answer.
+#: How long a region may delay its response while nothing changes.
 _INTERVAL_S: Final = 2.0
-#: With many regions they wait longer, so that each gives at most so many answers a second.
+#: With many regions, the delay is longer, so that each region sends at most this number of
+#: responses per second.
 _CALLS_PER_S_MAX: Final = 5
 #: Pause after an answer with a change: at least this, and longer after a large one, because each
 #: becomes an entry of the log.
@@ -54,23 +55,23 @@ _BYTES_PER_S_MAX: Final = 250_000
 _TIMEOUT_S: Final = 5.0
 #: How often the leader looks for regions that have joined or left.
 _LOOK_S: Final = 1.0
-#: How often it is written down that a region still has the same tokens.
+#: How often the leader commits that a region has confirmed its unchanged tokens.
 _CONFIRM_MS: Final = 600_000
-#: For how long the tokens of a region are accepted that does not answer.
+#: How long the tokens of a region are still accepted after it has stopped responding.
 LEASE_MS: Final = 3_600_000
 
 
 @dataclass(slots=True)
 class Contact:
-    """What is known about another region. A new leader begins without knowledge.
+    """The leader's in-memory state about another region. A new leader begins with none.
 
     Attributes:
         seen_ms: When it has answered last, in milliseconds since 1970; 0: it has not.
         round_trip_s: How long that took; 0: it is not known yet.
         problem: Why it does not answer; empty: it does.
-        summary: Its last one, without the room for the sandboxes that were sent there since.
-        request: The next one, with the versions that this region has.
-        regions_version: Of the rows of regions that it has sent last.
+        summary: Its latest summary, minus the room of the sandboxes that were sent there since.
+        request: The next request, with the versions that this region has.
+        regions_version: The version of the rows of regions that it has sent last.
     """
 
     seen_ms: int = 0
@@ -170,7 +171,7 @@ class RegionExchange:
         metadata = proof(self._machine(), self._cipher)
         answer = await exchange(self._peers.get(address), contact.request, metadata)
         took_s = max(0.0, time.monotonic() - began_s - answer.waited_us / 1e6)
-        # A busy moment makes an answer late, never early.
+        # Load can only delay a response, so let the estimate fall at once, but rise only slowly.
         contact.round_trip_s = min(took_s, 1.25 * contact.round_trip_s or took_s)
         await self.accept(answer, row.cluster_id)
         access = self._machine().region_access(row.cluster_id)
@@ -232,7 +233,8 @@ class RegionExchange:
     ) -> None:
         if not (answer.summary or contact.encoded_summary):
             return  # the region could not make one
-        # An old one is read again, which gives back the room of sandboxes that have not come.
+        # Without a new summary, decode the old one again. This restores the room that was
+        # subtracted for sandboxes which never arrived.
         contact.summary = read_summary(answer.summary or contact.encoded_summary)
         access, used = (
             self._machine().region_access(cluster_id),

@@ -17,7 +17,8 @@ AGENT_FLAGS: Final = frozenset((
     "cpu", "disk", "dns-servers", "egress", "image-disk", "insecure", "label", "listen",
     "max-starts", "memory", "metrics", "runtime", "slots",
 ))  # fmt: skip
-#: A path; without it, the machine looks for `prism-agent`.
+#: Environment variable with the path of the agent. Without it, the job searches PATH for
+#: `prism-agent`.
 _PROGRAM: Final = "AGENT_PROGRAM"
 _SCRIPT: Final = """\
 #!/bin/sh
@@ -46,7 +47,7 @@ def read_options(given: Mapping[str, Any], own: Set[str]) -> dict[str, str]:
     """Return the options of a group, and refuse unknown ones.
 
     Args:
-        given: What the provider got.
+        given: The provider's input; see `scaling.provider`.
         own: The options of the provider itself.
     """
     options = {key.replace("_", "-"): value for key, value in given["options"].items()}
@@ -69,7 +70,7 @@ def script(given: Mapping[str, Any], name: str, options: Mapping[str, str], host
     Whoever can read the script gets the certificate of the node.
 
     Args:
-        given: What the provider got.
+        given: The provider's input; see `scaling.provider`.
         name: The name of the node.
         options: From `read_options`.
         host: An expression of the shell for the address at which control nodes reach the machine.

@@ -68,7 +68,7 @@ class NodeAuthority:
 
         Args:
             node: The name of the node.
-            start_ms: In this time its machine has to start.
+            start_ms: The time within which the machine must start.
         """
         validity = Validity(max(_FIRST, timedelta(milliseconds=start_ms)), CLOCK_SKEW)
         names = _names([node], GROUP_ADMISSION)

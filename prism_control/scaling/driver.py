@@ -1,7 +1,8 @@
-"""Makes the node groups as large as the work needs, while this member leads.
+"""Scales the node groups to the demand, while this member is the leader.
 
-What is to exist is in the replicated state before a provider hears of it. A new leader compares it
-with what the provider has, and continues. So no machine is started twice, and none is forgotten.
+The desired machines are committed to the replicated state before a provider is called. A new leader
+compares them with the machines that the provider has, and continues. So no machine is started
+twice, and none is forgotten.
 """
 
 import asyncio
@@ -39,10 +40,10 @@ logger = logging.getLogger(__name__)
 _PLAN_S: Final = 1.0
 #: How often a provider is asked which machines exist, if nothing is to change.
 _LIST_S: Final = 10.0
-#: With many groups or slow providers, this grows: on average, one provider runs at a time. Clouds
-#: announce two minutes before that they will take a machine away.
+#: With many groups or slow providers, the interval grows up to this value: on average, one provider
+#: runs at a time. Clouds announce two minutes in advance that they will reclaim a machine.
 _LIST_S_MAX: Final = 60.0
-#: How often the numbers of groups are noted, if nothing was decided.
+#: How often the node counts of groups are recorded, if nothing was decided.
 _NOTE_S: Final = 10.0
 #: After a failure, a group gets no new machines for this time. It doubles with each failure.
 _BACKOFF_S: Final = 5.0
@@ -76,7 +77,8 @@ class NodeGroups:
         self._scaler = Scaler(random.Random().random, providers.cost_max)  # noqa: S311 - for names
         #: Groups whose provider does not work. They get no new machines.
         self._failing: set[str] = set()
-        #: By machine: how often it was started, and when it may be started again if it vanishes.
+        #: By machine: how often it was started, and the earliest time at which it may be started
+        #: again.
         self._starts: dict[str, tuple[int, float]] = {}
         #: By group: notified when a plan has changed its machines.
         self._planned = KeyedNotifier()
@@ -133,14 +135,14 @@ class NodeGroups:
             logger.warning("a change of node groups was not committed: %s", error)
 
     async def _stop_rest(self, removed: NodeGroupRow) -> None:
-        """Stop the machines that a removed group still has: those that could not start."""
+        """Stop the remaining machines of a removed group, which never registered."""
         try:
             await self._reconcile(removed)
         except (PrismError, OSError) as error:
             logger.warning("a removed node group may have machines: %s: %s", removed.name, error)
 
     async def _keep(self, name: str) -> None:
-        """Let the provider of a group have the machines that the state wants."""
+        """Keep reconciling the provider's machines of a group with the desired machines."""
         backoff_s, list_s = _BACKOFF_S, 0.0
         while True:
             group = next(
@@ -174,10 +176,10 @@ class NodeGroups:
         machine = self._machine()
         return any(
             row.state is InstanceState.STOPPING
-            # A new leader also finds those that run already.
+            # For a new leader, this includes the machines that are already starting.
             or (row.name not in self._starts and machine.node(row.name) is None)
-            # Its machine may have been taken away.
-            # One that is LOST and only stays for its data can do so for long.
+            # The provider may have reclaimed the machine. The exception is a LOST node that is kept
+            # only for its data, because it can stay for a long time.
             or (
                 (node := machine.node(row.name)) is not None
                 and node.state is not NodeState.READY
@@ -188,7 +190,7 @@ class NodeGroups:
         )
 
     def _may_start(self, name: str) -> bool:
-        """Whether to start a machine now. One whose agent ends at once is tried ever less often."""
+        """Whether to start a machine now. Repeated starts of one machine back off."""
         count, again_s = self._starts.get(name, (0, 0.0))
         if time.monotonic() < again_s:
             return False
@@ -221,7 +223,8 @@ class NodeGroups:
             await self._change(ChangeInstances(tuple(ending)))
             self._warn(each.name for each in ending)
         alive = {node.name: node for node in machine.nodes() if node.state is not NodeState.LOST}
-        # A node that registered and is silent now was taken away. It does not come back.
+        # A node that has registered, but is now silent and not listed, was reclaimed. It does not
+        # come back.
         lost = {
             name
             for name in wanted - existing.names
@@ -240,7 +243,7 @@ class NodeGroups:
             logger.info("starting nodes", extra={"group": group.name, "nodes": len(missing)})
             await self._providers.start(group, missing)
         self._starts = {name: starts for name, starts in self._starts.items() if name not in gone}
-        # Also those that nobody knows any more. But never one that runs sandboxes.
+        # Also stop machines that have no row any more. But never stop one that runs sandboxes.
         extra = {
             name
             for name in (existing.names | existing.ended) - wanted
@@ -258,8 +261,8 @@ class NodeGroups:
             else:
                 await self._change(ChangeInstances(all_known=(group.name,)))
         if extra - rows.keys():
-            # A leader that was replaced may not know it yet, nor the machines of the new one. Such
-            # a leader cannot commit anything.
+            # Prove leadership with an empty commit. A replaced leader may not know that it was
+            # replaced, nor know the machines of the new leader.
             await self._submit(ChangeInstances(), 128)
         if extra:
             logger.info("stopping nodes", extra={"group": group.name, "nodes": len(extra)})

@@ -23,14 +23,16 @@ from prism_control.state.nodes import NodeState, offers
 from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.capabilities import Capability
 
-#: Nobody waits longer than this for a machine, or three times as long as the last one needed.
+#: Sandboxes wait for a starting machine for this time, or for three times as long as the last
+#: machine needed.
 _PATIENCE_MS: Final = 90_000
-#: Saved sandboxes wait this long for a node with room to which no move begins. It may be short of
-#: space or memory, or its moves fail.
+#: Saved sandboxes wait this long for a node that has room, if no move to it begins. The node may be
+#: short of disk space or memory, or its moves may fail.
 _MOVE_PATIENCE_MS: Final = 30_000
 #: Machines in these states count for the largest size of a group.
 _RUNNING: Final = (InstanceState.WANTED, InstanceState.LEAVING)
-#: By the shape of saved sandboxes and the id of a node: since when it has room, but gets no move.
+#: By the shape of saved sandboxes and the id of a node: since when the node has had room for them
+#: without receiving a move.
 Unmoved: TypeAlias = dict[tuple[Shape, str], int]
 
 
@@ -104,7 +106,7 @@ class Fleet:
         self._move_targets = {move.target_id for move in machine.moves()}
         #: By group: why it has no more machines, although sandboxes wait for them.
         self.limits: dict[str, str] = {}
-        #: What was decided for the shapes that wait, in words.
+        #: The decision for each waiting shape, as a message for users.
         self._outlooks: dict[Shape, Diagnosis] = {}
         #: The same by the names of their volumes, which have no node yet.
         self._volume_outlooks: dict[str, Diagnosis] = {}
@@ -132,13 +134,15 @@ class Fleet:
         late = Counter(
             row.group for row in coming if self._is_late(row) or self.groups[row.group].problem
         )
-        #: Groups that get no new machines: they fail, or most of their machines do not come.
+        #: Groups that get no new machines: their provider fails, or most of their machines never
+        #: register.
         silent = {name for name, count in late.items() if 2 * count > len(self._members(name))}
         self._unavailable = {*unavailable, *silent}
         for name in silent:
             if not self.groups[name].problem:
                 self.limits[name] = "its machines start, but no agent registers"
-        #: Machines that are starting, with what they will offer. Nobody waits for others.
+        #: Machines that are starting, with the resources that they will offer. Sandboxes do not
+        #: wait for machines that are late, or whose provider fails.
         self._starting = {
             row.name: view_of_group(self.groups[row.group])
             for row in coming
@@ -168,7 +172,7 @@ class Fleet:
         ]
 
     def stop_empty(self) -> None:
-        """Stop the machines that are empty and leave, and those that never came or are lost."""
+        """Stop the machines that are leaving and empty, that never registered, or that are lost."""
         for row in list(self._instances.values()):
             view = self._views.get(row.name)
             leaves = row.state is not InstanceState.WANTED
@@ -191,7 +195,7 @@ class Fleet:
         return node is not None and bool(self._copies.on(node))
 
     def _let_go(self, row: InstanceRow) -> bool:
-        """Return whether a machine can go without a loss. If so, its copies stop counting."""
+        """Return whether a machine can stop without data loss; then its replicas stop counting."""
         if self._has_only_copies(row):
             return False
         if (node := self._machine.node(row.name)) is not None:
@@ -199,7 +203,7 @@ class Fleet:
         return True
 
     def _keep_for_data(self, row: InstanceRow) -> None:
-        """Let a machine that must stay work again, or make way for another one if it is lost."""
+        """Reactivate a machine that must stay for its data; if it is lost, mark it as leaving."""
         if row.name not in self._views:
             if row.state is InstanceState.WANTED:
                 self.set(row, InstanceState.LEAVING, "no agent answers, but it has data")
@@ -214,7 +218,7 @@ class Fleet:
         return self._now_ms - seen_ms > self.groups[row.group].start_ms
 
     def make_room(self, shape: Shape, count: int) -> None:
-        """Find places for waiting sandboxes on machines that do not run yet, or should leave."""
+        """Find room for waiting sandboxes on starting, leaving or new machines."""
         earlier = (self._volume_outlooks.get(name, Diagnosis()) for name in shape.volumes)
         if (first := next((it for it in earlier if it.message), None)) and self._suitable(shape):
             self._outlooks[shape] = first  # all sandboxes of a volume are on one node
@@ -235,7 +239,8 @@ class Fleet:
     def _expect_moves(self, shape: Shape) -> int:
         """Allocate the saved sandboxes that can move to a running node, and return their number.
 
-        They wait only for their move. To take their old node back would cancel it each time.
+        These sandboxes wait only for their move. Reactivating their old node would cancel the move
+        each time.
         """
         count = 0
         for whole, waiting in self._saved.get(shape, Counter()).items():
@@ -282,7 +287,8 @@ class Fleet:
         Args:
             shape: What each one needs.
             count: Their number.
-            coming: Gets the names of the machines for which they wait.
+            coming: The names of the machines for which the sandboxes wait are appended to this
+                list.
         """
         used: set[str] = set()
         if shape.gang is not None and shape.gang.together:
@@ -325,7 +331,7 @@ class Fleet:
         return count
 
     def _why_not_all(self, shape: Shape, count: int) -> str | None:
-        """Return the outlook of sandboxes that must start together; None: all get a place."""
+        """Return why a gang that starts together cannot get room; None if all members get room."""
         views = [view for _, view in self._active()]
         for row in self._instances.values():
             is_free = row.state is InstanceState.LEAVING and not self._has_only_copies(row)
@@ -376,7 +382,7 @@ class Fleet:
         ]
 
     def _cheapest(self, shape: Shape) -> list[NodeGroupRow]:
-        """Return the groups that can run a shape, by the price of a place."""
+        """Return the groups that can run a shape, ordered by the price per sandbox."""
         found = []
         for group in self.groups.values():
             room = self._examples[group.name].capacity_for(shape) if group.is_known else 1
@@ -424,7 +430,7 @@ class Fleet:
                 self.set(row, InstanceState.LEAVING, f"the group has at most {group.nodes_max} now")
 
     def least(self, group: NodeGroupRow) -> int:
-        """Return how many nodes a group has at least at this time."""
+        """Return the minimum number of nodes of a group at this time."""
         scheduled = scheduled_minimum(group.schedules, self._now_ms)
         return min(max(group.nodes_min, scheduled), group.nodes_max)
 
@@ -481,7 +487,7 @@ class Fleet:
                 self._start(group, reason)
 
     def superfluous(self, more: Amounts) -> Iterator[InstanceRow]:
-        """Yield the machines without which the others would still have room, and all data."""
+        """Yield the machines that can be removed while the others still have room, and all data."""
         free = self._free()
         counts = {name: len(self._members(name, InstanceState.WANTED)) for name in self.groups}
         least = {name: self.least(group) for name, group in self.groups.items()}

@@ -1,12 +1,12 @@
 """Decides how many nodes each node group has. Pure: it gets the time and the state.
 
-What waits is packed into the nodes that are starting, then into nodes that were about to leave, and
-then into new ones, cheapest first, all in one step. The room for as many sandboxes as were added
-lately is kept free, because a new node needs a while. A node leaves when the others have had room
-for all that it runs for a while: it takes no new sandboxes, and is stopped when the last one has
-ended. A node with the only copy of any data stays. What will soon be taken away gets a replacement
-at once. Sandboxes that must start together get machines only if all of them will have a place. What
-waiting sandboxes are told comes from the same decisions.
+In one step, waiting sandboxes are packed into the nodes that are starting, then into nodes that
+were about to leave, and then into new nodes, cheapest first. Headroom is kept for as many sandboxes
+as were added recently, because a new node needs time to start. A node leaves when the other nodes
+have had room for all its sandboxes for a while: it takes no new sandboxes, and is stopped when the
+last one has ended. A node with the only copy of any data stays. A machine that its provider will
+reclaim soon gets a replacement at once. Sandboxes that must start together get machines only if all
+of them will have room. The messages for waiting sandboxes come from the same decisions.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from prism_control.state.node_groups import (
 
 #: Time over which the growth is measured: about what a new node needs to start.
 _GROWTH_MS: Final = 60_000
-#: The use must have grown in each of so many parts of that time. A burst can fall into two of them.
+#: The usage must have grown in each of this number of parts of that time. A single burst can fall
+#: into two parts.
 _GROWTH_PARTS: Final = 3
 #: Interval between two samples of what is in use.
 _SAMPLE_MS: Final = 5000
@@ -41,17 +42,17 @@ class Scaler:
 
     Args:
         uniform: Source of random numbers, for the names of new machines.
-        cost_max: Most that all machines may cost in an hour, as `price`; 0: no limit.
+        cost_max: Maximum hourly cost of all machines, in the unit of `price`; 0: no limit.
     """
 
     def __init__(self, uniform: Uniform, cost_max: int = 0) -> None:
         self._uniform = uniform
         self._cost_max = cost_max
-        #: Since when the others have had room for all that a machine runs.
+        #: By machine: since when the other nodes have had room for all its sandboxes.
         self._superfluous: dict[str, int] = {}
         #: `Fleet.unmoved` of the last decision.
         self._unmoved: Unmoved = {}
-        #: What was needed: (time, amounts).
+        #: Samples of the needed resources: (time, amounts).
         self._history: deque[tuple[int, Amounts]] = deque()
 
     def plan(
@@ -138,7 +139,7 @@ class Scaler:
 
 
 def _choose(waiting: Iterable[tuple[Shape, int]]) -> list[tuple[Shape, int]]:
-    """Return the most urgent shapes, of each project as many as of the others."""
+    """Return the most urgent shapes, with an equal number from each project."""
     all_shapes = list(waiting)
     if len(all_shapes) <= _SHAPES_MAX:
         return all_shapes

@@ -52,7 +52,7 @@ class Existing(NamedTuple):
     Attributes:
         names: Their names.
         ending: Names of those that will be taken away soon.
-        ended: Names of others, of which something is left.
+        ended: Names of machines that no longer run, but whose remains `stop` must remove.
         problem: Why a machine cannot start; empty: all can.
     """
 
@@ -69,7 +69,7 @@ class Providers:
         directory: The directory with the programs. Only the administrator of the machine can add
             some: a client of the API names them, but cannot choose what runs.
         authority: Signs the certificates of new nodes; None: they get none.
-        cost_max: Most that the machines of all groups may cost in an hour; 0: no limit.
+        cost_max: Maximum hourly cost of the machines of all groups; 0: no limit.
     """
 
     def __init__(
@@ -154,7 +154,8 @@ class Providers:
 class _Process(asyncio.SubprocessProtocol):
     """Collects what a program writes.
 
-    Unlike `asyncio.subprocess`, this can be left while something still has the output open.
+    Unlike with `asyncio.subprocess`, the caller can stop waiting while a child process still has
+    the output open.
     """
 
     def __init__(self) -> None:
@@ -176,7 +177,7 @@ class _Process(asyncio.SubprocessProtocol):
         self.exit.set_result(None)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Note the end."""
+        """Record that the program has ended and its output is closed."""
         if not self.end.done():
             self.end.set_result(None)
 

@@ -31,7 +31,7 @@ class Schedule(NamedTuple):
     Attributes:
         days: Numbers of the days on which it begins; 0: Monday.
         begin: Minute of the day.
-        end: The same; before `begin`: on the next day.
+        end: Minute of the day; if it is before `begin`, on the next day.
         minimum: The smallest number of nodes in this time.
     """
 
@@ -100,8 +100,8 @@ def _parse_days(text: str) -> frozenset[int]:
 def scheduled_minimum(schedules: Iterable[str], now_ms: int) -> int:
     """Return the largest minimum of all schedules that cover a time; 0 if there is none.
 
-    Another control node has accepted them. One whose time zone this machine does not know is
-    ignored: otherwise, it could not lead.
+    Another control node may have accepted the schedules. A schedule whose time zone this machine
+    does not know is ignored, because otherwise this control node could not be the leader.
     """
     minimum = 0
     for text in schedules:

@@ -47,7 +47,7 @@ _SentState: TypeAlias = tuple[
 
 
 def needs_spec(row: SandboxRow) -> bool:
-    """Return whether the assignment of a sandbox has its spec: only if it must have processes."""
+    """Return whether an assignment includes the spec: only if the sandbox must have processes."""
     return row.desired is DesiredState.RUNNING or row.desired is DesiredState.PAUSED
 
 
@@ -106,7 +106,7 @@ class AgentDispatch:
     def has_prompt_start(self) -> bool:
         """Whether a start should be sent at once, instead of with later ones.
 
-        This is so if its project has no start in flight, but another one has.
+        This is the case if its project has no start in flight, but another project has.
         """
         in_flight = self._starting_in
         return bool(in_flight) and any(each not in in_flight for each in self._starts.projects)
@@ -165,7 +165,7 @@ class AgentDispatch:
         if not is_start:
             self._start_ended(key)
         sent = self._sent.get(key)
-        # A node that has failed to save a sandbox tries it again only if it is told again.
+        # After a failed save, a node only retries if it receives the assignment again.
         is_due = row.desired is DesiredState.SAVED and key in self._updates
         if sent is not None and sent == _sent_state(row) and not is_due:
             self._updates.pop(key, None)
@@ -265,6 +265,6 @@ def _sent_state(row: SandboxRow) -> _SentState:
 
 
 def _size(row: SandboxRow) -> int:
-    """Return the most bytes that an assignment can have in a message."""
+    """Return an upper bound for the size of an assignment in a message, in bytes."""
     # Short texts and numbers take up to twice as many bytes in protobuf.
     return _ASSIGNMENT_BYTES + 2 * len(msgpack.encode(row.spec if needs_spec(row) else None))

@@ -1,7 +1,7 @@
-"""The places that are being freed for sandboxes by a preemption.
+"""Claims: the capacity that a preemption is freeing for a waiting sandbox.
 
-Until the others have ended, such a place is a *claim*: its capacity is allocated, so that nobody
-else gets it and no further sandboxes have to end for the same one.
+Until the victims have ended, the capacity of a *claim* counts as allocated. So no other sandbox
+gets it, and no further sandboxes are preempted for the same waiting sandbox.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 from prism_control.scheduler.views import NodeView, QueueEntry, Shape
 from prism_control.state.specs import ResourceAmounts
 
-#: After this time, a claim whose place is still not free is given up: its node may be stuck. The
-#: others have 30 s to end.
+#: Timeout of a claim. If the capacity is still not free, the node may be stuck, and the claim is
+#: released. Victims have a grace period of 30 s.
 CLAIM_MS_MAX: Final = 60_000
 
 
 class Claim(NamedTuple):
-    """A place that is being freed for a sandbox.
+    """Capacity on a node that a preemption is freeing for one sandbox.
 
     Attributes:
-        entry: Its position in the queue, to restore it if the place does not become free.
+        entry: The sandbox's position in the queue, which is restored if the claim times out.
     """
 
     node_id: str
@@ -32,7 +32,7 @@ class Claim(NamedTuple):
 
 
 class Claims:
-    """All places that are being freed.
+    """All claims, by sandbox, node and gang.
 
     Args:
         nodes: All nodes, by id.
@@ -40,13 +40,13 @@ class Claims:
 
     def __init__(self, nodes: Mapping[str, NodeView]) -> None:
         self._nodes = nodes
-        #: By the id of the sandbox that gets the place, oldest first.
+        #: By the id of the waiting sandbox, oldest first.
         self._claims: dict[str, Claim] = {}
         #: The ids of these sandboxes, by node.
         self._by_node: dict[str, dict[str, None]] = {}
         #: The same by gang. The claims of a gang are used together, or given up together.
         self._by_gang: dict[str, dict[str, None]] = {}
-        #: Ids of the nodes on which a place has not become free in time.
+        #: Ids of the nodes on which a claim has timed out.
         self.stuck: set[str] = set()
 
     def __contains__(self, sandbox_id: str) -> bool:
@@ -56,7 +56,7 @@ class Claims:
         return len(self._claims)
 
     def add(self, entry: QueueEntry, shape: Shape, node_id: str, now_ms: int) -> None:
-        """Allocate what a sandbox needs on a node that does not have it yet."""
+        """Claim the resources of a sandbox on a node on which they are not free yet."""
         self._claims[entry[3]] = Claim(node_id, shape.needs, shape, entry, now_ms + CLAIM_MS_MAX)
         self._by_node.setdefault(node_id, {})[entry[3]] = None
         if shape.gang is not None:
@@ -64,7 +64,7 @@ class Claims:
         self._nodes[node_id].allocate(shape.needs, 1)
 
     def nodes_with(self, volumes: Iterable[str]) -> set[str]:
-        """Return the nodes of the claims with one of these volumes, which will be there."""
+        """Return the nodes that claims have chosen for sandboxes with one of these volumes."""
         names = set(volumes)
         return {it.node_id for it in self._claims.values() if names.intersection(it.shape.volumes)}
 
@@ -84,16 +84,16 @@ class Claims:
         return claim
 
     def _together(self, sandbox_id: str) -> list[str]:
-        """Return the id of a sandbox with a claim; if it has a gang, those of the whole gang."""
+        """Return the id of a sandbox with a claim, or the ids of its whole gang if it has one."""
         claim = self._claims.get(sandbox_id)
         if claim is None or claim.shape.gang is None:
             return [] if claim is None else [sandbox_id]
         return list(self._by_gang[claim.shape.gang.id])
 
     def take_free(self, nodes: Iterable[NodeView]) -> list[tuple[str, Claim]]:
-        """Remove and return the claims on some nodes whose places are free now.
+        """Remove and return the claims on these nodes whose capacity is free now.
 
-        What they need stays allocated.
+        The capacity stays allocated.
         """
         free: dict[str, dict[str, None]] = {}
 
@@ -114,7 +114,7 @@ class Claims:
         return [(key, claim) for key in taken if (claim := self._forget(key)) is not None]
 
     def _free_on(self, node_id: str) -> dict[str, None]:
-        """Return the sandboxes whose places on a node are free. Older claims come first."""
+        """Return the sandboxes whose claimed capacity on a node is free, older claims first."""
         view = self._nodes.get(node_id)
         if view is None or not view.is_schedulable:
             return {}
@@ -132,7 +132,7 @@ class Claims:
         return free
 
     def take_stale(self, now_ms: int) -> list[Claim]:
-        """Release and return the claims on nodes that take no sandboxes, and those that are old."""
+        """Release and return the claims that have timed out, or whose node is not schedulable."""
         stale: list[str] = []
         for key, claim in self._claims.items():
             view = self._nodes.get(claim.node_id)

@@ -22,7 +22,7 @@ from prism_control.state.specs import NO_RESOURCES, Pairs
 #: A node that has the image of a sandbox is chosen if its score is at most this much lower than
 #: that of the best other node. So a popular image spreads over the cluster as its nodes fill up.
 _IMAGE_SCORE_BONUS: Final = 30.0
-#: Lists of suitable nodes to keep. Each may contain all nodes.
+#: Maximum number of cached lists of suitable nodes. Each list may contain all nodes.
 _ELIGIBLE_MAX: Final = 1000
 
 #: Runtime, node selector and image of a shape: what does not depend on free capacity.
@@ -92,7 +92,7 @@ class ClusterView:
         self.forget_candidates()
 
     def expect_image(self, node_id: str, reference: str) -> None:
-        """Treat a node as if it had reported an image, which it will do soon."""
+        """Treat a node as having an image that it has not reported yet, but soon will."""
         view = self.nodes.get(node_id)
         if view is not None:
             view.expected_images.append(reference)
@@ -170,7 +170,7 @@ class ClusterView:
         self.volumes.release(shape)
 
     def _bind(self, sandbox_id: str, shape: Shape, node_id: str) -> None:
-        """Record the node of a sandbox, if the places of others depend on it."""
+        """Record the node of a sandbox, for the placement of its private network and its gang."""
         self.private_networks.add(sandbox_id, shape, node_id)
         self.gangs.add(sandbox_id, shape, node_id)
 
@@ -212,7 +212,7 @@ class ClusterView:
         return self.choose(queue.shape) is not None
 
     def full_homes(self, shape: Shape) -> list[NodeView]:
-        """Return the nodes that cannot take their part of a gang that waits to return."""
+        """Return the nodes that lack room for their part of a preempted gang that must return."""
         return [
             view
             for key, count in self.members.homes(shape).items()
@@ -220,7 +220,7 @@ class ClusterView:
         ]
 
     def ask_for_kept_room(self, shape: Shape, now_ms: int) -> None:
-        """Let private networks of other projects give up room that a shape waits for."""
+        """Ask private networks of other projects to release reserved room that a shape needs."""
         view = self.private_networks.give_way(shape, self.usable(shape), now_ms)
         if view is not None:
             self.capacity_freed(view)

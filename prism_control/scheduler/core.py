@@ -84,7 +84,7 @@ class Scheduler:
         self, machine: Machine, uniform: Uniform, *, now_ms: int = 0, leader_host: str = ""
     ) -> None:
         self._machine = machine
-        #: The leader tells it what nodes report outside the log.
+        #: The leader passes it the data that nodes report outside the log, such as their load.
         self.cluster = ClusterView(machine, uniform, leader_host)
         #: Decisions that are not confirmed by an event yet, by sandbox id.
         self._reserved: dict[str, Reservation] = {}
@@ -94,7 +94,7 @@ class Scheduler:
         self._preemptor = Preemptor(
             machine, self.cluster, self._pending, self._claims, self._holds, uniform
         )
-        #: The leader tells it what the node groups will do.
+        #: The leader passes it the forecast of what the node groups will do.
         self.explainer = Explainer(self.cluster, self._pending)
         #: Number of creates in unapplied log entries for which no node was found.
         self._unplaced = 0
@@ -165,7 +165,7 @@ class Scheduler:
     def waiting(self) -> list[tuple[Shape, int]]:
         """Return the shapes for which no node has room, with their numbers, most urgent first.
 
-        They are what `need_for_nodes` returns.
+        The shapes and numbers are the results of `need_for_nodes`.
         """
         found: dict[Shape, int] = {}
         for queue in sorted(
@@ -192,7 +192,7 @@ class Scheduler:
         return AssignSandboxes(tuple(placements), explanations, preemptions)
 
     def _place_ready(self, now_ms: int, limit: int) -> list[Placement]:
-        """Place the sandboxes that are not parked, but not in room that is kept for others."""
+        """Place the sandboxes that are not parked, without using room that is held for others."""
         self._holds.update(self._pending.ready_projects(), now_ms)
         placements = self._place_in_kept_room(now_ms, limit)
         projects = self._pending.ready_projects()
@@ -228,7 +228,7 @@ class Scheduler:
         return placements
 
     def _place_more_important(self, parked: list[ShapeQueue], limit: int) -> list[Placement]:
-        """Let sandboxes use room that is kept for less important ones of the same project."""
+        """Let sandboxes use room that is held for lower priorities of the same project."""
         placements: list[Placement] = []
         turn, first = self._holds.queue, self._pending.first_parked
         if turn is None or not turn.members:
@@ -304,7 +304,7 @@ class Scheduler:
         return _placement(sandbox_id, GENERATION_FIRST if entry is None else entry[2], view, shape)
 
     def _place_claimed(self, now_ms: int) -> list[Placement]:
-        """Place the sandboxes for which others have ended."""
+        """Place the sandboxes whose claimed capacity has become free."""
         for claim in self._claims.take_stale(now_ms):
             self._pending.add(claim.entry, claim.shape)
             if claim.node_id in self.cluster.nodes:
@@ -320,7 +320,7 @@ class Scheduler:
         return placements
 
     def _give_up(self, sandbox_id: str) -> None:
-        """Let a sandbox wait again for any node, if a place is being freed for it."""
+        """Release the claim of a sandbox, if it has one, and queue the sandbox again."""
         claim = self._claims.drop(sandbox_id)
         if claim is not None:
             self._pending.add(claim.entry, claim.shape)
@@ -375,7 +375,7 @@ class Scheduler:
         self._unplaced -= unplaced
 
     def with_kept_room(self, commands: Sequence[TakesRoom], now_ms: int) -> list[TakesRoom]:
-        """Return commands that are about to be proposed, with the room that they must not take."""
+        """Return the commands, each with the reserved room that it must not take."""
         return with_kept_room(commands, self._machine, self.cluster, self._holds, now_ms)
 
     def _has_earlier_requests(self) -> bool:

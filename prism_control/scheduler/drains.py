@@ -35,11 +35,11 @@ _MOVABLE: Final = frozenset(
 )
 
 
-#: Sandboxes that may move leave a node of a node group when it has had its state for this time. One
-#: that only leaves may be needed again. One that will be taken away has about two minutes, in which
-#: another one must start first.
+#: Sandboxes that may be rescheduled leave a node of a node group when the node has been in a state
+#: for this time. A LEAVING node may be needed again. An ENDING node is reclaimed after about two
+#: minutes, in which a replacement must start first.
 _MOVE_AFTER_MS: Final = {InstanceState.LEAVING: 600_000, InstanceState.ENDING: 60_000}
-#: The same for sandboxes whose programs or files are saved. Their copy takes time.
+#: The same for sandboxes whose memory or files are saved. Copying their data takes time.
 _SAVE_AFTER_MS: Final = {**_MOVE_AFTER_MS, InstanceState.ENDING: 0}
 
 
@@ -55,7 +55,8 @@ class DrainPlanner:
 
         Sandboxes whose command is not applied yet are returned again, which is harmless.
         """
-        #: By the name of the node: whether also those leave that begin anew.
+        #: By node name: whether it is time to move the sandboxes that restart from their image,
+        #: too.
         leaving = {
             row.name: now_ms - row.change_ms >= _MOVE_AFTER_MS[row.state]
             for row in machine.instances()

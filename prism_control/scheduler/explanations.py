@@ -1,4 +1,4 @@
-"""Tells people why sandboxes wait. Each change of a text updates rows, so there are limits."""
+"""Explains to users why sandboxes wait. Rate-limited, because each new text updates rows."""
 
 from __future__ import annotations
 
@@ -30,18 +30,20 @@ _EXPLAINED_SHAPES_MAX: Final = 4
 _EXPLAIN_PASS_MS: Final = 500
 _NOT_ALL: Final = "has room for only a part of its sandboxes"
 
-#: Says what the node groups do for a shape of `need_for_nodes`; no message: none can run it.
+#: Returns what the node groups do for a shape of `need_for_nodes`. The message is empty if no group
+#: can run the shape.
 Outlook: TypeAlias = Callable[[Shape], Diagnosis]
 
 
 def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int] | None:
-    """Return for what new nodes would need room, as a shape and a number.
+    """Return the shape and the number of sandboxes for which new nodes would need room.
 
     None: the sandboxes can only use a node that exists.
     """
     shape, count = queue.shape, queue.members
     if shape.memory_format and shape.is_queued and not shape.returns:
-        # Saved programs move to any node. The last label is that of the node where they wait.
+        # A saved sandbox can move to any node. So drop the last label, which names its current
+        # node.
         shape = shape._replace(node_selector=shape.node_selector[:-1])
     if shape.returns or NODE_LABEL in dict(shape.node_selector) or cluster.tied_to(shape):
         return None
@@ -109,7 +111,7 @@ class Explainer:
 
         Args:
             queue: The sandboxes.
-            coming: What the node groups do for them.
+            coming: What the node groups do for these sandboxes.
         """
         shape, count = queue.shape, queue.members
         if queue.is_gang and self._cluster.members.is_leaving(shape):
@@ -163,7 +165,7 @@ class Explainer:
         return _followed_by(Diagnosis(f"waiting for a node{text}", refusals), coming)
 
     def _explain_tie(self, queue: ShapeQueue) -> Diagnosis | None:
-        """Explain a shape whose volumes or private network have a node; None for any other."""
+        """Explain a shape that its volumes or private network tie to a node; otherwise None."""
         cluster, shape = self._cluster, queue.shape
         tied = [self._nodes[key] for key in cluster.tied_to(shape) if key in self._nodes]
         has_network = cluster.private_networks.is_bound(shape)

@@ -58,7 +58,7 @@ class GangNodes:
         return _sum(shape, (view.capacity_for(shape) for view in self.others(shape, nodes)))
 
     def explain(self, shape: Shape, nodes: Iterable[NodeView], count: int) -> Diagnosis | None:
-        """Return why some sandboxes wait because of their gang; None: not because of that."""
+        """Return why sandboxes wait because of their gang; None if the gang is not the cause."""
         others = self.others(shape, nodes)
         places = self.places_for(shape, others)
         if shape.gang is None or not shape.gang.together:
@@ -72,7 +72,7 @@ class GangNodes:
 
 
 class GangMembers:
-    """The placed sandboxes of each gang that starts, gives way and returns as a whole."""
+    """The placed sandboxes of each gang that is started, preempted and restarted as a whole."""
 
     def __init__(self) -> None:
         #: By gang, then by id.
@@ -93,7 +93,7 @@ class GangMembers:
         return self._rows.get(gang, {})
 
     def is_leaving(self, shape: Shape) -> bool:
-        """Whether sandboxes of the gang still give way. The others do not start without them."""
+        """Whether members of the gang are still being preempted. The others must wait for them."""
         rows = self._of_shape(shape)
         return any(row.displaced_by and row.state in RESTARTING_STATES for row in rows)
 

@@ -1,12 +1,12 @@
-"""Keeps free capacity for sandboxes that are too large for what is free at a time.
+"""Holds free capacity for large sandboxes and gangs, so that small ones do not starve them.
 
 In a full cluster, capacity becomes free in small parts. If small sandboxes took each part at once,
-a large one would never find room, and a gang that starts together even less. So those that wait
-get turns, one after the other, in which the free capacity of some nodes is kept for them.
+a large sandbox or a gang would never find room. So the waiting shapes get *turns*, one after the
+other. During a turn, the free capacity of some nodes is held for that shape.
 
-Kept room is charged to the project that waits, as if its sandboxes ran already. A turn has a
-limited time, and no other project can take its room. Between two turns, all that were kept out get
-the room (docs/adr/0124).
+Held capacity counts towards the share of the waiting project, as if its sandboxes were running
+already. A turn has a time limit, and no other project can take its capacity. Between two turns, all
+sandboxes that were kept out can use the capacity (docs/adr/0124).
 """
 
 from __future__ import annotations
@@ -23,20 +23,21 @@ from prism_control.scheduler.views import NodeView
 from prism_control.state.model import SandboxRow
 from prism_control.state.specs import NO_RESOURCES, ResourceAmounts
 
-#: Nodes on which capacity is held at the same time, each for one sandbox. With one node, a project
-#: that has less than others would get only what becomes free there.
+#: Maximum number of nodes on which capacity is held at the same time, each for one sandbox. With
+#: only one node, a project with a low share would get only the capacity that becomes free there.
 _NODES_MAX: Final = 16
 #: Shapes of one project, and projects, that are considered for a turn. Some shapes need more than
 #: any node has, or than the share of their project; these must not hide those of other projects.
 _TURN_SHAPES_MAX: Final = 4
 _TURN_PROJECTS_MAX: Final = 16
-#: After this time without room, sandboxes can get a turn. Those of a project that has less than the
-#: others get it at once.
+#: Sandboxes can get a turn after they have waited for this time. If their project has a lower share
+#: than the others, they get it at once.
 PATIENCE_MS: Final = 10_000
-#: The longest turn. If no room was found in this time, those that run may never end. Then the
-#: project gets no turn for as long.
+#: Maximum duration of a turn. If no room was found in this time, the running sandboxes may never
+#: end. The project then gets no turn for the same time.
 TURN_MS: Final = 120_000
-#: What the other sandboxes are told. It names nobody, because they may be in another project.
+#: The message for sandboxes that are kept out. It names no sandbox, because the sandbox that has
+#: the turn may be in another project.
 KEPT_MESSAGE: Final = (
     "the free room is kept for a large sandbox or a gang that waits too, for at most "
     f"{TURN_MS // 60_000} minutes"
@@ -49,12 +50,13 @@ class _Turn:
 
     queue: ShapeQueue
     until_ms: int
-    #: Whether one of the sandboxes has got its room.
+    #: Whether one of the sandboxes was placed during this turn.
     is_served: bool = False
     #: The nodes that will probably have room first, with the number of sandboxes for each.
     places: list[tuple[NodeView, int]] = field(default_factory=list)
-    #: By other project: the share up to which room is kept from it. It is fixed when that project
-    #: first wants room, so that it cannot end the turn by what it does later.
+    #: For each other project: the highest share, including held room, that the waiting project may
+    #: have while it keeps that project out. The limit is fixed when the other project first needs
+    #: room, so that the other project cannot end the turn by what it does later.
     limits: dict[str, float] = field(default_factory=dict)
 
     @property
@@ -74,7 +76,7 @@ class Holds:
         self._cluster = cluster
         self._pending = pending
         self._turn: _Turn | None = None
-        #: By project: when its last turn ended, and before which time it gets no other one.
+        #: By project: when its last turn ended, and the earliest time of its next turn.
         self._ended_ms: dict[str, int] = {}
         self._rests_until_ms: dict[str, int] = {}
 
@@ -100,7 +102,10 @@ class Holds:
             self._turn = self._next_turn(projects, now_ms)
 
     def served(self, projects: Collection[str], now_ms: int) -> None:
-        """Record that sandboxes whose turn it is were placed, while some projects want room too."""
+        """Record that sandboxes of the turn were placed.
+
+        `projects` are those that need room too.
+        """
         turn = self._turn
         if turn is not None:
             turn.is_served = True
@@ -118,7 +123,7 @@ class Holds:
 
     @contextmanager
     def keep(self, projects: Collection[str]) -> Iterator[None]:
-        """Let no sandbox of these projects take the room that is kept, during the block."""
+        """During the block, prevent sandboxes of these projects from taking the held room."""
         kept: list[tuple[NodeView, ResourceAmounts]] = []
         turn = self._turn
         if projects and turn is not None and turn.queue.members and self._may_keep(turn, projects):
@@ -133,7 +138,7 @@ class Holds:
                 self._cluster.forget_candidates()
 
     def kept_from(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
-        """Return what a sandbox must leave on a node, also of room that is not free yet."""
+        """Return the resources on a node that a sandbox must not take, even when they get free."""
         turn = self._turn
         if turn is None or not turn.queue.members:
             return NO_RESOURCES
@@ -153,7 +158,7 @@ class Holds:
                 self._pending.unpark(queue, capacity_freed=True)
 
     def _next_turn(self, projects: Collection[str], now_ms: int) -> _Turn | None:
-        """Return a turn for the project whose last one is longest ago, if one may have it now."""
+        """Return a turn for the eligible project whose last turn is the oldest, or None."""
         waiting: dict[str, list[ShapeQueue]] = {}
         for queue in self._pending.shapes():
             if queue.kept_out:
@@ -191,7 +196,8 @@ class Holds:
             turn.places = [(self._cluster.nodes[key], count) for key, count in homes.items()]
             return all(view.is_schedulable for view, _ in turn.places)
         count = queue.members if queue.is_gang else 1
-        # More than one only as far as they would be placed before the others if there were room.
+        # Hold room for more sandboxes only as long as fair sharing would place them before the
+        # sandboxes of the other projects.
         while count < min(queue.members, _NODES_MAX) and self._is_poorest(
             turn.project, projects, _times(queue.held, count + 1)
         ):
@@ -200,7 +206,12 @@ class Holds:
         return bool(turn.places)
 
     def _may_keep(self, turn: _Turn, projects: Collection[str]) -> bool:
-        """Whether a project with its kept room has at most its share, or what the others have."""
+        """Whether the share of the turn's project, with the held room, is within its limits.
+
+        The limit towards each other project is the fair share, or the share of that project if it
+        is higher. For example, of two projects with equal weights, the waiting one may reach 50 %
+        of the cluster. If the other project uses 70 %, the waiting one may reach 70 %.
+        """
         shares, queue = self._cluster.shares, turn.queue
         others = [project for project in projects if project != turn.project]
         if new := [project for project in others if project not in turn.limits]:
@@ -213,7 +224,7 @@ class Holds:
     def _is_poorest(
         self, project: str, rivals: Collection[str], more: ResourceAmounts | None = None
     ) -> bool:
-        """Whether there are other projects among the rivals, and a project has less than each."""
+        """Whether a project has a lower share than each other project among `rivals`, if any."""
         shares = self._cluster.shares
         lowest = min((shares.share(each) for each in rivals if each != project), default=0.0)
         return shares.share(project, more) < lowest
@@ -224,7 +235,7 @@ def _is_patient(queue: ShapeQueue, now_ms: int) -> bool:
 
 
 def _places(nodes: Sequence[NodeView], queue: ShapeQueue, count: int) -> list[tuple[NodeView, int]]:
-    """Return the nodes that will probably have room first, with their parts of some sandboxes."""
+    """Return the nodes that will probably have room first, each with its number of sandboxes."""
     candidates = [view for view in nodes if view.could_run(queue.shape)]
     candidates.sort(key=lambda view: (_progress(view, queue.held), view.row.id), reverse=True)
     gang = queue.shape.gang
@@ -249,7 +260,7 @@ def _times(need: ResourceAmounts, count: int) -> ResourceAmounts:
 
 
 def _progress(view: NodeView, need: ResourceAmounts) -> float:
-    """Return which part of a sandbox a node has room for: 0 to 1."""
+    """Return the fraction of a sandbox's needs that is free on a node: 0 to 1."""
     return min(
         1.0,
         view.cpu_free / (need.cpu_millicores or 1),

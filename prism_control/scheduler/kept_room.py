@@ -1,8 +1,8 @@
-"""Tells commands that take room without a placement which room is kept for others.
+"""Adds the scheduler's reservations to the commands that take room without a placement.
 
-A start, a resume, an update and a move know their node, so the state machine decides them. But only
-the scheduler knows the room that is kept: for a turn, a private network, the winner of a preemption
-or a placement that is not committed yet. So that amount becomes a part of the command.
+A start, a resume, an update and a move already know their node, so the state machine decides them.
+But only the scheduler knows which room is reserved: for a turn, a private network, the winner of a
+preemption, or a placement that is not committed yet. So the leader adds that amount to the command.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from prism_control.state.update_handlers import resized
 
 
 class _Demand(NamedTuple):
-    """A sandbox, and what a command would take for it on a node."""
+    """A sandbox, its node, and the additional resources that a command would take there."""
 
     row: SandboxRow
     view: NodeView
@@ -72,7 +72,7 @@ def _demand(command: TakesRoom, machine: Machine, cluster: ClusterView) -> _Dema
 
 
 def _ask_networks(demand: _Demand, cluster: ClusterView, now_ms: int) -> None:
-    """Let private networks of other projects give way, as they do for a sandbox that waits."""
+    """Ask private networks of other projects to release room, as for a sandbox that waits."""
     row, view, more = demand
     shape = Shape(
         more.cpu_millicores, more.memory_bytes, more.disk_bytes, "", (), project=row.project

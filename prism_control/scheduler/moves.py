@@ -25,20 +25,22 @@ from prism_control.state.specs import plain_name
 from prism_control.state.volumes import VolumeRow
 from prism_daemon_base.capabilities import Capability
 
-#: Moves at the same time, and those from or to one node. They share the disks with sandboxes.
+#: Maximum number of concurrent moves: in the cluster, and from or to one node. Moves share the
+#: disks with sandboxes.
 MOVES_MAX, _NODE_MOVES_MAX = 16, 2
-#: Sandboxes that move together. Their specs must fit into one message.
+#: Maximum number of sandboxes in one move. Their specs must fit into one message.
 _SANDBOXES_MAX: Final = 256
-#: A node that has failed to get something is not asked for it again for this time, which doubles.
+#: Backoff before a move to the same node is retried. It doubles with each failure.
 _RETRY_MIN_MS, _RETRY_MAX_MS = 1000, 600_000
-#: After so many failures on each node, the data counts as staying, though the attempts go on.
+#: After this number of failures on each node, the data is reported as staying, although the retries
+#: continue.
 _ATTEMPTS: Final = 3
-#: For each bundle that cannot move, its node is left alone for this time. Examining one takes a
-#: small part of that, so thousands of them do not keep the leader busy.
+#: For each bundle that cannot move, its node is skipped for this time. Examining a bundle takes a
+#: fraction of that, so thousands of bundles do not keep the leader busy.
 _REST_MS: Final = 1
-#: Saved sandboxes for which one pass looks for a place. Each may examine all nodes.
+#: Maximum saved sandboxes for which one pass searches a node. Each search may examine all nodes.
 _WAITING_MAX: Final = 64
-#: Failures that are remembered, and the things that are named for one node or in one reason.
+#: Maximum failures that are remembered, and maximum items that one message names.
 _FAILURES_MAX, _NAMED_MAX = 10_000, 5
 
 #: The `sandbox_ids` and the `volumes` of a move.
@@ -49,8 +51,8 @@ class Progress(NamedTuple):
     """What happens to the volumes and the stopped sandboxes of a node that should be emptied.
 
     Attributes:
-        moving: The number of those that are on their way, or will be.
-        staying: The others, each with the reason.
+        moving: The number of volumes and sandboxes that are being moved, or will be.
+        staying: The volumes and sandboxes that cannot move, each with the reason.
     """
 
     moving: int = 0
@@ -68,7 +70,7 @@ class _Cluster:
 
     def __init__(self, machine: Machine, short_of_space: Collection[str]) -> None:
         self.machine = machine
-        #: The nodes that are to be emptied. Those in `idle` need not go, but could.
+        #: The nodes to empty. For those that are also in `idle`, this is optional.
         self.sources: dict[str, NodeRow] = {}
         #: By node id: the time for which its group keeps a node that is not needed.
         self.idle: dict[str, int] = {}
@@ -94,7 +96,7 @@ class _Cluster:
                     self.sources[node.id], self.idle[node.id] = node, group.idle_ms
 
     def bundles(self, node: NodeRow) -> Iterator[Bundle]:
-        """Yield the bundles of a node that have something to keep."""
+        """Yield the bundles of a node that have data which must be kept."""
         if self._volumes is None:
             self._volumes = {}
             for row in self.machine.volumes():
@@ -108,7 +110,8 @@ class _Cluster:
     ) -> tuple[list[NodeView], str]:
         """Return the nodes that can take a bundle, the best first; or why there is none.
 
-        `may_grow`: It will run there, so also nodes of groups may get it from an idle node.
+        With `may_grow`, the bundle will run on its target. Then even an idle node may move it to a
+        node of a node group.
         """
         if bundle.is_bound:
             return [], "sandboxes with shared volumes or with a cache of builds do not move"
@@ -118,7 +121,7 @@ class _Cluster:
             return [], f"at most {_SANDBOXES_MAX} sandboxes can move together"
         is_idle = source.id in self.idle and not may_grow
         resting = list(filter(keeps_files_in_drain, bundle.sandboxes))
-        # The image comes from the source, and a sandbox keeps the runtime that it has had.
+        # The image comes from the source node, and a sandbox keeps its runtime.
         needed = set(map(shape_of_resting, resting))
         usual = {shape_of(row.last_use) for row in bundle.volumes if row.last_use is not None}
         views = self._find(needed | usual, is_idle)
@@ -152,7 +155,10 @@ class _Cluster:
         return row.reason == PREEMPTING or any(it.fits(shape) and it.matches(shape) for it in homes)
 
     def _candidates(self, is_idle: bool) -> list[NodeView]:
-        """Return the nodes that take data. Data of idle nodes must leave the groups for good."""
+        """Return the nodes that accept data.
+
+        Data of idle nodes only moves to nodes outside groups.
+        """
         if self._views is None:
             self._views = [NodeView(it, self.machine.allocated(it.id), "") for it in self._targets]
             self._views.sort(key=lambda view: (view.row.id in self._grouped, -view.disk_free))
@@ -189,7 +195,7 @@ class MovePlanner:
         #: By the id of a node from which nothing could move: when it is examined again.
         self._rests_ms: dict[str, int] = {}
         self._short_of_space: Collection[str] = ()
-        #: By what was to move, and the id of the target. The latest last.
+        #: By the data to move and the id of the target node. The most recent failure is last.
         self._failures: dict[tuple[_Names, str], _Failure] = {}
 
     def plan(
@@ -242,7 +248,8 @@ class MovePlanner:
                 if bundle.names in under_way or _in_the_way(bundle, source):
                     continue
                 target_id = self._choose(bundle, cluster.targets(bundle, source)[0], now_ms)
-                # If the best node is busy, the move waits: from a worse one it may move again.
+                # If the best node is busy, the move waits: from a worse node, the data may have to
+                # move again.
                 if target_id and busy[target_id] < _NODE_MOVES_MAX:
                     moves.append(MoveRow(new_id(), source.id, target_id, *bundle.names))
                     cluster.expect(moves[-1])
@@ -290,7 +297,7 @@ class MovePlanner:
         return self._failures.get((bundle.names, target.row.id), _Failure())
 
     def finish(self, move: MoveRow, now_ms: int, problem: str) -> None:
-        """Record that a move has ended. `problem` says why it has failed; empty: it has not."""
+        """Record that a move has ended. `problem` says why it has failed; empty: it succeeded."""
         key = (move.sandbox_ids, move.volumes), move.target_id
         count = self._failures.pop(key, _Failure()).attempts
         if problem:
@@ -337,7 +344,7 @@ def _in_the_way(bundle: Bundle, node: NodeRow) -> str:
 
 
 def _describe(bundle: Bundle) -> list[str]:
-    """Return what is worth keeping of a bundle, such as "volume data"."""
+    """Describe the data of a bundle that must be kept, such as "volume data"."""
     found = [
         f"sandbox {row.name}{of_project(row.project)}"
         for row in filter(keeps_files_in_drain, bundle.sandboxes)

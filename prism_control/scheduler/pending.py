@@ -21,9 +21,10 @@ from prism_control.state.model import NO_SUITABLE_NODE, PlacementRefusal
 #: Retries are only a fallback, because freed capacity unparks every shape that it could fit.
 _RETRY_MS_MIN: Final = 1000
 _RETRY_MS_MAX: Final = 30_000
-#: Retry interval of a shape whose room is kept for others. No event says when that ends.
+#: Retry interval of a shape whose room is held for others. No event says when the hold ends.
 _KEPT_OUT_RETRY_MS: Final = 2000
-#: It is at least this time for each shape that waits, because each retry may examine all nodes.
+#: The interval is at least this time multiplied by the number of waiting shapes, because each retry
+#: may examine all nodes.
 _KEPT_OUT_SHAPE_MS: Final = 10
 #: Maximum sandboxes of a shape that are updated when its explanation changes, because each update
 #: increases the revision.
@@ -74,15 +75,16 @@ class ShapeQueue:
         #: Whether no node was found, so that the shape waits for freed capacity or for `retry_ms`.
         self.parked = False
         self.attempts = 0
-        #: When to look again for sandboxes whose places these may take.
+        #: When to search again for sandboxes that these sandboxes may preempt.
         self.preempt_ms = 0
         self.preempt_failures = 0
         self.retry_ms = 0
-        #: Since when no node has had room; None: one has.
+        #: Since when no node has had room for the shape; None: a node has room.
         self.waits_since_ms: int | None = None
         #: Whether they wait only because room is kept for others.
         self.kept_out = False
-        #: When room was last kept for them in vain, so that others are next; -1: it was not.
+        #: When the last turn of this shape ended without success, so that other shapes come first;
+        #: -1: never.
         self.turn_failed_ms = -1
         #: The latest diagnosis. It may be replaced from `explain_ms` on.
         self.explanation: Diagnosis | None = None
@@ -111,7 +113,10 @@ class ShapeQueue:
         self.attempts += 1
 
     def keep_out(self, now_ms: int, shapes: int) -> None:
-        """Record that a parked shape, one of `shapes`, would have room if that were not kept."""
+        """Record that only a hold keeps this parked shape out.
+
+        `shapes` counts the waiting shapes.
+        """
         self.kept_out = True
         delay_ms = max(_KEPT_OUT_RETRY_MS, shapes * _KEPT_OUT_SHAPE_MS)
         self.retry_ms = min(self.retry_ms, now_ms + delay_ms)
@@ -152,7 +157,8 @@ class PendingSandboxes:
             queue = self._shapes[shape] = ShapeQueue(shape)
             queue.ready = self._ready.setdefault(shape.project, [])
         elif queue.entries and entry[0] < queue.entries[0][0]:
-            # The others may wait only because room is held for somebody more important than them.
+            # The shape may be parked only because room is held for a priority that this sandbox
+            # exceeds.
             queue.parked = False
         elif queue.is_gang:  # they may have waited only for this one
             queue.parked = False
@@ -242,7 +248,8 @@ class PendingSandboxes:
     def set_explanation(self, queue: ShapeQueue, diagnosis: Diagnosis) -> None:
         """Set the explanation of a shape; if it is new, some sandboxes will be updated with it.
 
-        All are updated if it begins or ceases to say that no node can run them: waits depend on it.
+        All sandboxes are updated if NO_SUITABLE_NODE is set or cleared, because calls that wait for
+        a sandbox depend on this reason.
         """
         if queue.explanation != diagnosis:
             if queue.has_no_suitable_node != (diagnosis.reason == NO_SUITABLE_NODE):

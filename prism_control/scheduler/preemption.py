@@ -1,13 +1,13 @@
-"""Frees places for important sandboxes when no node has room for them.
+"""Preempts sandboxes when no node has room for a sandbox with a higher priority.
 
-Only sandboxes with a lower priority give way, the least important ones first, and among equals
+Only sandboxes with a lower priority are preempted: the lowest priority first, and among equals
 those that started last, because they lose the least work. A project keeps its share of the cluster:
-of the resource that another project lacks, it loses only what it has beyond that share.
+of the resource that another project lacks, it loses only what exceeds this share.
 
-A gang that starts together gives way as a whole, and only if single sandboxes of its priority do
-not free enough. It takes places only if it gets one for each of its sandboxes.
+A gang that starts together is preempted as a whole, and only if single sandboxes of its priority do
+not free enough. A gang preempts others only if each of its sandboxes gets room.
 
-Until the others have ended, `claims` keeps the place.
+Until the victims have ended, `claims` reserves their room.
 """
 
 from __future__ import annotations
@@ -30,25 +30,25 @@ from prism_control.state.model import SandboxRow, gang_of
 from prism_control.state.specs import ResourceAmounts, needed_resources
 from prism_control.state.transitions import Cause, next_state
 
-#: Maximum sandboxes in one pass for which others must end.
+#: Maximum waiting sandboxes that preempt others in one pass.
 PREEMPTIONS_MAX: Final = 200
-#: If no place is found for a shape, it looks again after this time. The time doubles with each
-#: failure, up to the second value.
+#: Backoff after a search has found no victims for a shape. It doubles with each failure, up to the
+#: second value.
 _PREEMPT_RETRY_MS: Final = 1000
 _PREEMPT_RETRY_MS_MAX: Final = 60_000
-#: Shapes in one pass for which no place is found. Each takes up to some milliseconds, because the
-#: sandboxes of many nodes are compared. If there are more, the next ones have to wait a moment.
+#: Maximum failed searches in one pass, and the pause after that. Each search takes up to some
+#: milliseconds, because it compares the sandboxes of many nodes.
 _PREEMPT_FAILURES_MAX: Final = 8
 _PREEMPT_PAUSE_MS: Final = 250
 #: Nodes that are compared for one sandbox, and whose sandboxes are sorted in one pass.
 _NODES_MAX: Final = 32
 
-#: Sandboxes that give way together: a single one, or a gang.
+#: Sandboxes that are preempted together: a single one, or a gang.
 _Unit: TypeAlias = tuple[SandboxRow, ...]
 
 
 class Choice(NamedTuple):
-    """A node, and the sandboxes that must end so that another one has a place there."""
+    """A node, and the sandboxes to preempt so that the waiting sandbox fits there."""
 
     view: NodeView
     victims: tuple[SandboxRow, ...]
@@ -62,15 +62,15 @@ class Choice(NamedTuple):
 
 
 class VictimFinder:
-    """Chooses sandboxes that give way, in one pass of the scheduler.
+    """Chooses the sandboxes to preempt, in one pass of the scheduler.
 
     Args:
         machine: The replicated state.
         shares: The shares of the projects.
         members: The sandboxes of the gangs.
         uniform: Source of random numbers.
-        stuck: Ids of nodes on which nobody should rely on the sandboxes that are ending already.
-            Nodes without such sandboxes are removed from it.
+        stuck: Ids of nodes whose earlier victims may never end, so that no claim should rely on
+            them. Nodes without such victims are removed from this set.
     """
 
     def __init__(
@@ -85,17 +85,17 @@ class VictimFinder:
         self._shares = shares
         self._members = members
         self._uniform = uniform
-        #: By node: what can give way, least important first.
+        #: By node: the sandboxes that can be preempted, the lowest priority first.
         self._candidates: dict[str, list[_Unit]] = {}
-        #: By gang: its sandboxes that can give way, on all nodes.
+        #: By gang: its sandboxes that can be preempted, on all nodes.
         self._gangs: dict[str, _Unit] = {}
-        #: The sandboxes that end by this pass and by earlier ones, by id, in this order.
+        #: The victims of this pass and of earlier passes, by id, in the order of their choice.
         self._ended: dict[str, SandboxRow] = {}
         #: The same by project.
         self._lost: dict[str, list[SandboxRow]] = {}
-        #: The same by node. Claims have allocated their places.
+        #: The same by node. Claims have already allocated their room.
         self._ending: dict[str, list[SandboxRow]] = {}
-        #: Results of `_spare`, by the project that has it and the other arguments.
+        #: Cached results of `_spare`, by its first argument and then by the other arguments.
         self._spares: dict[str, dict[tuple[str, tuple[str, ...]], list[int]]] = {}
         for row in machine.giving_way():
             self._end(row)
@@ -122,13 +122,14 @@ class VictimFinder:
     def choose_all(
         self, queue: ShapeQueue, priority: int, nodes: Sequence[NodeView]
     ) -> list[Choice]:
-        """Return a place for each sandbox of a gang. If one gets none, nobody has to end."""
+        """Choose room for each sandbox of a gang. If one gets none, nothing is preempted."""
         shape, held, ended = queue.shape, queue.held, len(self._ended)
         is_apart = shape.gang is not None and shape.gang.apart
-        #: The nodes that can get a further one.
+        #: The nodes that can take one more sandbox of the gang.
         views = {view.row.id: view for view in nodes if view.fits(shape)}
         views |= {view.row.id: view for view in self._some(nodes, _NODES_MAX + 2 * queue.members)}
-        #: Their costs when they were last examined. They start with the lowest, to be examined.
+        #: The cost of each node when it was last examined. All begin with the lowest cost, so that
+        #: each is examined.
         heap = sorted((Choice(view, ()).cost, key) for key, view in views.items())
         chosen: list[Choice] = []
         while heap and len(chosen) < queue.members:
@@ -177,7 +178,7 @@ class VictimFinder:
     def _choice(
         self, view: NodeView, held: ResourceAmounts, priority: int, project: str
     ) -> Choice | None:
-        """Return who must end for a place on a node, least important first; None: impossible."""
+        """Return the victims on a node, the lowest priority first; None if they cannot suffice."""
         if view.shortage or not view.is_schedulable:
             return None
         node_id = view.row.id
@@ -194,9 +195,9 @@ class VictimFinder:
             missing = _subtract(missing, _freed_by(row, kinds))
         if max(missing) <= 0:
             return None if is_full and node_id in self._stuck else Choice(view, ())
-        #: With what each frees on this node.
+        #: The chosen victims, each with the resources that it frees on this node.
         chosen: list[tuple[_Unit, Sequence[int]]] = []
-        #: What other projects can still lose after those that are chosen.
+        #: By project: the resources that it can still lose after the chosen victims.
         spare: dict[str, list[int]] = {}
         for unit in self._units_on(node_id):
             first = unit[0]
@@ -261,13 +262,13 @@ class VictimFinder:
 
 
 class Preemptor:
-    """Lets less important sandboxes end for those for which no node has room.
+    """Preempts sandboxes of lower priority for the sandboxes for which no node has room.
 
     Args:
         machine: The replicated state.
         cluster: The scheduler's view of it.
         pending: The sandboxes that wait. Those that get a place move to `claims`.
-        claims: The places that are being freed.
+        claims: The capacity that earlier preemptions are freeing.
         holds: The room that is kept for others.
         uniform: Source of random numbers.
     """
@@ -287,7 +288,7 @@ class Preemptor:
         self._claims = claims
         self._holds = holds
         self._uniform = uniform
-        #: When to look again for sandboxes that can give way.
+        #: When to search for victims again.
         self._next_ms = 0
 
     def next(self, now_ms: int) -> tuple[Preemption, ...]:
@@ -351,7 +352,7 @@ class Preemptor:
         return Preemption(entry[3], entry[2], node_id, tuple(row.id for row in choice.victims))
 
     def _waiting(self, lowest: int, now_ms: int) -> list[ShapeQueue]:
-        """Return the parked shapes that may look for places now, above the lowest priority."""
+        """Return the parked shapes above the lowest priority that are due to search for victims."""
         waiting = [
             queue
             for queue in self._pending.shapes()
@@ -361,7 +362,7 @@ class Preemptor:
             and (queue.shape.gang is None or queue.is_gang)
             and -self._pending.first_parked(queue)[0] > lowest
         ]
-        # First those that have not looked yet, so that nobody can crowd them out.
+        # Shapes without a failed search come first, so that other shapes cannot starve them.
         return sorted(waiting, key=lambda queue: (queue.preempt_failures > 0, queue.entries[0]))
 
 

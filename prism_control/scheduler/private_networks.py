@@ -4,11 +4,12 @@ The first sandbox of a network binds it to a node that has room for all its sand
 is kept for those that do not exist yet. Otherwise several networks could each wait for the room
 that the others occupy. The binding ends with the last sandbox.
 
-Kept room counts towards the share of its project. If another project needs it, a network gives it
-up: at once if its project has more than its share, and otherwise after a while.
+Reserved room counts towards the share of the network's project. If another project needs the room,
+the network releases it: at once if its project has more than its share, and otherwise after
+`_KEPT_MS`.
 
-A network gets room only with a placement, and from its own sandboxes. Otherwise any change of a
-sandbox would let it take free room that is kept for a turn.
+The reservation of a network only grows at a placement, or by room that its own sandboxes free.
+Otherwise any change of a sandbox would let the network take room that is held for a turn.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from prism_control.state.model import SandboxRow, held_resources, is_placed
 from prism_control.state.placed import minus, plus
 from prism_control.state.specs import NO_RESOURCES, ResourceAmounts, plain_name
 
-#: For so long, a network can keep room that another project needs.
+#: How long a network can keep room that another project needs.
 _KEPT_MS: Final = 120_000
 #: Nodes on which one search looks for kept room.
 _NODES_MAX: Final = 32
@@ -38,7 +39,7 @@ class _Network:
         self.project = project
         #: Since when another project needs the kept room; None: none has needed it.
         self.wanted_since_ms: int | None = None
-        #: Whether it keeps no room any more.
+        #: Whether the network has released its room to another project.
         self.has_given_way = False
         #: Shapes of the placed sandboxes, by id.
         self.members: dict[str, Shape] = {}
@@ -75,7 +76,7 @@ class PrivateNetworks:
             self._put(sandbox_id, shape, node_id, shape.private.name, shape.private.needed)
 
     def update(self, row: SandboxRow, previous: SandboxRow | None) -> None:
-        """Record a change of a sandbox, after the view of its node has got it."""
+        """Record a change of a sandbox, after the change was applied to the view of its node."""
         before = NO_RESOURCES if previous is None else held_resources(previous)
         if is_placed(row) and row.spec.private is not None:
             shape, freed = shape_of(row.spec, row.project), minus(before, held_resources(row))
@@ -103,12 +104,12 @@ class PrivateNetworks:
             del self._networks[name]
 
     def kept_for(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
-        """Return what the own network of a sandbox keeps on a node."""
+        """Return the resources that a sandbox's own network has reserved on a node."""
         network = self._networks.get(self._of_sandbox.get(row.id, ""))
         return network.kept if network and network.node_id == view.row.id else NO_RESOURCES
 
     def _follow(self, network: _Network, more: ResourceAmounts) -> None:
-        """Adapt a network to its sandboxes. It may keep up to `more` than before."""
+        """Update a network's node and reservation. The reservation may grow by up to `more`."""
         if network.node_id in network.nodes.values():
             self._keep(network, plus(network.kept, more))
         else:
@@ -136,7 +137,7 @@ class PrivateNetworks:
             del self._keeping[network.node_id]
 
     def give_way(self, shape: Shape, nodes: Sequence[NodeView], now_ms: int) -> NodeView | None:
-        """Let networks of other projects give up room that a shape needs, as far as they must.
+        """Release room that networks of other projects have reserved, if a shape is entitled to it.
 
         Args:
             shape: The shape, for which no node has room.
@@ -163,7 +164,7 @@ class PrivateNetworks:
         return None
 
     def _must_give_way(self, network: _Network, other: str, now_ms: int) -> bool:
-        """Record that another project needs the room of a network; return whether it gets it."""
+        """Record that another project needs a network's room; return whether it is released."""
         if network.wanted_since_ms is None:
             network.wanted_since_ms = now_ms
         if now_ms - network.wanted_since_ms >= _KEPT_MS:
@@ -211,7 +212,7 @@ class PrivateNetworks:
         return set() if network is None else {network.node_id}
 
     def is_bound(self, shape: Shape) -> bool:
-        """Whether the network of a sandbox has a node, so that no other one can run it."""
+        """Whether the network of a sandbox has a node, so that the sandbox can only run there."""
         return self._network(shape) is not None
 
     def _network(self, shape: Shape) -> _Network | None:

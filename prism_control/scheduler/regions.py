@@ -31,7 +31,7 @@ Amounts: TypeAlias = dict[str, int]
 
 #: Offers of a region. If it has more kinds of nodes, the ones with the least room are left out.
 OFFERS_MAX: Final = 16
-#: So many waiting sandboxes are examined. The others are assumed to be like them.
+#: Maximum waiting sandboxes that are examined. The others are assumed to be similar.
 _WAITING_MAX: Final = 1000
 _EGRESS: Final = "egress"
 _IMAGES: Final = "images"
@@ -42,10 +42,10 @@ class Offer(Struct, array_like=True):
 
     Attributes:
         features: Their runtimes, "egress" and "images"; None: nothing is known about these nodes.
-        price: Of a GiB of memory for an hour; 0 for nodes that run anyway.
-        capacity: The most that one of them has of each resource.
-        largest: The most that is free on one of them.
-        free: What is free on all of them together.
+        price: The price of a GiB of memory for an hour; 0 for nodes that run anyway.
+        capacity: The highest capacity of a single node, for each resource.
+        largest: The highest free amount on a single node, for each resource.
+        free: The sum of the free amounts on all these nodes.
     """
 
     features: frozenset[str] | None
@@ -203,5 +203,5 @@ def _amounts(of: ResourceAmounts) -> Amounts:
 
 
 def _times(needed: Amounts, there: Amounts) -> int:
-    """Return how often what is needed fits into what is there."""
+    """Return how many times the amounts `needed` fit into the amounts `there`."""
     return max(0, min(there.get(key, 0) // amount for key, amount in needed.items() if amount))

@@ -23,20 +23,21 @@ from prism_control.state.nodes import (
 from prism_control.state.objects import Kind, SavedRow
 from prism_control.state.recordings import superseded
 
-#: Copies to nodes at the same time, and uploads. They share the disks with sandboxes. One owner
-#: gets half of each, so that its large snapshots do not hold up the others.
+#: Maximum concurrent copies to nodes, and uploads. They share the disks with sandboxes. One owner
+#: may use half of each limit, so that its large snapshots do not delay other owners.
 COPIES_MAX, UPLOADS_MAX = 8, 16
-#: Of each of the two, on one node.
+#: Maximum concurrent copies on one node; the same limit applies to its uploads.
 _NODE_TASKS_MAX: Final = 2
-#: Versions of histories that add at most this much have limits of their own, in the cluster and on
-#: one node. Each sandbox makes one every few seconds, which mostly waits for answers and syncs.
+#: Versions of histories that add at most this size have their own concurrency limits, in the
+#: cluster and on one node. Each sandbox creates one every few seconds, and copying it mostly waits
+#: for responses and syncs.
 _SMALL_BYTES_MAX: Final = 16 * MIB
 _SMALL_MAX, _NODE_SMALL_MAX = 256, 16
 #: Earlier copies in which an upload looks for its chunks. The node reads the indexes of each.
 _BASES_MAX: Final = 3
 #: Rows that one pass examines, twice at most. That takes a few milliseconds.
 _ROWS_AT_ONCE: Final = 500
-#: A node that has failed to get something is not asked for it again for this time, which doubles.
+#: Backoff before a copy to the same node is retried. It doubles with each failure.
 _RETRY_MIN_MS: Final = 2000
 _RETRY_MAX_MS: Final = 600_000
 #: A node has this time to report a copy that it has made.
@@ -69,7 +70,7 @@ def _lane_of(catalogue: Catalogue, gap: _Gap) -> _Lane:
 
 
 class Task(NamedTuple):
-    """A node is to get a replica; or, with `store`, to write its replica to this object store."""
+    """An order for a node to fetch a replica; or, with `store`, to upload its replica there."""
 
     row: SavedRow
     node_id: str
@@ -77,7 +78,7 @@ class Task(NamedTuple):
 
     @property
     def gap(self) -> _Gap:
-        """What the task fills."""
+        """The missing replica that this task creates."""
         return _Gap(self.row.reference, bool(self.store))
 
 
@@ -88,10 +89,12 @@ class _Nodes:
         self._machine = machine
         #: Ids of the nodes whose copies count. One that is SUSPECT will probably answer again.
         self.staying: set[str] = set()
-        #: Ids of those of them that belong to a node group, and that have no sandboxes too.
+        #: Ids of the staying nodes that belong to a node group, and of those among them that have
+        #: no sandboxes.
         self.grouped: set[str] = set()
         self.idle: set[str] = set()
-        #: Ids of the nodes that can send; the nodes that take, and those of them with root.
+        #: Ids of the nodes that can send replicas; the nodes that accept replicas; and those among
+        #: them that run as root.
         self.sources: set[str] = set()
         self._targets: list[NodeRow] = []
         self._targets_with_root: list[NodeRow] = []
@@ -125,7 +128,7 @@ class _Nodes:
                 self._targets_with_root.append(node)
 
     def targets_for(self, row: SavedRow) -> list[NodeRow]:
-        """Return the nodes that take an object. Without root, they cannot start all snapshots."""
+        """Return the nodes that accept an object. Nodes without root cannot use all snapshots."""
         maker = self._machine.node(row.node_id)
         is_of_root = maker is None or (SNAPSHOTS_LABEL, "") in maker.labels
         return self._targets_with_root if row.is_snapshot and is_of_root else self._targets
@@ -134,9 +137,10 @@ class _Nodes:
 class ReplicaPlanner:
     """Chooses the replicas to make. Each new leader creates a new one.
 
-    An object needs one on a node if fewer nodes that stay have it than it should; the object store
-    counts as one. It also needs one if only idle nodes of node groups have it: they can stop when a
-    node outside the groups has it. The object store gets each durable object, after its parent.
+    An object needs another replica on a node if it has fewer than `copies` replicas on staying
+    nodes; the object store counts as one. It also needs one if only idle nodes of node groups have
+    it, because these can stop when a node outside the groups has it. Each durable object is
+    uploaded to the object store, after its parent.
     """
 
     def __init__(self) -> None:
@@ -150,7 +154,7 @@ class ReplicaPlanner:
         self._on_nodes = defaultdict[_Lane, Counter[str]](Counter)
         #: A node that has made a replica and not reported it yet, and until when it may do so.
         self._unreported: dict[_Gap, tuple[str, int]] = {}
-        #: By node id: the last pause after a failure, and when it ends.
+        #: By node id: the last backoff after a failure, and when it ends.
         self._pauses: dict[_Gap, dict[str, tuple[int, int]]] = {}
 
     @property
@@ -196,13 +200,14 @@ class ReplicaPlanner:
             return
         if succeeded and not task.store:
             self._unreported[task.gap] = task.node_id, now_ms + _REPORT_MS
-        # Also after a success: if the node never reports its replica, another one gets the next.
+        # Back off after a success too: if the node never reports its replica, another node gets the
+        # next task.
         pauses = self._pauses.setdefault(task.gap, {})
         pause_ms = min(max(2 * pauses.get(task.node_id, (0, 0))[0], _RETRY_MIN_MS), _RETRY_MAX_MS)
         pauses[task.node_id] = pause_ms, now_ms + pause_ms
 
     def _examine(self, machine: Machine, nodes: _Nodes) -> None:
-        """Go on with the round over all objects."""
+        """Continue the scan over all objects."""
         rows = machine.catalogue.rows
         if not self._unexamined:
             self._unexamined = list(rows)
@@ -245,7 +250,7 @@ class ReplicaPlanner:
         row = catalogue.rows[gap.reference]
         busy = self._on_nodes[lane := _lane_of(catalogue, gap)]
         previous = catalogue.rows.get(row.previous)
-        # They need only what has changed.
+        # Nodes that have the previous object need only the changed chunks.
         have_previous = () if previous is None else catalogue.holders(previous)
 
         def rank(node: NodeRow) -> tuple[int, ...]:
@@ -265,7 +270,8 @@ class ReplicaPlanner:
 
         able = (_writers if gap.in_store else _receivers)(machine, nodes, row)
         suitable = (node for node in able if pauses.get(node.id, (0, 0))[1] <= now_ms)
-        # If the best node is busy, the task waits for it: on a worse one it may have to move again.
+        # If the best node is busy, the task waits: from a worse node, the replica may have to move
+        # again.
         best = min(suitable, key=rank, default=None)
         if best is None or busy[best.id] >= (_NODE_SMALL_MAX if lane.is_small else _NODE_TASKS_MAX):
             return None
@@ -304,7 +310,7 @@ def _writers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
 
 
 def count_moving(machine: Machine) -> Counter[str]:
-    """Return by node id how many rows are being copied so that the node can go without a loss."""
+    """Return by node id how many objects are being replicated so that the node can be removed."""
     nodes, catalogue = _Nodes(machine, ()), machine.catalogue
     leaving = nodes.sources - (nodes.staying - nodes.idle)
     moving = Counter(row.node_id for row in catalogue.unreported() if row.node_id in leaving)
@@ -317,7 +323,7 @@ def count_moving(machine: Machine) -> Counter[str]:
             is_only = node_id in holders and not (holders & nodes.staying) - {node_id}
             is_only = is_only and catalogue.store_of(row) not in nodes.stores
             if is_only and _wants_copy(machine, nodes, row):
-                # A copy on another node of a group does not let an idle node go for good.
+                # A replica on another node of a group does not allow the removal of an idle node.
                 excluded = holders | nodes.grouped if node_id in nodes.staying else holders
                 targets = nodes.targets_for(row)
                 moving[node_id] += any(node.id not in excluded for node in targets)
@@ -325,7 +331,7 @@ def count_moving(machine: Machine) -> Counter[str]:
 
 
 def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) -> list[SavedRow]:
-    """Return the versions of some recordings that can go, because later ones are as safe."""
+    """Return the versions of recordings that later versions with enough replicas supersede."""
     if not recordings:
         return []
     nodes, catalogue = _Nodes(machine, ()), machine.catalogue
@@ -388,14 +394,15 @@ def _wants_copy(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
 
 
 def fingerprints_of(texts: Iterable[str]) -> tuple[int, ...]:
-    """Return `StoredCopy.fingerprints` for texts that related copies share, such as the ids of layers."""
+    """Return `StoredCopy.fingerprints` for texts that related copies share, such as layer ids."""
     return tuple(sorted({zlib.crc32(each.encode()) for each in texts if each}))
 
 
 def choose_bases(catalogue: Catalogue, upload: Task, fingerprints: Iterable[int]) -> list[str]:
     """Return the folders that probably have the most chunks of an upload.
 
-    They are of the same owner. So no project can notice, or depend on, the data of another.
+    The folders belong to the same owner as the upload. So no project can notice, or depend on, the
+    data of another project.
     """
     left, bases = set(fingerprints), list[str]()
     related = [

@@ -9,8 +9,8 @@ from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.nodes import NodeState, object_store_of
 from prism_control.state.saving_handlers import is_saved_on_node
 
-#: A sandbox gets a copy when it has been saved for this time. Many go on sooner, and a copy that is
-#: being made delays that.
+#: A sandbox gets a copy when it has been saved for this time. Many are resumed sooner, and a copy
+#: in progress would delay the resume.
 COPY_AFTER_MS: Final = 3000
 
 

@@ -66,7 +66,7 @@ class ProjectShares:
         return 1 / self._active_weights(wanting)
 
     def beyond_share(self, project: str, other: str, kinds: Sequence[str]) -> list[int]:
-        """Return what a project holds beyond its part of each resource, if an `other` wants some.
+        """Return what a project holds beyond its fair share of each resource, if `other` competes.
 
         Returns:
             CPU, memory, disk, slots, and the devices of these kinds; negative if it has less.

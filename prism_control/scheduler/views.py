@@ -43,7 +43,7 @@ _CPU, _MEMORY, _DISK, _LOAD = 30.0, 40.0, 20.0, 10.0
 #: ones, but does not keep it empty while the others fill up. A sandbox of the default size reserves
 #: little: it takes less than 0.2 points of a small machine.
 _LEADER_PENALTY: Final = 0.5
-#: Images of a node that it has not reported yet. More can only be forgotten.
+#: Maximum number of expected images per node. Above it, the oldest are forgotten.
 _EXPECTED_IMAGES_MAX: Final = 100
 
 
@@ -69,11 +69,11 @@ class Shape(NamedTuple):
     devices: Counts = ()
     #: The sandboxes that were created together with it. They have a queue of their own.
     gang: Gang | None = None
-    #: Whether the gang has given way, and each of its sandboxes waits for the node with its files.
+    #: Whether the gang was preempted, and each of its sandboxes waits for the node with its files.
     returns: bool = False
     #: What its runtime must be able to do.
     capabilities: tuple[Capability, ...] = ()
-    #: The kind of machine on which its programs were saved; empty: it starts without any.
+    #: The kind of machine on which its memory was saved; empty: it has no saved memory.
     memory_format: str = ""
     #: The name of `image`, for messages.
     image_name: str = ""
@@ -156,7 +156,7 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
 
 
 def _without_memory(shape: Shape) -> str:
-    """Return the commands that leave out saved programs which no node can run."""
+    """Return the prismctl commands that start a sandbox without its saved memory."""
     if not shape.image.startswith(SNAPSHOT):
         return "`prismctl stop`, then `prismctl start`"
     if forked_from(without_owner(shape.image_name)):
@@ -222,7 +222,7 @@ class NodeView:
         return all(labels.get(key) == value for key, value in shape.node_selector)
 
     def _lack(self, shape: Shape) -> str:
-        """Return why no runtime that a shape may have can do all that it needs; empty: one can."""
+        """Return why no runtime of the node can run a shape; empty if one can."""
         lacks = []
         for one in (self.runtimes[shape.runtime],) if shape.runtime else self.runtimes.values():
             missing = [each for each in shape.capabilities if each not in one.capabilities]
@@ -364,7 +364,7 @@ class NodeView:
     def refusal(self, shape: Shape) -> str:
         """Return the reason why the node does not accept the shape; empty if it does.
 
-        What the node can never offer comes before its state, which can change.
+        Permanent reasons are checked before the state of the node, which can change.
         """
         row = self.row
         if not self.matches(shape):

@@ -1,7 +1,7 @@
 """The catalogue: which objects exist, what refers to them, and who has replicas (docs/data.md).
 
-One rule removes, in `_collect`: an object without a reference loses its row for ever. A node's
-report is compared with the rows, and decides nothing.
+Only `_collect` removes rows: it garbage-collects an object when nothing refers to it any more. The
+inventories of nodes are compared with the rows, but never add or remove a row.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from prism_daemon_base.objects import (
 if TYPE_CHECKING:
     from _collections_abc import dict_values
 
-#: Size of all rows, which each control node has in memory, and of those of one owner.
+#: Maximum size of all rows, which each control node keeps in memory, and of the rows of one owner.
 CATALOGUE_BYTES_MAX: Final = 256 * MIB
 OWNER_BYTES_MAX: Final = 64 * MIB
 
@@ -60,7 +60,7 @@ class Catalogue:
         self.series: dict[str, Series] = {}
         #: By node id and reference.
         self._reports: dict[str, dict[str, ReportedObject]] = {}
-        #: By node id: the number of things for which its report had no room.
+        #: By node id: the number of objects that did not fit into the node's inventory.
         self._unlisted: dict[str, int] = {}
         #: References of the objects, except caches, of which no node has ever reported a replica.
         self.awaited: set[str] = set()
@@ -76,7 +76,7 @@ class Catalogue:
         #: The objects of the kind BASE, by their owners and digests.
         self._bases: dict[tuple[str, str, str], str] = {}
         self._by_owner: dict[str, dict[str, SavedRow]] = {}
-        #: By the id of a sandbox, and once more by owner: the named versions of its history.
+        #: The named versions of each history: by sandbox id, and by owner and sandbox id.
         self._versions: dict[str, list[SavedRow]] = {}
         self._histories: dict[str, dict[str, list[SavedRow]]] = {}
         self._bytes = Counter[str]()
@@ -93,20 +93,20 @@ class Catalogue:
         return self.rows.get(self._names.get(short_name(name), ""))
 
     def resolve(self, name: str) -> SavedRow | None:
-        """Return the object that a name means: its owner's, or else a shared image."""
+        """Return the owner's object with this name, or else the shared image with this name."""
         return self.named(name) or self.named(add_owner(SHARED, split_owner(name)[1]))
 
     def reference_of(self, name: str) -> str:
-        """Return the reference of the object that a name means, also an UNKNOWN one; or empty."""
+        """Return the reference to which a name resolves, even of an UNKNOWN object; empty: none."""
         if self._names and (row := self.resolve(name)) is not None:
             return row.reference
         return self.unknown(name)
 
     def to_mount(self, name: str, digest: str) -> str:
-        """Do what `reference_of` does, but find only an object with this `SavedRow.id`, if any.
+        """Like `reference_of`, but if `digest` is given, the object must have this `SavedRow.id`.
 
-        It may have lost the name. Then it is found as long as something mounts it, but a shared
-        image only if a snapshot or a history of the name's owner does.
+        An object that has lost its name is still found while something pins it. A shared image
+        without its name is found only if a snapshot or a history of the name's owner mounts it.
         """
         reference = self.reference_of(name)
         if not digest or (reference in self.rows and self.rows[reference].id == digest):
@@ -121,7 +121,7 @@ class Catalogue:
         return min(found, default="")
 
     def is_withdrawn(self, owner: str, digest: str) -> bool:
-        """Return whether an owner could know a digest only as a shared image that was removed."""
+        """Return whether the owner's only objects with this digest are removed shared images."""
         shared = [it for it in self.of_owner(SHARED) if it.id == digest]
         if not shared or any(row.is_named for row in shared):
             return False
@@ -147,7 +147,7 @@ class Catalogue:
     # ── Objects ──────────────────────────────────────────────────────────────────────────────
 
     def status(self, reference: str) -> Status:
-        """Return where an object is in its life."""
+        """Return the life-cycle status of an object."""
         if reference in self.rows:
             return Status.LIVE
         if (lease := lease_of(reference)) in self.leases:
@@ -163,7 +163,7 @@ class Catalogue:
         return self._by_owner.get(owner, {}).values()
 
     def children(self, row: SavedRow) -> Iterable[SavedRow]:
-        """Return the objects whose parent an object is."""
+        """Return the objects that have this object as their parent."""
         return map(self.rows.__getitem__, self._children.get(row.reference, ()))
 
     def is_pinned(self, row: SavedRow) -> bool:
@@ -176,7 +176,7 @@ class Catalogue:
         return "" if row is None else row.parent if row.is_snapshot else reference
 
     def find_base(self, base: SavedRow, pin: str) -> SavedRow | None:
-        """Return the object that has the image of a new snapshot, whose sandbox has a pin."""
+        """Return an existing object with the content of `base`, preferably the pinned image."""
         pinned = self.rows.get(self.image_of(pin))
         if pinned is not None and pinned.content == base.content:
             return pinned
@@ -219,11 +219,11 @@ class Catalogue:
     # ── Replicas ─────────────────────────────────────────────────────────────────────────────
 
     def reported(self, node_id: str) -> Mapping[str, ReportedObject]:
-        """Return what a node has reported, by reference."""
+        """Return the inventory of a node, by reference."""
         return self._reports.get(node_id, {})
 
     def unlisted(self, node_id: str) -> int:
-        """Return the number of things for which the report of a node had no room."""
+        """Return the number of objects that did not fit into the inventory of a node."""
         return self._unlisted.get(node_id, 0)
 
     def reporters(self, reference: str) -> list[str]:
@@ -231,12 +231,12 @@ class Catalogue:
         return sorted(self._reporters.get(reference, ()))
 
     def holders(self, row: SavedRow) -> list[str]:
-        """Return the ids of the nodes that have a whole replica, also of those that are away."""
+        """Return the ids of the nodes that have a complete replica, even of unreachable nodes."""
         reporters = self.reporters(row.reference)
         return [each for each in reporters if not self._reports[each][row.reference].is_partial]
 
     def unreported(self) -> list[SavedRow]:
-        """Return the objects that only their first nodes have, without saying so yet.
+        """Return the objects that exist only on the node that saved them, and are not reported yet.
 
         A report can come after the commit, and a base is at first only a pulled image on its node.
         """
@@ -264,13 +264,13 @@ class Catalogue:
         return lease
 
     def keep_mounted(self, lease: Lease, mounted: tuple[str, ...]) -> None:
-        """Let a new lease keep the objects that its sandbox mounts."""
+        """Pin the objects that the sandbox of a new lease mounts, until the lease ends."""
         self.leases[lease.id] = replace(lease, mounted=mounted)
         for reference in mounted:
             self.pin(reference)
 
     def end_lease(self, lease_id: str, added: Iterable[SavedRow] = ()) -> None:
-        """End a lease, if it is open. What was added under it now needs another reference."""
+        """End a lease, if it is open, and collect the `added` objects to which nothing refers."""
         if (lease := self.leases.pop(lease_id, None)) is not None:
             for row in added:
                 self._collect(row.reference)
@@ -286,7 +286,7 @@ class Catalogue:
             self.end_lease(lease_id)
 
     def add(self, row: SavedRow) -> None:
-        """Add an object. It takes its name from an older one."""
+        """Add an object. If an older object has the same name, the older one loses the name."""
         self._put(row)
         self._count(row, 1)
         self._without_rows.discard(row.reference)
@@ -296,7 +296,8 @@ class Catalogue:
             self._children.setdefault(row.parent, {})[row.reference] = None
         for reference in row.mounted:
             self.pin(reference)
-            # A step, or a snapshot with a TTL, would be lost with one node.
+            # Otherwise a step, or a snapshot with a TTL, that is mounted would have only one
+            # replica.
             if (mounted := self.rows.get(reference)) and mounted.copies < row.copies:
                 self._put(replace(mounted, copies=row.copies))
         if row.kind is Kind.BASE:
@@ -310,7 +311,7 @@ class Catalogue:
             versions.append(row)
 
     def remove_name(self, reference: str) -> bool:
-        """Take its name from an object. Return whether it had one."""
+        """Remove the name of an object. Return whether the object had a name."""
         row = self.rows.get(reference)
         if row is None or not row.is_named:
             return False
@@ -327,7 +328,10 @@ class Catalogue:
         return True
 
     def pin(self, reference: str) -> None:
-        """Count a sandbox or a lease that refers to an object; empty: to none."""
+        """Add a pin, which protects an object from garbage collection.
+
+        Ignores an empty reference.
+        """
         if reference:
             self._pins[reference] += 1
 
@@ -337,14 +341,14 @@ class Catalogue:
             self._collect(reference)
 
     def _drop_pin(self, reference: str) -> bool:
-        """Return whether it was the last pin of its object."""
+        """Remove one pin, and return whether it was the last pin of the object."""
         self._pins[reference] -= 1
         if is_last := not self._pins[reference]:
             del self._pins[reference]
         return is_last
 
     def _collect(self, reference: str) -> None:
-        """Remove an object if nothing refers to it, and then those to which it refers."""
+        """Remove an object if nothing refers to it, then do the same for its parent and mounts."""
         # No recursion: each snapshot of a long chain can mount the one before it.
         candidates = [reference]
         while candidates:
@@ -387,7 +391,7 @@ class Catalogue:
     def set_report(
         self, node_id: str, inventory: Inventory, gone: Iterable[str] | None = None
     ) -> None:
-        """Change the report of a node, as `SetNodeImages` says."""
+        """Update the inventory of a node; see `SetNodeImages`."""
         report = self._reports.setdefault(node_id, {})
         if gone is None:
             gone = report.keys() - {item.reference for item in inventory.listed}
@@ -424,7 +428,7 @@ class Catalogue:
         series: Iterable[Series],
         reports: Iterable[NodeReport],
     ) -> None:
-        """Fill an empty catalogue. The pins of sandboxes follow."""
+        """Fill an empty catalogue. The caller adds the pins of sandboxes afterwards."""
         for row in rows:
             self.add(row)
         for lease in leases:

@@ -39,7 +39,7 @@ def begin_save(tables: Tables, command: BeginSave) -> Leased:
 
 
 def finish_save(tables: Tables, command: FinishSave, use: Callable[[], Result] = Applied) -> Result:
-    """Add objects. `use` can pin them before their lease ends, and gives the result."""
+    """Add objects. `use` runs before the lease ends, so it can pin them; its result is returned."""
     catalogue, base = tables.catalogue, command.base
     if (refused := _check_save(tables, command)) is not None:
         catalogue.end_lease(command.lease)
@@ -97,7 +97,7 @@ def _may_be_gone(tables: Tables, row: SavedRow) -> bool:
 
 
 def end_leases(tables: Tables, command: EndLeases) -> Applied:
-    """Give up saves."""
+    """Abort saves by ending their leases."""
     for lease in command.leases:
         tables.catalogue.end_lease(lease)
     return Applied()
@@ -111,7 +111,7 @@ def remove_names(tables: Tables, command: RemoveNames) -> Applied | Refused:
 
 
 def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
-    """Look up the names again that meant no object when some sandboxes were created."""
+    """Resolve the images of sandboxes again whose names had no object at their creation."""
     for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
         if has_unresolved_image(row):
             spec = tables.with_image_object(row.spec)
@@ -121,7 +121,7 @@ def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
 
 
 def pin_mounts(tables: Tables, command: PinMounts) -> Result:
-    """Give objects to the mounts of some sandboxes, if they have none yet."""
+    """Pin objects for the mounts of some sandboxes that are not resolved yet."""
     added = "" if command.save is None else command.save.rows[0].reference
 
     def pin() -> Applied:
@@ -167,7 +167,7 @@ def finish_upload(tables: Tables, command: FinishUpload) -> Applied | Refused:
 
 
 def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
-    """Forget garbage that the object store no longer has."""
+    """Forget garbage folders that were deleted from the object store."""
     tables.catalogue.stored.forget(command.names)
     return Applied()
 

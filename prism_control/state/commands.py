@@ -181,7 +181,7 @@ class Explanation(Struct, frozen=True, array_like=True, gc=False):
         sandbox_ids: The sandboxes to which it applies.
         message: A summary for users.
         refusals: The reason of each node; at most REFUSALS_MAX are kept.
-        reason: As `SandboxRow.wait_reason`.
+        reason: See `SandboxRow.wait_reason`.
     """
 
     sandbox_ids: tuple[str, ...]
@@ -191,14 +191,15 @@ class Explanation(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Preemption(Struct, frozen=True, array_like=True, gc=False):
-    """The scheduler's choice of sandboxes whose place another one takes.
+    """The scheduler's choice of sandboxes to preempt, to make room for a waiting sandbox.
 
     Attributes:
         sandbox_id: The sandbox that waits.
         generation: As in `Placement`.
-        node_id: The node on which it gets a place.
-        victims: The ids of the others: of a gang all, also on other nodes. Those that do not
-            have a lower priority are ignored. Empty: enough sandboxes give way already.
+        node_id: The node on which room is freed.
+        victims: The ids of the sandboxes to preempt; for a gang, all its members, also on other
+            nodes. Victims that do not have a lower priority are ignored. Empty: enough sandboxes
+            are being preempted already.
     """
 
     sandbox_id: str
@@ -211,7 +212,7 @@ class AssignSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=5):
     """Places pending sandboxes, and explains why others remain pending. Result: Assigned.
 
     Attributes:
-        preemptions: Places to free. The sandboxes that wait for them remain pending.
+        preemptions: Sandboxes to preempt. The sandboxes that wait for their room remain pending.
     """
 
     placements: tuple[Placement, ...] = ()
@@ -226,7 +227,7 @@ class Report(Struct, frozen=True, array_like=True, gc=False):
         start_count: Number of the last start that the agent has carried out.
         at_ms: When the sandbox reached this state, by the agent's clock; for information only.
         restored_start: The `start_count` of the last restore that the agent has carried out.
-        restore_failure: Why it has not carried out that of `start_count`.
+        restore_failure: Why the restore of this `start_count` has failed.
     """
 
     sandbox_id: str
@@ -326,9 +327,9 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
         ttl_ms: The time to live from now on; 0: unchanged.
         cpu_millicores: The new CPU limit; 0: unchanged. The same applies to the following limits.
         egress: The new network rules; None: unchanged.
-        reserved_cpu_millicores: What its node keeps for it from now on; 0: unchanged.
+        reserved_cpu_millicores: The new CPU reservation; 0: unchanged.
         reserved_memory_bytes: The same for memory.
-        added_egress: Network rules in addition to those that it has; None: none.
+        added_egress: Network rules to add to the existing ones; None: none.
     """
 
     request_id: str
@@ -349,7 +350,7 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
 
     @property
     def has_limits(self) -> bool:
-        """Whether the command changes limits or what is reserved."""
+        """Whether the command changes limits or reservations."""
         return bool(
             self.cpu_millicores
             or self.memory_bytes
@@ -371,7 +372,7 @@ class PauseSandbox(Struct, frozen=True, array_like=True, gc=False, tag=14):
 
 
 class ResumeSandbox(Struct, frozen=True, array_like=True, gc=False, tag=15):
-    """Lets the processes of a PAUSED or SAVED sandbox go on. Result: Ok, or Refused."""
+    """Resumes a PAUSED or SAVED sandbox. Result: Ok, or Refused."""
 
     request_id: str
     fingerprint: bytes
@@ -396,7 +397,7 @@ class RemoveNode(Struct, frozen=True, array_like=True, gc=False, tag=55):
     """Forgets a node, and locks its agent out. Result: Applied, or Refused.
 
     Attributes:
-        force: Also if the node is not LOST, or has the only copy of anything.
+        force: Remove the node even if it is not LOST, or has the only copy of some data.
     """
 
     node: str
@@ -419,7 +420,8 @@ class SetNodeImages(Struct, frozen=True, array_like=True, gc=False, tag=18):
 
     Attributes:
         images: Short references of the images, except `host`.
-        gone: References of objects that it no longer has; None: it has only `inventory`.
+        gone: References of objects that the node no longer has; None: `inventory` is the complete
+            list, not a difference.
     """
 
     node_id: str
@@ -520,7 +522,8 @@ Command: TypeAlias = (
     | AdmitAgent
 )
 
-#: Commands that can take room on a node without a placement. The leader fills in their `kept`.
+#: Commands that can allocate resources on a node without a placement. The leader fills in their
+#: field `kept`.
 TakesRoom: TypeAlias = (
     StartSandbox | RestoreSandbox | ResumeSandbox | UpdateSandbox | BeginMove | FinishMove
 )

@@ -136,7 +136,7 @@ class MoveChanged(Struct, frozen=True, gc=False):
     """A move has begun or ended.
 
     Attributes:
-        is_cancelled: Whether it has ended, and the data stays on its source.
+        is_cancelled: Whether the move was cancelled, so that the data stays on the source node.
     """
 
     row: MoveRow

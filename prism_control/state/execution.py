@@ -1,4 +1,4 @@
-"""Passes each command to its handler, and answers a repeated request as the first time."""
+"""Passes each command to its handler, and makes requests with a request id idempotent."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     ReencryptSecret: secret_handlers.reencrypt,
     RecordUsage: lambda tables, item: tables.usage.record(item, tables.now_ms),
 }
-#: The lists of clients that these commands change.
+#: For each command: the list of the API that it changes; see `Machine.list_changes`.
 LISTS: Final[dict[type, str]] = {
     commands.RegisterNode: "images",
     commands.LoseNode: "images",
@@ -226,7 +226,7 @@ def _create_gang(tables: Tables, item: commands.CreateGang) -> GangOk | Refused:
 
 
 def _remember(tables: Tables, item: Any, result: Ok | Refused) -> None:
-    """Keep the answer to a command of `_USER_HANDLERS` for a client that repeats it."""
+    """Store the result of a command of `_USER_HANDLERS`, for a client that retries it."""
     index = tables.project_indexes.get(item.project)
     if index is None or not item.request_id:
         return

@@ -1,7 +1,7 @@
-"""The histories in the catalogue, and the step to which a sandbox goes back (docs/adr/0200).
+"""The histories in the catalogue, and the step from which a sandbox recovers (docs/adr/0200).
 
 A history has one *part* for each time that its sandbox was placed on a node, or got another image.
-Each part has *versions*: objects, of which a later one has all steps of an earlier one.
+Each part has *versions*. A version is an object that contains all steps of the earlier versions.
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
@@ -25,7 +25,7 @@ from prism_control.state.tables import Tables
 
 #: Histories leave this much of their project's room in the catalogue to images and snapshots.
 _RESERVED_BYTES: Final = OWNER_BYTES_MAX // 4
-#: A row remembers so many recoveries, for the clients that have missed them.
+#: Number of earlier recoveries that a row lists, for clients that have missed them.
 _EARLIER_STEPS_MAX: Final = 32
 
 
@@ -48,11 +48,11 @@ def save(tables: Tables, command: SaveHistories) -> HistoriesSaved:
 
 
 def _check(tables: Tables, lease: str, sandbox: SandboxRow | None, version: HistoryVersion) -> str:
-    """Return why a version is refused; empty: it is not."""
+    """Return why a version is refused; empty if it is accepted."""
     row, catalogue = version.row, tables.catalogue
     if lease not in catalogue.leases:
         return HistoriesSaved.AGAIN
-    # A node that was lost must not add to what has happened since.
+    # A node that was lost must not add steps after the sandbox has left it.
     place = row.node_id, version.generation
     if sandbox is None or not is_placed(sandbox) or (sandbox.node_id, sandbox.generation) != place:
         return "the sandbox is not on this node any more"
@@ -60,7 +60,7 @@ def _check(tables: Tables, lease: str, sandbox: SandboxRow | None, version: Hist
     is_later = row.steps.first == last.first and row.steps.last >= last.last
     if not (is_later or row.steps.first > last.last):
         return "the catalogue has other steps with these numbers"
-    # The files of a sandbox that lives are worth more than the record of one that has ended.
+    # A sandbox that needs its history for a recovery may use the reserved room too.
     is_needed = last is not NO_STEPS and sandbox.spec.on_node_loss is OnNodeLoss.RESTORE
     size_bytes = row.row_bytes + (version.base.row_bytes if version.base else 0)
     if not catalogue.has_room(row.owner, size_bytes + (0 if is_needed else _RESERVED_BYTES)):
@@ -74,7 +74,7 @@ def parts(versions: Iterable[SavedRow]) -> list[list[SavedRow]]:
 
 
 def replica_count(tables: Tables, row: SavedRow) -> int:
-    """Return how many nodes that are not lost have an object. An object store counts as one."""
+    """Count the replicas of an object on nodes that are not LOST, plus one for an object store."""
     catalogue, nodes = tables.catalogue, tables.nodes
     holders = {*catalogue.holders(row), *[row.node_id] * (row.reference in catalogue.awaited)}
     count = sum(each in nodes and nodes[each].state is not NodeState.LOST for each in holders)
@@ -83,7 +83,7 @@ def replica_count(tables: Tables, row: SavedRow) -> int:
 
 
 def superseded(tables: Tables, sandbox_id: str) -> list[SavedRow]:
-    """Return the versions of a history that can go, because a later one is as safe."""
+    """Return the versions of a history that a later version with enough replicas supersedes."""
     found = []
     for versions in parts(tables.catalogue.versions(sandbox_id)):
         best = -1
@@ -95,9 +95,9 @@ def superseded(tables: Tables, sandbox_id: str) -> list[SavedRow]:
 
 
 def _last_usable(tables: Tables, row: SandboxRow) -> SavedRow | None:
-    """Return the latest version to which a sandbox can go back."""
+    """Return the latest version from which a sandbox can recover."""
     catalogue, earlier = tables.catalogue, row.recovery or Recovery()
-    # It has not gone on from the steps that an earlier recovery has left out.
+    # Steps that an earlier recovery has rolled back are not part of the sandbox's state.
     began = catalogue.rows.get(row.spec.image_object) if row.recovery else None
     own = [
         each
@@ -110,7 +110,7 @@ def _last_usable(tables: Tables, row: SandboxRow) -> SavedRow | None:
 
 
 def go_back(tables: Tables, row: SandboxRow, cause: str, why: str) -> SandboxRow:
-    """Let a sandbox begin with the last step that a node can get, when it is placed again."""
+    """Roll a sandbox back to its latest available step, from which its next placement starts."""
     catalogue, earlier = tables.catalogue, row.recovery or Recovery()
     changes: dict[str, object] = {}
     if row.restore is not None:
@@ -137,7 +137,7 @@ def needs_earlier_step(tables: Tables, row: SandboxRow) -> bool:
 
 
 def go_back_further(tables: Tables) -> None:
-    """After the loss of a node, choose other steps for the waiting sandboxes that needed it."""
+    """After a node loss, choose earlier steps for PENDING sandboxes whose step has no replica."""
     waiting = map(tables.sandboxes.__getitem__, tables.by_state[SandboxState.PENDING])
     for row in sorted((it for it in waiting if it.recovery), key=lambda it: it.create_revision):
         version = tables.catalogue.rows.get(row.pin)

@@ -14,27 +14,29 @@ from msgspec.structs import replace
 from prism_control.state.node_groups import InstanceRow
 from prism_control.state.results import Applied, RefusalKind, Refused
 
-#: The admission in the certificates of the machines of node groups. It holds as long as the group
-#: has the machine, so these machines need no rows. A renewal appends an id. When the machine has
-#: registered with that, its first certificate, which others may have seen, is not valid any more.
+#: The admission in the certificates of the machines of node groups. It is valid as long as the
+#: machine belongs to the group, so these machines need no `Admission` rows. A renewal appends an
+#: id. When the machine has registered with the renewed certificate, its first certificate, which
+#: others may have seen, becomes invalid.
 GROUP_ADMISSION: Final = "group"
 #: An agent that has joined must register within this time. Until then, operators do not see it.
 REGISTER_MS: Final = 600_000
-#: Join tokens that are valid at the same time; also agents that have joined, but not registered.
+#: Maximum number of valid join tokens, and of agents that have joined but not registered.
 JOIN_TOKENS_MAX: Final = 1000
 
 
 class JoinToken(Struct, frozen=True, array_like=True, gc=False):
-    """The permission to join.
+    """A token that permits machines to join the cluster.
 
     Attributes:
         digest: SHA-256 of the secret.
         is_for_control: It admits control nodes instead of agents.
         expire_ms: When it expires; 0: never.
-        member: Name of the control node that has made it for its own machine. Then it admits only
-            one agent.
-        address: It has no secret, and admits the control node at this Raft address.
-        authority: Fingerprint of the cluster's authority. The token ends when that is replaced.
+        member: Name of the control node that has created the token for its own machine. Such a
+            token admits only one agent.
+        address: If set, the token has no secret, and admits the control node at this Raft address.
+        authority: Fingerprint of the cluster's certificate authority. The token becomes invalid
+            when the authority is replaced.
         used_by: With `member`: the admission of the agent that has used it.
     """
 
@@ -47,7 +49,7 @@ class JoinToken(Struct, frozen=True, array_like=True, gc=False):
     used_by: str = ""
 
     def is_expired(self, now_ms: float) -> bool:
-        """Return whether its time is over."""
+        """Return whether the token has expired."""
         return 0 < self.expire_ms <= now_ms
 
 
@@ -59,7 +61,7 @@ class Admission(Struct, frozen=True, array_like=True, gc=False):
         id: The certificates must contain it. Empty: the node was removed, and none is valid.
         token: Digest of the token with which the agent has joined.
         authority: Fingerprint of the authority that has signed its certificate.
-        register_ms: Until when the agent must register; 0: it has.
+        register_ms: Deadline for the agent's registration; 0: the agent has registered.
     """
 
     name: str
@@ -97,7 +99,7 @@ class JoinTable:
     def find(
         self, digest: bytes, authority: str, now_ms: float, *, is_for_control: bool
     ) -> JoinToken | None:
-        """Return a valid token for a kind of machine, while the cluster has an authority."""
+        """Return the token with this digest, if it is valid for this kind of machine and CA."""
         token = self.tokens.get(digest)
         if token is None or (token.is_for_control, token.authority) != (is_for_control, authority):
             return None
@@ -109,8 +111,9 @@ class JoinTable:
         """Return whether a certificate for the name of a node is still valid.
 
         Args:
-            name: The name.
-            admission: The one in the certificate; empty if an operator has issued the certificate.
+            name: The name of the node.
+            admission: The admission in the certificate; empty if an operator has issued the
+                certificate.
             instances: The machines of node groups, by name.
             now_ms: The time of the cluster.
         """
@@ -159,7 +162,7 @@ class JoinTable:
         """Give a name to an agent.
 
         Args:
-            command: The command.
+            command: The admission to add.
             now_ms: The time of the cluster.
             is_taken: The cluster has a node or a machine of this name.
             is_lost: That node is LOST.
@@ -172,7 +175,7 @@ class JoinTable:
         known = self.admissions.get(new.name)
         if known is not None and known.id == new.id:
             return Applied()
-        # The certificate of an earlier authority is worthless, so its node may get another one.
+        # A certificate of an earlier authority is no longer valid, so its node may get a new one.
         is_outdated = known is not None and known.authority != new.authority
         # A control node that has lost its disk starts a new agent with the old name.
         is_own = is_lost and token.member == new.name
@@ -203,7 +206,7 @@ class JoinTable:
 
 
 def locked_out_message(name: str) -> str:
-    """Return what an agent is told whose certificate is not valid any more."""
+    """Return the error message for an agent whose node was removed from the cluster."""
     return (
         f"the node {name} was removed from this cluster, so its certificate is not valid any more: "
         "to add the machine again, get a command with `prismctl invite agent`"

@@ -24,7 +24,7 @@ from prism_control.state.transitions import (
 
 
 def is_meant_to_run(row: SandboxRow) -> bool:
-    """Return whether the policy RESCHEDULE applies: nobody has asked for the sandbox's end."""
+    """Return whether the policy RESCHEDULE applies: nobody has stopped or deleted the sandbox."""
     return next_state(row.state, Cause.RESCHEDULE) is not None
 
 

@@ -1,8 +1,8 @@
 """The replicated state machine: the same log gives the same state and results on every member.
 
-Texts count, too. The messages in rows and in `Refused` are part of the replicated state, and
-members of different releases apply the same log. So a new message that is written during `apply`
-needs a new command version (docs/adr/0023).
+The messages in rows and in `Refused` are part of the replicated state, and members of different
+releases apply the same log. So a new message that is written during `apply` needs a new command
+version (docs/adr/0023).
 """
 
 from __future__ import annotations
@@ -81,8 +81,9 @@ class Machine:
     def __init__(self) -> None:
         #: Index of the last applied entry.
         self.applied_index = 0
-        #: By the name of a list: the index of the last entry that has changed it. It is not part of
-        #: the replicated state, so a machine from a snapshot begins with none.
+        #: By the name of a list of the API, such as "images": the index of the last entry that has
+        #: changed the list. This is not part of the replicated state, so it is empty after a
+        #: snapshot is loaded.
         self.list_changes: dict[str, int] = {}
         self._tables = Tables()
 
@@ -175,7 +176,7 @@ class Machine:
         return self._tables.projects.get(name)
 
     def weight(self, project: str) -> int:
-        """Return the weight of a project; that of an unknown one is the default."""
+        """Return the weight of a project, or the default weight if the project is unknown."""
         row = self._tables.projects.get(project)
         return WEIGHT_DEFAULT if row is None else row.weight
 
@@ -200,8 +201,9 @@ class Machine:
     def image_owner(self, project: str) -> str:
         """Return the owner of the images, snapshots and logins of a project, for `add_owner`.
 
-        It has the id of the project, because another project of the same name may belong to other
-        people, also in another cluster with the same registry. An unknown project has no images.
+        The owner contains the id of the project, because another project of the same name may
+        belong to other people, also in another cluster with the same registry. An unknown project
+        has no images.
         """
         return self._tables.image_owner(project)
 
@@ -213,7 +215,7 @@ class Machine:
     def project_amounts(self, count_max: int) -> list[tuple[str, ProjectAmounts, Quota]]:
         """Return what the projects use, and their quotas. Any thread may call this.
 
-        Above `count_max` projects, the youngest ones are summed up, with the name "(others)".
+        If there are more than `count_max` projects, the newest are summed up as "(others)".
         """
         return project_handlers.sum_projects(self._tables, count_max)
 
@@ -353,7 +355,7 @@ class Machine:
         return sorted(self.waiting(), key=lambda row: (-row.spec.priority, row.create_revision))
 
     def giving_way(self) -> list[SandboxRow]:
-        """Return the sandboxes that are ending because others take their places."""
+        """Return the sandboxes that are being stopped or deleted because they were preempted."""
         ending = (*STOPPING_STATES, SandboxState.DELETING)
         return [row for state in ending for row in self.in_state(state) if row.displaced_by]
 
@@ -381,7 +383,7 @@ class Machine:
         return found
 
     def is_answered(self, request_id: str, project: str) -> bool:
-        """Return whether a request of a project has its answer, which a repeated one gets too."""
+        """Return whether a result is stored for a request id of a project."""
         return self.answer_to(request_id, project) is not None
 
     def answer_to(self, request_id: str, project: str) -> Ok | Refused | None:
@@ -418,7 +420,7 @@ class Machine:
         return next((row for row in self.regions() if row.name == name), None)
 
     def region_of(self, cluster_id: str) -> RegionRow | None:
-        """Return the region that a cluster is; None if it is none, or has left."""
+        """Return the region with this cluster id; None if there is none, or if it has left."""
         row = self._tables.regions.get(cluster_id)
         return None if row is None or row.is_gone else row
 
@@ -448,7 +450,7 @@ class Machine:
         return "" if row is None else row.isolation
 
     def may_be_in(self, project: str, region: str) -> bool:
-        """Return whether the sandboxes and the data of a project may be in a region."""
+        """Return whether a project allows its sandboxes and data in a region."""
         row = self._tables.projects.get(project)
         return row is None or matches(region, row.regions)
 
@@ -457,7 +459,7 @@ class Machine:
         return tuple(self._tables.regions.values())
 
     def region_access(self, cluster_id: str) -> RegionAccess | None:
-        """Return what is accepted of another region."""
+        """Return this region's copy of the tokens and projects of another region."""
         return self._tables.region_access.get(cluster_id)
 
     def instance_counts(self) -> dict[str, InstanceCounts]:
@@ -482,11 +484,11 @@ class Machine:
         return OnlyCopies(self._tables)
 
     def replica_count(self, row: SavedRow) -> int:
-        """Return how many nodes that are not lost have an object. An object store counts as one."""
+        """Count the replicas of an object on nodes that are not LOST, and in an object store."""
         return histories.replica_count(self._tables, row)
 
     def superseded_versions(self, sandbox_id: str) -> list[SavedRow]:
-        """Return the versions of a history that can go, because a later one is as safe."""
+        """Return the versions of a history that a later version with enough replicas supersedes."""
         return histories.superseded(self._tables, sandbox_id)
 
     def is_recorded(self, sandbox_id: str) -> bool:

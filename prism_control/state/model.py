@@ -62,13 +62,13 @@ class SandboxState(enum.IntEnum):
     QUEUED = 12
     #: Paused to disk: no process runs; the files and the memory are kept.
     SAVED = 13
-    #: It was preempted. Its processes are being stopped, and it will be QUEUED with its files.
+    #: The sandbox was preempted. It is being stopped, and will be QUEUED with its files.
     STOPPING_TO_QUEUE = 14
     #: It was preempted or drained. Its processes are being stopped, and it will be PENDING.
     STOPPING_TO_RESCHEDULE = 15
-    #: Its programs are being saved, and it will be SAVED.
+    #: Its memory is being saved, and it will be SAVED.
     SAVING = 16
-    #: Its programs are being saved, and it will be QUEUED: they go on as soon as a node has room.
+    #: Its memory is being saved, and it will be QUEUED: it resumes as soon as a node has room.
     SAVING_TO_QUEUE = 17
 
     @property
@@ -77,7 +77,7 @@ class SandboxState(enum.IntEnum):
         return SandboxState.STOPPING if self in STOPPING_STATES else self
 
 
-#: States in which the node is to save the programs of the sandbox now.
+#: States in which the node must save the memory of the sandbox.
 SAVING_STATES: Final = frozenset({SandboxState.SAVING, SandboxState.SAVING_TO_QUEUE})
 #: States in which the sandbox is stopping, and afterwards starts again without a request.
 RESTARTING_STATES: Final = frozenset(
@@ -140,18 +140,19 @@ PAUSE_FAILURES: Final = frozenset({"PAUSE_FAILED", "RESUME_FAILED"})
 LEASE_EXPIRED: Final = "LEASE_EXPIRED"
 #: Reason of a sandbox that is removed from a draining node.
 NODE_DRAINED: Final = "NODE_DRAINED"
-#: Reason of a sandbox whose place was taken by one with a higher priority.
+#: Reason of a sandbox that was preempted by a sandbox with a higher priority.
 PREEMPTED: Final = "PREEMPTED"
-#: Reason of a sandbox that waits only until others have given way.
+#: Reason of a sandbox that waits only for the sandboxes that it has preempted to stop.
 PREEMPTING: Final = "PREEMPTING"
 
 
 class SavedMemory(Struct, frozen=True, array_like=True, gc=False):
-    """The saved programs of a sandbox (docs/adr/0166).
+    """The checkpoint of a sandbox that is paused to disk: its saved memory (docs/adr/0166).
 
     Attributes:
         copy: Reference of a snapshot with the same disk and memory; empty: there is none yet.
-        may_have_run: Whether a node may have let the programs go on. Then the copy must not.
+        may_have_run: Whether a node may have resumed the sandbox since the save. Then the copy must
+            not be resumed, because the programs would run twice.
         name: The name under which users find the copy.
     """
 
@@ -161,10 +162,11 @@ class SavedMemory(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Restore(Struct, frozen=True, array_like=True, gc=False):
-    """The snapshot whose files a sandbox is to get with its latest start (docs/adr/0190).
+    """A requested restore: the snapshot whose files the latest start must use (docs/adr/0190).
 
     Attributes:
-        revision: That of the sandbox when the restore was asked for. It identifies the restore.
+        revision: The revision of the sandbox when the restore was requested. It identifies the
+            restore.
         pin: The reference of the snapshot.
         image: Its name, as in `Spec.image`.
     """
@@ -182,15 +184,15 @@ class FailedRestore(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Recovery(Struct, frozen=True, array_like=True, gc=False):
-    """The step of its history from which a sandbox has gone on (docs/adr/0200).
+    """The step of its history from which a sandbox has recovered (docs/adr/0200).
 
     Attributes:
-        cause: The reason for which it has left its node.
-        message: The same for people.
-        next_step: The number of its first step after that.
-        count: How often it has gone back, with this time.
-        earlier_steps: The `step` of the last times before, the oldest first. If there were more
-            times, the first one is the lowest step of those.
+        cause: The reason code for which the sandbox has left its node.
+        message: The same reason as a message for users.
+        next_step: The number of the first step after the recovery.
+        count: The number of recoveries, including this one.
+        earlier_steps: The `step` of the most recent earlier recoveries, the oldest first. If the
+            list was shortened, its first item is the lowest step of the omitted recoveries.
     """
 
     step: int = 0
@@ -208,9 +210,9 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         state: The last reported state, or the one that a command has set since.
         desired: The state that the node must establish.
         reason: Stable code that explains FAILED, LOST, STOPPED or DELETED.
-        node_id: The node on which it is placed. Empty if it is PENDING, or if it is FAILED and no
-            node has anything of it, or SAVED and only its copy is left. LOST and DELETED
-            sandboxes keep it only for information.
+        node_id: The node on which the sandbox is placed. Empty if it is PENDING, if it is FAILED
+            and no node has its data, or if it is SAVED and only its copy is left. LOST and DELETED
+            sandboxes keep the id only for information.
         generation: Number of placements, from 1. A PENDING sandbox already has the number of its
             next placement.
         start_count: Number of requested starts within the generation, from 1.
@@ -221,20 +223,24 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         acknowledged: Whether the node has reported this generation at least once.
         placement: Why it is PENDING; at most REFUSALS_MAX nodes.
         project: Name of its project; empty: the default project.
-        preemption: Whose place it has taken, or which sandbox has taken its place; for people.
-        displaced_by: Id of the sandbox that has taken its place; empty when it has a place again.
+        preemption: A message for users: which sandboxes it has preempted, or which sandbox has
+            preempted it.
+        displaced_by: Id of the sandbox that has preempted it; empty when it is placed again.
         claimed_node_id: With the reason PREEMPTING: the node on which a place is freed for it.
-        interrupted_by: The reason for which it last had to leave a node and begin anew.
-        memory_format: What a node needs to go on with its memory; empty: it cannot be saved.
-        saved: Set from when its programs are saved until they run again.
+        interrupted_by: The reason for which it was last rescheduled.
+        memory_format: What a node must support to resume its saved memory; empty: the memory cannot
+            be saved.
+        saved: Set from the time its memory is saved until it runs again.
         state_before_loss: Set while it is LOST, for the case that its node returns with it.
-        pin: The object that it keeps: `spec.image_object`, later perhaps only its image.
+        pin: The object that it protects from garbage collection: first `spec.image_object`. For a
+            snapshot, this can later change to the image of the snapshot.
         image_digest: The digest of its image, as its node has reported it.
         restore: Set from the request for a restore until its node has reported that start.
         restored_revision: The `Restore.revision` of the last restore that took effect; 0: none.
-        failed_restore: The last restore that did not.
-        recovery: Set if it has gone back to a step.
-        wait_reason: NO_SUITABLE_NODE or NODE_GROUP_CANNOT_GROW if `message` says that; else empty.
+        failed_restore: The last restore that has failed.
+        recovery: Set if it has recovered from a step of its history.
+        wait_reason: NO_SUITABLE_NODE or NODE_GROUP_CANNOT_GROW if `message` describes one of these
+            cases; otherwise empty.
     """
 
     id: str
@@ -333,19 +339,19 @@ def is_placed(row: SandboxRow) -> bool:
 
 
 def starts_from_saved_copy(row: SandboxRow) -> bool:
-    """Return whether a sandbox is to go on from its copy, because its node was lost."""
+    """Return whether a sandbox must resume from its copy, because its node was lost."""
     return row.saved is not None and row.start_count == 1 and row.state in _PENDING_OR_STARTING
 
 
 def has_saved_memory(row: SandboxRow) -> bool:
-    """Return whether the programs of a sandbox are saved, and go on when it starts."""
+    """Return whether the memory of a sandbox is saved, so that its next start resumes it."""
     return row.saved is not None and (
         row.state in _PENDING_OR_STARTING or row.state in _SAVED_OR_QUEUED
     )
 
 
 def is_saved_or_saving(row: SandboxRow) -> bool:
-    """Return whether the programs of a sandbox are saved, or are being saved."""
+    """Return whether the memory of a sandbox is saved, or is being saved."""
     return has_saved_memory(row) or row.state in SAVING_STATES
 
 
@@ -362,13 +368,13 @@ def is_pending_or_starting(row: SandboxRow) -> bool:
 
 
 def has_unresolved_image(row: SandboxRow) -> bool:
-    """Return whether a sandbox is to start from a name that has meant no object so far."""
+    """Return whether a sandbox still needs an image whose name is not resolved to an object."""
     has_image = row.start_count > 1 and bool(row.image_digest)
     return is_pending_or_starting(row) and not has_image and start_image(row) == row.spec.image
 
 
 def pins_of(row: SandboxRow) -> tuple[str, ...]:
-    """Return the references of the objects that a sandbox keeps. Each can be empty."""
+    """Return the references of the objects that a sandbox pins. Each can be empty."""
     if row.state is SandboxState.DELETED:
         return (row.pin,)
     pins = row.pin, row.saved.copy if row.saved else "", row.restore.pin if row.restore else ""
@@ -376,7 +382,7 @@ def pins_of(row: SandboxRow) -> tuple[str, ...]:
 
 
 def is_recovering_from_history(row: SandboxRow) -> bool:
-    """Return whether a sandbox is on its way to another node, with the files of a step."""
+    """Return whether a sandbox is being rescheduled, to start from a step of its history."""
     has_left = (
         row.recovery is not None and row.start_count == 1 and row.state in _PENDING_OR_STARTING
     )
@@ -391,7 +397,7 @@ def keeps_files_in_drain(row: SandboxRow) -> bool:
 
 
 def gang_of(row: SandboxRow) -> str:
-    """Return the id of the gang with which the sandbox starts and gives way; empty: none."""
+    """Return the id of the gang with which the sandbox is started and preempted; empty: none."""
     gang = row.spec.gang
     return gang.id if gang is not None and gang.together else ""
 

@@ -1,7 +1,7 @@
 """Applies the commands for moves to the tables, and finds what must move together.
 
-`Tables` cancels a move with each change that can touch its data. Messages written here are part of
-the replicated state; see `machine` before you change one.
+`Tables` cancels a move whenever a change could modify the data that is being moved. Messages
+written here are part of the replicated state; see `machine` before you change one.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ class Bundle(NamedTuple):
 
     @property
     def disk_bytes(self) -> int:
-        """What it holds of the capacity of its node. Volumes do not count there."""
+        """The disk capacity that the bundle is allocated on its node. Volumes do not count."""
         return sum(row.spec.disk_bytes for row in self.sandboxes)
 
     @property
     def is_bound(self) -> bool:
-        """Whether it has a volume that never moves: a shared one, or a cache of builds."""
+        """Whether the bundle has a volume that never moves: a shared volume, or a build cache."""
         # A shared volume may have left the node of its sandbox.
         is_shared = any(it.directory for row in self.sandboxes for it in row.spec.volumes)
         return is_shared or any(row.directory or is_build_cache(row) for row in self.volumes)
 
 
 def bundles(sandboxes: Iterable[SandboxRow], volumes: Iterable[VolumeRow]) -> list[Bundle]:
-    """Group the sandboxes and the volumes of one node. Volumes and private networks join them."""
+    """Group the sandboxes and volumes of one node that a volume or a private network connects."""
     rows, by_name = {row.id: row for row in sandboxes}, {row.name: row for row in volumes}
     links: dict[tuple[str, str], list[tuple[str, str]]] = {("volume", it): [] for it in by_name}
     for row in rows.values():
@@ -100,7 +100,8 @@ def finish(tables: Tables, command: FinishMove) -> Applied | Refused:
     for key in move.sandbox_ids:
         row = tables.sandboxes[key]
         is_queued = row.state is SandboxState.QUEUED
-        # The generation stays. So a new placement always replaces what a cancelled move has left.
+        # The generation does not change. So a new placement always replaces the remains of a
+        # cancelled move.
         tables.update_sandbox(
             row,
             node_id=target.id,
@@ -113,7 +114,7 @@ def finish(tables: Tables, command: FinishMove) -> Applied | Refused:
 
 
 def cancel(tables: Tables, command: CancelMove) -> Applied:
-    """End a move. Its target drops what it has got."""
+    """Cancel a move. The target node deletes the data that it has received."""
     if (move := tables.moves.get(command.move_id)) is not None:
         tables.drop_move(move, is_done=False)
     return Applied()

@@ -14,14 +14,14 @@ from prism_control.state.specs import KeptRoom
 
 
 class MoveRow(Struct, frozen=True, array_like=True, gc=False):
-    """A copy that is being made. As long as this row exists, the data has not changed.
+    """A move in progress. As long as this row exists, the data on the source has not changed.
 
     Attributes:
         id: Chosen by the leader; never used again.
         source_id: The node that has the data, and to which it still belongs.
-        target_id: The node that gets it.
-        sandbox_ids: Sorted.
-        volumes: Their names, sorted.
+        target_id: The node that receives the data.
+        sandbox_ids: The ids of the sandboxes that move, sorted.
+        volumes: The names of the volumes that move, sorted.
     """
 
     id: str
@@ -31,7 +31,7 @@ class MoveRow(Struct, frozen=True, array_like=True, gc=False):
     volumes: tuple[str, ...] = ()
 
     def concerns(self, row: SandboxRow) -> bool:
-        """Return whether a sandbox can change the data."""
+        """Return whether a sandbox is part of the move, or uses one of its volumes."""
         return row.node_id == self.source_id and (
             row.id in self.sandbox_ids or any(it.name in self.volumes for it in row.spec.volumes)
         )
@@ -45,7 +45,7 @@ class BeginMove(Struct, frozen=True, array_like=True, gc=False, tag=100):
 
 
 class FinishMove(Struct, frozen=True, array_like=True, gc=False, tag=101):
-    """Gives the data to the target, which has all of it on its disk.
+    """Assigns the data to the target node, which must have all of it on its disk.
 
     Result: Applied, or Refused (WRONG_STATE); then the move is cancelled.
     """

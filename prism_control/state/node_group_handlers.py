@@ -31,9 +31,9 @@ from prism_control.state.tables import Tables
 
 #: Options that say where a provider looks for the machines of a group.
 _PLACES: Final = frozenset({"project", "region", "resource_group", "subscription", "zone"})
-#: Nodes whose data a refusal names.
+#: Maximum number of nodes that a refusal names.
 _NAMED_MAX: Final = 3
-#: The same for a note. The row of a group has hundreds of notes.
+#: Maximum number of data losses that a note names. The row of a group has hundreds of notes.
 _LOSSES_MAX: Final = 10
 
 
@@ -114,7 +114,8 @@ def _why_some_stay(tables: Tables, group: NodeGroupRow) -> str:
 def _count_machines(tables: Tables, group: NodeGroupRow) -> int:
     """Return how many machines of a group exist.
 
-    If the provider fails, nobody can say whether machines that never came exist. They do not count.
+    While the provider fails, machines that have never registered do not count, because nobody can
+    say whether they exist.
     """
     members = (row.name for row in tables.instances.values() if row.group == group.name)
     return sum(not group.problem or name in tables.node_names for name in members)
@@ -125,7 +126,7 @@ def _not_found(name: str) -> Refused:
 
 
 def change(tables: Tables, command: ChangeInstances) -> Applied:
-    """Change machines of node groups, as far as that is still right."""
+    """Change machines of node groups. Changes that are outdated or unsafe by now are ignored."""
     done: dict[str, Counter[tuple[str, str]]] = {}
     losses: dict[str, list[str]] = {}
     ends = (InstanceState.STOPPING, InstanceState.ENDING)

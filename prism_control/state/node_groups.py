@@ -32,7 +32,7 @@ class InstanceCounts(NamedTuple):
 
 
 class GroupNote(Struct, frozen=True, array_like=True, gc=False):
-    """The numbers of a node group at some time, and what was decided then.
+    """An entry in the history of a node group: its node counts, and the scaling decisions.
 
     Attributes:
         ready, starting, leaving: As in `InstanceCounts`.
@@ -49,7 +49,7 @@ class GroupNote(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def counts(self) -> tuple[int, int, int, int]:
-        """All numbers."""
+        """The counts of nodes, and the count of waiting sandboxes."""
         return self.ready, self.starting, self.leaving, self.waiting
 
 
@@ -60,13 +60,14 @@ class NodeGroupRow(Struct, frozen=True, array_like=True, gc=False):
         provider: Name of the program that starts and stops the nodes.
         options: What the provider needs to know, such as the type of machine.
         start_ms: A machine whose agent does not register in this time is replaced.
-        idle_ms: For how long a node must be superfluous before it leaves.
+        idle_ms: How long a node must be unneeded before it is removed.
         price: Price of a node per hour, in any unit. The cheapest group that fits is used.
-        capacity: What a node offers, learned from the latest ones. Until then, only one is started.
-        labels: Its labels, learned from the first one.
-        runtimes: The same for its runtimes.
+        capacity: The resources of one node, learned from the latest nodes. While they are unknown,
+            only one node is started.
+        labels: The labels of a node, learned from the first node.
+        runtimes: The runtimes of a node, learned from the first node.
         problem: Why the provider has failed last; empty: it works.
-        schedules: When it has more nodes than `nodes_min` (`scaling.schedules`).
+        schedules: Times at which the group has more nodes than `nodes_min` (`scaling.schedules`).
         boot_ms: How long the latest machine needed until its agent registered.
         limit: Why it has no more nodes, although sandboxes wait for some; empty: it can grow.
         notes: Its latest changes, oldest first.
@@ -100,15 +101,16 @@ class NodeGroupRow(Struct, frozen=True, array_like=True, gc=False):
 
 
 class InstanceState(enum.IntEnum):
-    """What the cluster wants of a machine. Whether it runs, the provider and its agent know."""
+    """The desired state of a machine. The provider and the machine's agent know the actual one."""
 
-    #: It is to run, and to take sandboxes.
+    #: The machine must run and accept sandboxes.
     WANTED = 1
     #: It takes no new sandboxes, and will be stopped when nothing would be lost with it.
     LEAVING = 2
-    #: The provider is to stop it.
+    #: The provider must stop the machine.
     STOPPING = 3
-    #: The provider will take it away soon. It takes no new sandboxes.
+    #: The provider will reclaim the machine soon, as with a spot instance. It takes no new
+    #: sandboxes.
     ENDING = 4
 
 
@@ -116,8 +118,8 @@ class InstanceRow(Struct, frozen=True, array_like=True, gc=False):
     """A machine of a node group. Its agent registers with the same name.
 
     Attributes:
-        change_ms: Since when it has its state.
-        admission: The only one that its certificates may have; empty: it is not known yet.
+        change_ms: When the state has last changed.
+        admission: The only admission that its certificates may contain; empty: not known yet.
     """
 
     name: str
@@ -132,8 +134,8 @@ class PutNodeGroup(Struct, frozen=True, array_like=True, gc=False, tag=52):
     """Adds a node group, or changes it. Result: Applied, or Refused (ALREADY_EXISTS, NOT_FOUND).
 
     Attributes:
-        group: Its new row. What was learned from nodes stays.
-        is_new: Whether it must not exist yet; otherwise it must.
+        group: The new row. The values that were learned from nodes are kept.
+        is_new: True: the group must not exist yet. False: the group must exist.
     """
 
     group: NodeGroupRow
@@ -150,7 +152,7 @@ class InstanceChange(Struct, frozen=True, array_like=True, gc=False):
     """The new state of a machine. A name that is not known yet adds one.
 
     Attributes:
-        reason: Why, for operators.
+        reason: The reason for the change, as a message for operators.
     """
 
     name: str
@@ -162,16 +164,16 @@ class InstanceChange(Struct, frozen=True, array_like=True, gc=False):
 class ChangeInstances(Struct, frozen=True, array_like=True, gc=False, tag=54):
     """Changes machines of node groups. Result: Applied.
 
-    A machine is not stopped as long as it has a sandbox or the only copy of anything, even if a
-    decision came too late.
+    A machine is not stopped while it has a sandbox or the only copy of some data, even if the
+    decision to stop it was made before that was known.
 
     Attributes:
         changes: The new states.
         gone: Names of machines that do not exist any more.
         problems: By group: why its provider has failed; empty: it works.
         limits: By group: why it cannot grow, although sandboxes wait for it; empty: it can.
-        waiting: How many sandboxes wait for room, to be noted; -1: as before.
-        all_known: Names of groups whose providers have only machines with rows.
+        waiting: The number of sandboxes that wait for room, for the group's notes; -1: unchanged.
+        all_known: Names of the groups in which each machine of the provider has a row.
     """
 
     changes: tuple[InstanceChange, ...] = ()

@@ -90,13 +90,13 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     if holder is not None and holder is not previous:
         tables.drop_node(holder)
     _drop_old_lost_nodes(tables, command.node_id)
-    # An agent chooses its id, and perhaps its name. A new one of either does not end a cordon.
+    # An agent chooses its own id, and perhaps its name. Changing either must not end a cordon.
     before = [each for each in (previous, holder) if each is not None]
     tables.joining.note_registration(command.name)
     if instance is not None and admission and admission != GROUP_ADMISSION:
         tables.instances[instance.name] = replace(instance, admission=admission)
     is_leaving = instance is not None and instance.state is not InstanceState.WANTED
-    # In its new session, the agent drops all that does not belong to its node yet.
+    # In a new session, the agent deletes the data of moves that are not finished.
     tables.cancel_moves(command.node_id)
     tables.set_report(command.node_id, command.inventory)
     node = tables.put_node(
@@ -141,8 +141,8 @@ def _learn(tables: Tables, node: NodeRow, *, is_new: bool) -> None:
         if row.group == group.name and row.name in tables.node_names
     ]
     if group.is_known and len(members) > 1:
-        # A single machine cannot change what is known about the others. Old ones can be of another
-        # type.
+        # Use the median, so that one machine cannot change what is known about the others. Use only
+        # the latest machines, because older ones can be of another type.
         latest = heapq.nlargest(3, members, key=lambda row: (row.create_ms, row.name))
         capacities = [tables.nodes[tables.node_names[row.name]].capacity for row in latest]
         learned = replace(group, capacity=_typical(group.capacity, capacities))
@@ -160,7 +160,7 @@ def _offer(node: NodeRow) -> tuple[ResourceAmounts, Pairs, tuple[RuntimeRow, ...
 
 
 def _typical(known: ResourceAmounts, capacities: Sequence[ResourceAmounts]) -> ResourceAmounts:
-    """Return the median of the capacities. Of two, it is the one that is nearer to `known`.
+    """Return the median of the capacities. Of two middle values, use the one nearer to `known`.
 
     Equal machines differ a little. If the first one was the largest, a sandbox that needs all of it
     would wait for one new node after the other.
@@ -224,7 +224,7 @@ def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:
 
 
 def _check_removal(tables: Tables, node: NodeRow) -> Refused | None:
-    """Return why a node is only removed by force; None if nothing speaks against it."""
+    """Return why the removal of a node needs --force; None if the removal is safe."""
     only = OnlyCopies(tables).on(node)
     if node.state is NodeState.LOST and not only:
         return None

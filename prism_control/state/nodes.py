@@ -81,10 +81,10 @@ class ReportedObject(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Inventory(Struct, frozen=True, array_like=True, gc=False):
-    """The snapshots and images on a node that concern the catalogue.
+    """The snapshots and images on a node that concern the catalogue, including replicas.
 
     Attributes:
-        unlisted: The number of those for which the report has no room.
+        unlisted: The number of complete objects that did not fit into `listed`.
     """
 
     listed: tuple[ReportedObject, ...] = ()

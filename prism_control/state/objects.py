@@ -25,7 +25,7 @@ class Kind(enum.IntEnum):
     FORK = 1
     #: The disk and the memory of a sandbox that is paused to disk.
     PAUSED = 2
-    #: A template whose program runs already. The gateway can make it again.
+    #: A template whose program is already running. The gateway can build it again.
     TEMPLATE = 3
     #: A version of a part of a history. A sandbox can start from the files of its last step.
     HISTORY = 4
@@ -43,18 +43,19 @@ class Kind(enum.IntEnum):
     RECORDING = 14
 
 
-#: Objects that belong to sandboxes. Users can look them up by name, but the name keeps nothing.
+#: Objects that belong to sandboxes. Users can look them up by name, but the name does not protect
+#: them from garbage collection.
 OF_SANDBOXES: Final = frozenset({Kind.FORK, Kind.PAUSED})
 _TEMPORARY: Final = frozenset({Kind.FORK, Kind.BASE, Kind.BUILD_CACHE})
 
 
 class Steps(Struct, frozen=True, array_like=True, gc=False):
-    """What lists and decisions need of a version of a history.
+    """The summary of a version of a history, for lists and for recovery decisions.
 
     Attributes:
         first, last, files, commands, failed, with_files, last_exit_code: As in
             prism.snapshot.v1.HistoryPart. `files` is -1 if it has none.
-        sandbox_name, image, labels, create_ms: Of the sandbox.
+        sandbox_name, image, labels, create_ms: The values of the recorded sandbox.
         keep_ms: How long the history stays after its last version, if the sandbox is gone.
     """
 
@@ -85,13 +86,14 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         content_digest: As in prism.image.v1.Image or prism.snapshot.v1.Snapshot.
         node_id: The node that had the first replica.
         copies: How many replicas it should have.
-        origin: The region in which it was made, if that is another one. Then it is a cache here.
+        origin: The region in which the object was created, if that is another region. Then the
+            object is only a cached copy here.
         expire_ms: When its name is removed; 0: never.
         details: For a snapshot: its prism.snapshot.v1.Snapshot, encoded, without the replicas.
-        request_id: Of the call that has created a snapshot.
+        request_id: For a snapshot: the request id of the call that has created it.
         sandbox_id: The sandbox of a snapshot.
-        previous: The reference of a snapshot that probably has most chunks of this one, or of an
-            equal image of which `node_id` has a replica too.
+        previous: For a snapshot: the reference of a snapshot that probably shares most chunks with
+            it. For an image: the reference of an equal image that `node_id` also has.
         parent: The reference of the object that it needs: the image of a snapshot. Empty: none.
         is_named: Whether `name` still points to it.
         steps: Only for a history.
@@ -164,7 +166,8 @@ class Lease(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         id: See `prism_daemon_base.objects`.
-        holder: Stands for the call on the leader. The collector ends the leases of other calls.
+        holder: Identifies the call on the leader that holds the lease. The collector ends leases
+            whose calls are no longer running.
         pin: The object from which the saved sandbox has started; empty: none.
         mounted: The objects that this sandbox mounts.
     """
@@ -176,12 +179,12 @@ class Lease(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Series(Struct, frozen=True, array_like=True, gc=False):
-    """The leases that one leader process has taken. This row is the tombstone of all of them.
+    """The leases that one leader process has taken. Serves as the tombstone for all their objects.
 
     An object whose lease has ended, and which has no row, was removed or never committed.
 
     Attributes:
-        count: The leases have the numbers from 1 to this one.
+        count: The number of leases. They are numbered from 1.
         undecided: Numbers of leases that were open when writes were lost. Their saves may have
             been acknowledged.
     """
@@ -192,7 +195,7 @@ class Series(Struct, frozen=True, array_like=True, gc=False):
 
 
 class NodeReport(Struct, frozen=True, array_like=True, gc=False):
-    """What a node has reported last, for a snapshot of the state."""
+    """The latest inventory of a node, as stored in a snapshot of the state."""
 
     node_id: str
     inventory: Inventory
@@ -203,7 +206,7 @@ class BeginSave(Struct, frozen=True, array_like=True, gc=False, tag=130):
 
     Attributes:
         sandbox_id: The sandbox that is saved; empty: none. The lease keeps its image.
-        salt: Becomes a part of its id.
+        salt: A text that becomes part of the id of the lease.
     """
 
     series: str
@@ -215,12 +218,14 @@ class BeginSave(Struct, frozen=True, array_like=True, gc=False, tag=130):
 class FinishSave(Struct, frozen=True, array_like=True, gc=False, tag=131):
     """Adds objects, binds their names, and ends their lease. Result: Applied, or Refused.
 
-    An image takes its name from an older one, but a snapshot does not. A copy from another region
-    never takes the name of what was made in this one. If the name of an image still points to its
-    `previous`, that object stays with its replicas, and the new one is dropped.
+    A new image takes over the name of an older image, but a new snapshot is refused if its name is
+    taken. A copy from another region never takes over the name of an object that was created in
+    this region. If the name of an image still points to its `previous`, that object stays with its
+    replicas, and the new object is dropped.
 
     Attributes:
-        base: The image of the snapshot in `rows`. It is added unless an object has it already.
+        base: The image of the snapshot in `rows`. It is added unless an object with the same
+            content exists.
     """
 
     lease: str
@@ -249,13 +254,13 @@ class SaveHistories(Struct, frozen=True, array_like=True, gc=False, tag=135):
 
 
 class EndLeases(Struct, frozen=True, array_like=True, gc=False, tag=132):
-    """Gives up saves. Nodes delete what they have written for them. Result: Applied."""
+    """Aborts saves. Nodes delete the data that they have written for them. Result: Applied."""
 
     leases: tuple[str, ...]
 
 
 class RemoveNames(Struct, frozen=True, array_like=True, gc=False, tag=133):
-    """Takes their names from objects. Result: Applied, or Refused if none of them has its name."""
+    """Removes the names of objects. Result: Applied, or Refused if none of them has a name."""
 
     references: tuple[str, ...]
 
@@ -267,12 +272,12 @@ class PinSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=134):
 
 
 class PinMounts(Struct, frozen=True, array_like=True, gc=False, tag=136):
-    """Pins what sandboxes mount under names that meant no objects. Result: Applied, or Refused.
+    """Pins the objects of mounts whose names were not resolved. Result: Applied, or Refused.
 
     Attributes:
         name: The short name of a tag that their node has pulled; empty: none.
-        digest: What that node has got for the tag.
-        save: Adds that image as an object without a name; None: it is one already.
+        digest: The digest to which that node has resolved the tag.
+        save: Adds that image as an object without a name; None: the image is an object already.
     """
 
     sandbox_ids: tuple[str, ...]

@@ -20,16 +20,16 @@ from prism_control.state.tables import Tables
 from prism_control.state.volumes import VolumeRow
 from prism_daemon_base.objects import unknown_name
 
-#: Things that are named for one node. The others are only counted, to keep messages readable.
+#: Maximum number of items that a message names for one node. The others are only counted.
 _NAMED_MAX: Final = 10
-#: Machines in these states do not stay, whatever they have.
+#: Machines in these states will be stopped, whatever data they have.
 _GOING: Final = (InstanceState.STOPPING, InstanceState.ENDING)
 
 
 class OnlyCopies:
-    """Knows what only one node has. Create a new one after each change of the state.
+    """Finds the data that only one node has. Create a new instance after each state change.
 
-    A copy on another node counts only if that node answers, and is not about to go.
+    A replica on another node counts only if that node is READY, and is not drained or stopping.
     """
 
     def __init__(self, tables: Tables) -> None:
@@ -44,7 +44,8 @@ class OnlyCopies:
                 self._volumes.setdefault(row.node_id, []).append(row)
         #: Ids of the nodes whose copies count.
         self._staying: set[str] = set()
-        #: The object stores whose copies count. The last node with one can go: the data stays.
+        #: The object stores whose copies count. Their data stays, even if the last node that uses a
+        #: store is removed.
         self._stores = {object_store_of(node) for node in tables.nodes.values()} - {""}
         for node in tables.nodes.values():
             instance = tables.instances.get(node.name)
@@ -99,12 +100,12 @@ class OnlyCopies:
         return users
 
     def let_go(self, node: NodeRow) -> None:
-        """Do not count the copies of a node any more, because it was chosen to leave."""
+        """Stop counting the replicas on a node, because the node was chosen for removal."""
         self._staying.discard(node.id)
 
 
 def is_build_cache(volume: VolumeRow) -> bool:
-    """Return whether builds have made a volume for one node, and can fill it again."""
+    """Return whether a volume is a build cache, which builds can fill again."""
     return plain_name(volume.name).startswith(BUILD_CACHE_VOLUME)
 
 
@@ -136,5 +137,5 @@ def _describe(owned_name: str) -> str:
 
 
 def of_project(project: str) -> str:
-    """Return the words that follow the name of something that a project has."""
+    """Return the suffix " of project NAME" for messages; empty for the default project."""
     return f" of project {project}" if project else ""

@@ -1,4 +1,4 @@
-"""The index of the sandboxes that are placed on each node, and of what they hold there."""
+"""The index of the sandboxes on each node, and of the resources that are allocated to them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class PlacedSandboxes:
         return to_amounts(self._held.get(node_id, [0, 0, 0, 0]), counts(devices) if devices else ())
 
     def free(self, node: NodeRow, kept: KeptRoom | None = None) -> ResourceAmounts:
-        """Return the room on a node that a command may take."""
+        """Return the resources of a node that are not allocated, nor reserved for others."""
         free = minus(node.capacity, self.allocated(node.id))
         if kept is None:
             return free

@@ -30,9 +30,9 @@ from prism_control.state.tables import Tables
 from prism_control.state.transitions import Cause, next_state, state_after_preemption
 from prism_control.state.volume_handlers import bind, can_use
 
-#: Time that programs have to end when another sandbox takes the place of theirs.
+#: Grace period of a preempted sandbox.
 PREEMPTION_NOTICE_MS: Final = 30_000
-#: Sandboxes that a message about a preemption names.
+#: Maximum number of sandboxes that a message about a preemption names.
 _NAMES_MAX: Final = 5
 
 
@@ -107,7 +107,10 @@ def _start_again(tables: Tables, row: SandboxRow, node: NodeRow) -> bool:
 
 
 def _preempt(tables: Tables, preemption: Preemption) -> bool:
-    """Let sandboxes end whose place another one takes. That one remains pending until then."""
+    """Start to end the victims of a preemption.
+
+    The winner remains pending until they have ended.
+    """
     winner = tables.sandboxes.get(preemption.sandbox_id)
     if winner is None or not is_waiting(winner) or winner.generation != preemption.generation:
         return False
@@ -151,7 +154,7 @@ def _give_way(tables: Tables, row: SandboxRow, winner: SandboxRow) -> None:
         "preemption": text,
         "displaced_by": winner.id,
     }
-    # The members of a gang must not differ in whether they begin anew.
+    # Either all members of a gang start again from their image, or none does.
     begins_anew = gang_of(row) and row.spec.on_preemption is OnPreemption.REQUEUE
     if can_be_saved(row, tables.nodes[row.node_id]) and not begins_anew:
         stays_paused = row.desired is DesiredState.PAUSED and not gang_of(row)

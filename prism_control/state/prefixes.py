@@ -15,12 +15,12 @@ from prism_contract.errors import AmbiguousError, NotFoundError
 
 #: Stop counting the sandboxes that match a prefix at this number.
 MATCHES_MAX: Final = 1000
-#: With one list, each change would move all keys behind it. A lookup searches in all lists.
+#: With a single sorted list, each change would move all later keys. A lookup searches all lists.
 _LISTS: Final = 256
 
 
 class PrefixIndex:
-    """Keys in several sorted lists. A key can be there twice."""
+    """Keys in several sorted lists. Duplicate keys are allowed."""
 
     def __init__(self) -> None:
         self._lists: defaultdict[int, list[str]] = defaultdict(list)

@@ -85,7 +85,7 @@ def update_project(tables: Tables, command: UpdateProject) -> ProjectOk | Refuse
 
 
 def _check_all_are_isolated(tables: Tables, project: ProjectRow) -> Refused | None:
-    """Return why a project cannot demand its new isolation yet; None if it can."""
+    """Return why a project cannot require its new isolation yet; None if it can."""
     name = project.name or "default"
     for sandbox_id in tables.project_indexes[project.name].names.values():
         row = tables.sandboxes[sandbox_id]
@@ -189,7 +189,7 @@ def check_quota(
 
     Args:
         quota: The limits of the project.
-        used: What it uses.
+        used: The resources that the project uses.
         project: Its name.
         new: The new limits of the sandbox.
         old: The limits that it has now; None if it is to be created.

@@ -53,7 +53,7 @@ NO_QUOTA: Final = Quota()
 class Placement(enum.StrEnum):
     """Which region gets a new sandbox, among those that have room for it."""
 
-    #: The region that gets the request, even if the sandbox must wait there.
+    #: The region that receives the request, even if the sandbox must wait there.
     HERE = "here"
     NEAREST = "nearest"
     CHEAPEST = "cheapest"
@@ -82,7 +82,7 @@ def count_devices(spec: Spec) -> int:
 
 
 def counted(spec: Spec, *, is_saved: bool = False) -> ProjectAmounts:
-    """Return what a sandbox counts for the quota, besides its number; see `Quota`."""
+    """Return the resources of a sandbox that count towards the quota; see `Quota`."""
     if is_saved:
         return ProjectAmounts(disk_bytes=spec.disk_bytes + spec.memory_bytes)
     return ProjectAmounts(
@@ -101,9 +101,9 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
         placement: For sandboxes whose request leaves the choice of the region to the cluster.
         id: Random, and the same in all regions; empty for the default project. Rights belong to
             the id, because a later project of the same name may belong to other people.
-        downloads: For new sandboxes with a network that have none of their own.
+        downloads: The default download mode for new sandboxes that have a network.
         isolation: The weakest runtime that its sandboxes may have; empty: any.
-        history_ms: For new sandboxes that do not say whether they have a history; 0: none.
+        history_ms: The default retention of the history of new sandboxes; 0: no history.
     """
 
     name: str
@@ -189,7 +189,7 @@ class ProjectIndex:
 
     def set_row(self, row: ProjectRow) -> None:
         """Apply a new row of the project."""
-        # Creates skip the check of the quota if it is this object.
+        # A create skips the quota check if `quota` is the object NO_QUOTA itself.
         self.quota = NO_QUOTA if row.quota == NO_QUOTA else row.quota
         self.isolation = row.isolation
         self.request_prefix = f"{row.create_revision} " if row.name else ""

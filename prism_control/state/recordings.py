@@ -1,8 +1,8 @@
-"""Recordings in the catalogue. Each is some images: its versions (docs/adr/0155).
+"""Recordings in the catalogue. Each version of a recording is an image (docs/adr/0155).
 
-The first line in the `details` of a version's row names the other versions whose answers it has.
-Each further line describes requests that it did not keep. A version that no other one contains is
-a *head*, and the recording is the sum of its heads.
+The first line in the `details` of a version's row names the other versions whose responses it
+contains. Each further line describes requests that were not recorded. A version that no other
+version contains is a *head*, and the recording is the union of its heads.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def by_recording(rows: Iterable[SavedRow]) -> dict[tuple[str, str], list[SavedRo
 
 
 def contains(row: SavedRow, other: SavedRow) -> bool:
-    """Return whether a version has all answers of another one."""
+    """Return whether the version `row` contains all responses of the version `other`."""
     return _tag(other) in row.details.partition(b"\n")[0].split()
 
 
@@ -35,13 +35,13 @@ def not_recorded(row: SavedRow) -> list[str]:
 
 
 def details_for(bases: Sequence[SavedRow], versions: Iterable[SavedRow]) -> bytes:
-    """Return the first line of `details` for a version with the answers of some others."""
+    """Return the first line of `details` for a new version that contains the `bases`."""
     within = (row for row in versions if row in bases or any(contains(it, row) for it in bases))
     return b" ".join(map(_tag, within))
 
 
 def heads(versions: Sequence[SavedRow]) -> list[SavedRow]:
-    """Return those of some versions that none of them contains."""
+    """Return the versions that no other of these versions contains."""
     return [row for row in versions if not any(contains(other, row) for other in versions)]
 
 
@@ -50,7 +50,7 @@ def superseded(
     copies: Callable[[SavedRow], int],
     is_stored: Callable[[SavedRow], bool],
 ) -> list[SavedRow]:
-    """Return the versions that can go, because one that contains them is as safe.
+    """Return the versions that are contained in another version which is at least as durable.
 
     Args:
         versions: All versions of a recording.
@@ -70,7 +70,7 @@ def superseded(
 
 
 def uncounted(rows: Iterable[SavedRow]) -> set[str]:
-    """Return the references of the versions that a quota leaves out, because they soon go.
+    """Return the references of the versions that a quota ignores, because they are removed soon.
 
     All heads count. Users can give any image the name of a version, and then nothing replaces it.
     """

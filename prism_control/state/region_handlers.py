@@ -28,7 +28,8 @@ def put(tables: Tables, command: PutRegions) -> Applied:
             continue
         tables.put_region(row)
         if row.is_gone:
-            # Its projects can have tokens, secrets and snapshots in the regions that remain.
+            # The projects of the removed region can have tokens, secrets and snapshots in other
+            # regions.
             for project in list(tables.projects.values()):
                 if project.region == row.cluster_id:
                     tables.put_project(replace(project, region=""))
@@ -73,7 +74,7 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
 
 
 def set_use(tables: Tables, command: SetRegionUse) -> Applied:
-    """Count what projects use in another region towards their quotas."""
+    """Count the resources that projects use in another region towards their quotas."""
     access = tables.region_access.get(command.cluster_id)
     if access is None or tables.regions[command.cluster_id].is_gone:
         return Applied()
@@ -82,7 +83,7 @@ def set_use(tables: Tables, command: SetRegionUse) -> Applied:
 
 
 def pass_on(tables: Tables, command: PassOn) -> Refused:
-    """Return the answer that each later request with the same id gets."""
+    """Return the result that redirects each retry of this request to the other region."""
     text = f"the region {command.region} creates this sandbox"
     return Refused(RefusalKind.PASSED_ON, text, command.region)
 
@@ -90,8 +91,9 @@ def pass_on(tables: Tables, command: PassOn) -> Refused:
 def _release_projects(tables: Tables, command: RegionAccess) -> None:
     """Remove the projects that the region does not have any more.
 
-    One that has sandboxes or volumes here now belongs to this region. So does one that has saved
-    something here, because nobody could use or remove that otherwise; but its rights end.
+    A project that has sandboxes or volumes here now belongs to this region. So does a project that
+    has saved objects here, because otherwise nobody could use or remove them; but its tokens,
+    logins and secrets are removed.
     """
     # A later project of the same name may belong to other people.
     existing = {(shared.name, shared.id) for shared in command.projects}

@@ -1,4 +1,4 @@
-"""Regions: clusters that work together, and what this one accepts of the others.
+"""Regions: clusters that work together, and the copies of each other's tokens and projects.
 
 Each region has its own state and works alone. It keeps a copy of the tokens and projects of each
 other region, as that region has them. So nothing has to be agreed on, and only the region in which
@@ -17,9 +17,9 @@ from msgspec import Struct
 from prism_control.state.projects import Placement, ProjectAmounts, Quota
 from prism_control.state.tokens import TokenRow
 
-#: Name of the secret with which this cluster proves to other regions who it is.
+#: Name of the secret with which this cluster authenticates to other regions.
 REGION_KEY: Final = "/region"
-#: Rows, also of regions that have left. Each region asks each other one all the time.
+#: Maximum number of rows, including regions that have left. Each region polls all the others.
 REGIONS_MAX: Final = 250
 
 
@@ -28,9 +28,10 @@ class RegionRow(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         api: The API addresses of its control nodes.
-        digest: SHA-256 of the secret with which it proves who it is.
+        digest: SHA-256 of the secret with which the region authenticates.
         change_ms: When the row was changed, by the clock of the region that has changed it.
-        is_gone: It has left. The row stays, so that no region brings it back.
+        is_gone: The region has left. The row stays as a tombstone, so that no other region adds it
+            again.
         authority: The certificate of its authority in PEM; empty: it does not use TLS.
     """
 
@@ -53,7 +54,7 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     #: A text, because a later release may know more values.
     placement: str = Placement.HERE.value
     create_ms: int = 0
-    #: Empty if the region has only kept the project of one that is gone.
+    #: Empty if the region has only inherited the project from a region that has left.
     request_id: str = ""
     id: str = ""
     downloads: str = ""
@@ -67,7 +68,8 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
         cluster_id: The region.
         confirm_ms: When the region has sent them, by the clock of this cluster.
         used: See `SetRegionUse`. This command does not change it.
-        needs_tokens: Whether calls need a token there. Then they do here too, for good.
+        needs_tokens: Whether calls to that region need a token. Then calls to this region need one
+            too, permanently.
         revoked: Ids of the tokens of other regions that were revoked there.
         is_suspended: Its tokens are refused, because it has not answered for a long time.
     """

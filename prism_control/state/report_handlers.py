@@ -50,13 +50,14 @@ from prism_control.state.transitions import (
     state_after_preemption,
 )
 
-#: Reasons that a running sandbox has for some time.
+#: Temporary reasons of a running sandbox.
 _PASSING: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
 NODE_FORGOT: Final = "NODE_FORGOT"
 _NODE_REBOOTED: Final = "NODE_REBOOTED"
 #: Maximum length of a message from an agent, so that rows stay small.
 _MESSAGE_LENGTH_MAX: Final = 500
-#: The most starts that a row takes from a report. Later starts must still fit into messages.
+#: The highest `start_count` that is accepted from a report. Later counts must still fit into
+#: messages.
 _START_COUNT_MAX: Final = 1 << 48
 
 _DESIRED_AFTER: Final = {
@@ -166,7 +167,7 @@ def _state_in(*states: SandboxState) -> _Condition:
 
 
 def _has_new_reason(row: SandboxRow, report: Report) -> bool:
-    """Return whether a start has made progress, or a passing reason has come or gone."""
+    """Return whether a start has made progress, or a temporary reason was set or cleared."""
     is_passing = report.reason in _PASSING or row.reason in _PASSING
     if not is_passing and row.state is not SandboxState.STARTING:
         return False
@@ -192,7 +193,7 @@ def _is_saved(row: SandboxRow, report: Report) -> bool:
 
 
 def _is_still_saved(row: SandboxRow, report: Report) -> bool:
-    """Return whether a node ends the doubt whether a sandbox has run since it was saved."""
+    """Return whether the report confirms that a sandbox has not run since it was saved."""
     return _is_saved(row, report) and row.saved is not None and row.saved.may_have_run
 
 
@@ -277,7 +278,7 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
 
 
 def _record_saved(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
-    """Record that the programs are saved. If they have not gone on, the agent says why."""
+    """Record that the memory is saved. After a failed resume, the report gives the reason."""
     waits = state is SandboxState.QUEUED
     why = row.message.removesuffix(BEING_SAVED) if row.reason else ""
     tables.update_sandbox(
@@ -300,7 +301,7 @@ def _trust_copy(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
 
 
 def _save_failed(tables: Tables, row: SandboxRow, report: Report) -> None:
-    """Treat a sandbox whose programs could not be saved like one whose runtime cannot do that."""
+    """Handle a failed save as if the runtime of the sandbox could not save memory."""
     message = report.message[:_MESSAGE_LENGTH_MAX]
     if row.displaced_by:
         text = f"{row.preemption}; {message}, so its programs end"
@@ -399,7 +400,7 @@ _Condition: TypeAlias = Callable[[SandboxRow, Report], bool]
 _Action: TypeAlias = Callable[[Tables, SandboxRow, Report, SandboxState], None]
 _OTHERWISE: Final = None
 
-#: What a report does: the action of the first condition that holds.
+#: The first condition that holds selects the action for a report.
 _RULES: Final[Mapping[_News, Sequence[tuple[_Condition | None, _Action]]]] = {
     _News.FOUND: [(_OTHERWISE, _recover_lost)],
     _News.EARLIER_START: [(_OTHERWISE, _ignore)],

@@ -1,4 +1,4 @@
-"""The first answer to each request id, which a repeated request gets again."""
+"""The stored result of each request id, which makes retries idempotent."""
 
 from __future__ import annotations
 
@@ -42,7 +42,8 @@ class RequestTable:
         self.rows: dict[str, RequestRow] = {}
         #: By the `request_prefix` of the project, without its space.
         self._projects: dict[str, _Project] = {}
-        #: Heap with one (time, prefix) for each of these. No row of the project is older.
+        #: Heap with one (time, prefix) for each project. No row of the project is older than the
+        #: time.
         self._oldest: list[tuple[int, str]] = []
         self._large_bytes = 0
 

@@ -40,7 +40,7 @@ def settle(tables: Tables, row: SandboxRow, restore: Restore, report: Report) ->
 
 
 def adopt(tables: Tables, row: SandboxRow, restore: Restore, **changes: object) -> SandboxRow:
-    """Make a sandbox one that has started from the snapshot of its restore."""
+    """Replace the image and the pin of a sandbox with the snapshot that it has restored."""
     spec = replace(row.spec, image=restore.image, image_object=restore.pin, memory_format="")
     image = tables.catalogue.rows.get(tables.catalogue.image_of(restore.pin))
     return tables.update_sandbox(

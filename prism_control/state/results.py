@@ -24,8 +24,7 @@ class RefusalKind(enum.IntEnum):
     INVALID = 5
     NO_CAPACITY = 6
     QUOTA_EXCEEDED = 7
-    #: Another region serves the request; `field` is its name. An attempt that has not known this
-    #: is repeated.
+    #: Another region serves the request; `field` is the name of that region. The client retries.
     PASSED_ON = 8
 
 

@@ -122,7 +122,7 @@ def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
     grace_ms = 0 if command.force else command.grace_ms
-    # Of a sandbox that has not ended for good, the reason is the request.
+    # If the sandbox would have run again, clear its reason: it now ends because of this request.
     is_interrupted = row.state in RESTARTING_STATES or row.state in SAVING_STATES
     is_over = _cleared_pause_failure(row) or is_interrupted or is_waiting(row)
     reason, message = ("", "") if is_over else (row.reason, row.message)
@@ -268,7 +268,7 @@ def _check_now(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Refuse
 
 
 def _check_counted(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refused | None:
-    """Return why the quota does not allow a sandbox to become SAVED, or to leave that state."""
+    """Return why the quota does not allow a sandbox to enter or leave SAVED; None if it does."""
     was_saved, quota = row.state is SandboxState.SAVED, tables.project_indexes[row.project].quota
     if was_saved == is_saved or quota is NO_QUOTA:
         return None
@@ -277,7 +277,7 @@ def _check_counted(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refuse
 
 
 def can_start_again(tables: Tables, row: SandboxRow, kept: KeptRoom | None = None) -> bool:
-    """Return whether the node of a sandbox without processes has room for them."""
+    """Return whether the node of a stopped sandbox has room to start the sandbox again."""
     node = tables.nodes.get(row.node_id)
     need = replace(needed_resources(row.spec), disk_bytes=0)  # it holds its disk already
     if node is None or not has_room(tables, node, need):
@@ -334,7 +334,7 @@ def _pause_to_disk(tables: Tables, row: SandboxRow) -> Ok | Refused:
 
 
 def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
-    """Request that the frozen or saved processes of a sandbox go on."""
+    """Request that a sandbox with frozen or saved processes is resumed."""
     row = tables.sandbox(command.sandbox, command.project)
     if row is not None and row.state in SAVING_STATES:
         state = next_state(row.state, Cause.RESUME)
@@ -373,7 +373,7 @@ def _cleared_pause_failure(row: SandboxRow) -> dict[str, str]:
 
 
 def create_all(tables: Tables, creates: Sequence[CreateSandbox]) -> list[Ok | Refused]:
-    """Add PENDING sandboxes: all, or none. Then the only result is the refusal."""
+    """Add PENDING sandboxes: all, or none. If one is refused, only that refusal is returned."""
     rows: list[SandboxRow] = []
     for each in creates:
         result = create(tables, each)

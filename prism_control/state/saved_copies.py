@@ -11,7 +11,9 @@ from prism_control.state.objects import FinishSave
 
 
 class PutCopy(Struct, frozen=True, array_like=True, gc=False, tag=120):
-    """Adds a snapshot as the copy of a sandbox, if that has not run since the two numbers.
+    """Adds a snapshot as the copy of a saved sandbox.
+
+    The command is refused if `generation` or `start_count` has changed: the sandbox may have run.
 
     Result: Applied, or Refused.
     """
@@ -23,4 +25,4 @@ class PutCopy(Struct, frozen=True, array_like=True, gc=False, tag=120):
 
 
 class DistrustCopies(Struct, frozen=True, array_like=True, gc=False, tag=121):
-    """Says that writes were lost, so each saved sandbox may have run since. Result: Applied."""
+    """Marks each saved sandbox as `may_have_run` after writes were lost. Result: Applied."""

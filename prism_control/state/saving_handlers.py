@@ -1,4 +1,4 @@
-"""What happens to a sandbox whose programs are saved, and to its copy (docs/adr/0166).
+"""What happens to a sandbox whose memory is saved, and to its copy (docs/adr/0166).
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
@@ -30,18 +30,18 @@ BEING_SAVED: Final = "; its programs are being saved"
 
 
 def begin_save(tables: Tables, row: SandboxRow, cause: Cause, **changes: object) -> SandboxRow:
-    """Let the node of a sandbox save its programs."""
+    """Request that the node of a sandbox saves the sandbox's memory."""
     state = TRANSITIONS[row.state][cause]
     return tables.update_sandbox(row, state=state, desired=DesiredState.SAVED, **changes)
 
 
 def about_to_run(row: SandboxRow) -> SavedMemory | None:
-    """Return the saved memory of a sandbox for the step in which a node is told to start it."""
+    """Return `row.saved` with `may_have_run` set, for the change that tells a node to start it."""
     return None if row.saved is None else replace(row.saved, may_have_run=True)
 
 
 def is_saved_on_node(row: SandboxRow) -> bool:
-    """Return whether the programs of a sandbox are saved on its node, which does not start it."""
+    """Return whether a sandbox is SAVED or QUEUED, with its saved memory on its node."""
     is_idle = row.state is SandboxState.SAVED or row.state is SandboxState.QUEUED
     return is_idle and row.saved is not None and is_placed(row)
 
@@ -63,9 +63,9 @@ def put_copy(tables: Tables, command: PutCopy) -> Result:
 
 
 def distrust(tables: Tables, command: DistrustCopies) -> Applied:
-    """Let no copy run until the node of its sandbox has said that this is still saved.
+    """Block each copy from running until its node confirms that the sandbox is still saved.
 
-    Also keep the machines of node groups, and the objects, that the state has forgotten.
+    Also protect the machines of node groups, and the objects, that the state may have forgotten.
     """
     tables.catalogue.forget_leases()
     for group in list(tables.node_groups.values()):
@@ -81,9 +81,10 @@ def distrust(tables: Tables, command: DistrustCopies) -> Applied:
 
 
 def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
-    """Take a saved sandbox from a node that has lost it, if a copy is left. Return whether it is.
+    """Detach a saved sandbox from a node that has lost it, if a copy exists. Return whether it did.
 
-    The node cannot start it afterwards, because only the leader's word starts a saved sandbox.
+    The old node cannot start the sandbox afterwards, because a saved sandbox starts only when the
+    leader orders it.
     """
     if row.saved is None or row.saved.may_have_run or not is_saved_on_node(row):
         return False
@@ -110,7 +111,7 @@ def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
 
 
 def _is_elsewhere(tables: Tables, reference: str, node_id: str) -> bool:
-    """Return whether another node than this one can get a snapshot."""
+    """Return whether a snapshot has a replica on another node, or in an object store."""
     copy = tables.catalogue.rows.get(reference)
     if copy is None:
         return False
@@ -133,8 +134,8 @@ def copy_advice(row: SandboxRow) -> str:
 
 
 def can_be_saved(row: SandboxRow, node: NodeRow) -> bool:
-    """Return whether the cluster saves the programs of a sandbox that must leave its place."""
-    # They could not leave a node that moves no disks.
+    """Return whether a drain or a preemption can save the memory of a sandbox."""
+    # The node must be able to move disks; otherwise the saved memory could not leave it.
     return (
         bool(row.memory_format)
         and not starts_from_saved_copy(row)

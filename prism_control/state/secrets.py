@@ -24,8 +24,8 @@ class SecretRow(Struct, frozen=True, array_like=True, gc=False):
         value: Encrypted if it begins with `ENCRYPTED`. Empty after a restore from a backup, which
             has only encrypted values.
         update_ms: When the value was stored.
-        hosts: Only these get the secret: agents add it to requests of sandboxes. Empty: sandboxes
-            get the value.
+        hosts: The hosts that receive the secret: agents add it to the requests of sandboxes to
+            these hosts. Empty: sandboxes get the value itself.
         header: Header for the hosts, with "{}" in place of the value; empty: agents replace the
             placeholder.
     """
@@ -45,7 +45,7 @@ class PutSecret(Struct, frozen=True, array_like=True, gc=False, tag=25):
     """Stores a secret. Result: Applied, or Refused (ALREADY_EXISTS, NOT_FOUND, INVALID).
 
     Attributes:
-        replace: Whether to replace another value.
+        replace: Whether to replace an existing secret that differs.
     """
 
     secret: SecretRow

@@ -16,7 +16,7 @@ from prism_daemon_base.isolation import overhead_bytes
 #: Key-value pairs, sorted by key. Unlike a dict, they are immutable, hashable and shareable.
 Pairs: TypeAlias = tuple[tuple[str, str], ...]
 
-#: Numbers of things of each kind, sorted by kind. None is 0.
+#: Counts by kind, sorted by kind. Kinds with a count of 0 are left out.
 Counts: TypeAlias = tuple[tuple[str, int], ...]
 
 
@@ -39,7 +39,7 @@ class OnNodeLoss(enum.IntEnum):
 
 
 class OnPreemption(enum.IntEnum):
-    """What happens to a sandbox whose place is taken; same as prism.sandbox.v1.OnPreemption."""
+    """What happens to a sandbox that is preempted; same as prism.sandbox.v1.OnPreemption."""
 
     KEEP = 1
     REQUEUE = 2
@@ -60,7 +60,7 @@ NO_RESOURCES: Final = ResourceAmounts()
 
 
 class KeptRoom(Struct, frozen=True, array_like=True, gc=False):
-    """What the scheduler keeps on a node for other sandboxes (docs/adr/0124).
+    """Resources that the scheduler reserves on a node for other sandboxes (docs/adr/0124).
 
     The leader adds it to each command that takes room without a placement. Such a command gets no
     room on any other node, because the scheduler was not asked about that one.
@@ -133,7 +133,7 @@ class VolumeMount(Struct, frozen=True, array_like=True, gc=False):
         volume_id: Id of the volume. Empty in a `CreateSandbox`: the state machine sets it.
         size_bytes: Size of the volume. In a `CreateSandbox`: the size if it must be created.
         directory: As in `VolumeRow`. The state machine sets it, and the next field.
-        epoch: That of the volume when the sandbox was placed.
+        epoch: The epoch of the volume when the sandbox was placed.
         no_copy: Whether an empty volume does not get the files of the image.
     """
 
@@ -170,7 +170,7 @@ class SecretUse(Struct, frozen=True, array_like=True, gc=False):
         name: As in `SecretRow`.
         variable: Name of an environment variable.
         path: Absolute path of a file in the sandbox.
-        hosts: Those of the secret. If there are any, the sandbox only gets a placeholder.
+        hosts: The hosts of the secret. If there are any, the sandbox only gets a placeholder.
     """
 
     name: str
@@ -194,13 +194,14 @@ class Spec(Struct, frozen=True, array_like=True, gc=False):
         private: The network that it shares with other sandboxes; None: none.
         volumes: The volumes, in the order of their paths.
         secrets: The secrets, in the order of the request.
-        reserved_cpu_millicores: What its node keeps for it; None: as much as the limit.
+        reserved_cpu_millicores: The CPU that the node reserves for it; None: as much as the limit.
         reserved_memory_bytes: The same for memory.
-        devices: The devices that it gets for itself.
+        devices: The devices that it gets exclusively.
         gang: The sandboxes that were created together with it; None: none.
         downloads: As in prism.sandbox.v1.SandboxSpec, with the owner; see `owned_downloads`.
-        memory_format: What a node needs for the programs in its snapshot; empty: there are none.
-        privileged: Whether its programs need all rights over their kernel.
+        memory_format: What a node must support to resume the memory in its snapshot; empty: there
+            is no saved memory.
+        privileged: Whether its programs need all privileges in their kernel.
         image_object: The reference of the object that `image` meant at the create; empty: none. In
             a command it is only a hint for the scheduler: the state machine looks the name up.
         history_ms: How long its history is kept; 0: it has none.

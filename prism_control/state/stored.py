@@ -46,7 +46,8 @@ class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         needs: Names of the other folders that have some of its chunks.
-        fingerprints: Copies with equal fingerprints probably have equal chunks.
+        fingerprints: Hashes of texts that related copies share, such as the ids of layers. Copies
+            with a common fingerprint probably have common chunks.
     """
 
     folder: Folder
@@ -55,7 +56,7 @@ class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def names(self) -> set[str]:
-        """The names of all folders that must stay for it."""
+        """The names of all folders that this copy needs."""
         return {self.folder.name, *self.needs}
 
 
@@ -121,14 +122,14 @@ class StoredCopies:
         return True
 
     def remove(self, reference: str) -> None:
-        """Give up the copy and the upload of a row."""
+        """Remove the copy and the upload of a row. Folders that nothing needs become garbage."""
         if (upload := self.uploads.pop(reference, None)) is not None:
             self._discard(upload)
         if (copy := self.copies.pop(reference, None)) is not None:
             self._release(copy)
 
     def _release(self, copy: StoredCopy) -> None:
-        """Let the folders become garbage that only this copy has needed."""
+        """Mark the folders that only this copy has needed as garbage."""
         store = copy.folder.store
         for name in sorted(copy.names):
             self._users[store, name] -= 1

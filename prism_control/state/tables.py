@@ -104,7 +104,7 @@ class Tables:
         self.instances: dict[str, InstanceRow] = {}
         #: All regions, also this one, by the id of the cluster.
         self.regions: dict[str, RegionRow] = {}
-        #: What is accepted of other regions, by the id of the cluster.
+        #: The copies of the tokens and projects of other regions, by the id of the cluster.
         self.region_access: dict[str, RegionAccess] = {}
         #: By name, in the order of creation.
         self.secrets: dict[str, SecretRow] = {}
@@ -253,7 +253,7 @@ class Tables:
         return shared
 
     def with_image_object(self, spec: Spec) -> Spec:
-        """Return the shared spec that has the objects to which its names point now."""
+        """Return the interned spec, with its image and mounts resolved to the current objects."""
         if spec.image_mounts:
             spec = self.with_mounted_objects(spec)
         found = "" if spec.image == HOST_IMAGE else self.catalogue.reference_of(spec.image)
@@ -262,7 +262,7 @@ class Tables:
         )
 
     def with_mounted_objects(self, spec: Spec) -> Spec:
-        """Return a spec in which the mounts that had no objects have those that exist now."""
+        """Return a spec in which unresolved mounts are resolved to the objects that exist now."""
         mounts = []
         for mount in spec.image_mounts:
             pin = mount.pin or self.catalogue.to_mount(mount.image, mount.digest)
@@ -332,7 +332,7 @@ class Tables:
     def set_report(
         self, node_id: str, inventory: Inventory, gone: Iterable[str] | None = None
     ) -> None:
-        """Take the report of a node. Its sandboxes give up the snapshots that it has loaded."""
+        """Update a node's inventory. Its sandboxes unpin the snapshots that it has fully loaded."""
         before = self.catalogue.reported(node_id)
         new = {it.reference for it in inventory.listed if before.get(it.reference) != it}
         self.catalogue.set_report(node_id, inventory, gone)
@@ -425,7 +425,7 @@ class Tables:
         self.project_indexes.setdefault(row.name, ProjectIndex()).set_row(row)
 
     def put_region(self, row: RegionRow) -> None:
-        """Add or replace a region. It proves with its secret who it is, as a token does."""
+        """Add or replace a region. The region authenticates with its secret, like a token."""
         self.regions[row.cluster_id] = row
         proof = TokenRow(
             row.cluster_id, f"(region {row.name})", OPERATOR, "", row.digest, row.change_ms

@@ -13,13 +13,14 @@ from msgspec.structs import replace
 
 from prism_control.state.results import Applied, RefusalKind, Refused
 
-#: Comes after the person in the name of a token that a login has created. No other token has it.
+#: Follows the person's name in the name of a token that a login has created. No other token name
+#: contains it.
 LOGIN_MARK: Final = "#"
 #: Comes before the name of a control node in the name of the token that it has made for its
 #: machine.
 MACHINE_PREFIX: Final = "root@"
 
-#: All tokens together are one frame of a snapshot.
+#: Maximum number of tokens. All tokens together must fit into one frame of a snapshot.
 TOKENS_MAX: Final = 5000
 #: The highest role, which the first token must have; same number as prism.access.v1.Role.
 OPERATOR: Final = 4
@@ -93,8 +94,8 @@ class AccessState(Struct, frozen=True, array_like=True):
 class TokenTable:
     """The tokens by id and by digest. From the first token on, each call needs one.
 
-    This also holds after all tokens were removed. Otherwise, who removes the last token would open
-    the cluster to everybody.
+    This also holds after all tokens were removed. Otherwise, removing the last token would open the
+    cluster to everybody.
     """
 
     def __init__(self) -> None:
@@ -103,7 +104,7 @@ class TokenTable:
         #: By id, in the order of creation.
         self.rows: dict[str, TokenRow] = {}
         #: Tokens of other regions that were revoked, and that their own region may not have removed
-        #: yet. By the id of the token: that of its cluster. Part of a snapshot.
+        #: yet. Maps the id of each token to the id of its cluster. Part of a snapshot.
         self.revoked: dict[str, str] = {}
 
         # Derived.
@@ -199,7 +200,7 @@ class TokenTable:
         self._project_ids[name] = project_id
 
     def remove_project(self, name: str) -> None:
-        """Remove the tokens that are valid only for a project, and refuse the copies of such."""
+        """Remove the tokens of a project, and refuse its tokens that other regions have created."""
         del self._project_ids[name]
         for row in list(self.rows.values()):
             if row.project == name and row.role < OPERATOR:

@@ -26,7 +26,7 @@ class Cause(enum.IntEnum):
     START = enum.auto()
     #: It must be deleted by its node.
     DELETE = enum.auto()
-    #: It must be deleted, and no node has anything of it.
+    #: It must be deleted, and no node has any of its data.
     REMOVE = enum.auto()
     #: Its node is lost, or returned without it.
     LOSE = enum.auto()
@@ -51,9 +51,9 @@ class Cause(enum.IntEnum):
     PREEMPT = enum.auto()
     #: A preemption or a drain ends it, so that it is placed again without its files.
     EVICT = enum.auto()
-    #: A preemption or a drain saves its programs, which are to go on.
+    #: A preemption or a drain saves its memory, and it will be resumed.
     EVICT_AND_SAVE = enum.auto()
-    #: A preemption or a drain saves its programs, which a user has paused.
+    #: A preemption or a drain saves its memory, and it stays paused, as a user has requested.
     EVICT_AND_SAVE_PAUSED = enum.auto()
     #: A user has requested the files of a snapshot.
     RESTORE = enum.auto()

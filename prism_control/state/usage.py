@@ -49,7 +49,7 @@ class UsedAmounts(Struct, frozen=True, array_like=True, gc=False):
 
 
 class NodeTotals(Struct, frozen=True, array_like=True, gc=False):
-    """What the sandboxes of one project have used on one node since the node counts.
+    """The total usage of one project on one node, since the node has begun its ledger.
 
     Attributes:
         project: Name of the project; empty: the default project.

@@ -184,7 +184,7 @@ def resolve(
 
 
 def _check_node_loss(tables: Tables, spec: Spec) -> Refused | None:
-    """Refuse a sandbox that would have to stay on its node, and to leave it."""
+    """Refuse a sandbox that combines local volumes with shared volumes or with rescheduling."""
     rows = [tables.volumes.get(mount.name) for mount in spec.volumes]
     local = [
         mount.name
@@ -255,7 +255,7 @@ def bind(tables: Tables, spec: Spec, node: NodeRow) -> Spec:
 def _needs(spec: Spec) -> Spec:
     """Return a spec with only the fields that say which nodes can run a sandbox."""
     needed = needed_resources(spec)
-    # The runtime adds it again.
+    # `needed_resources` adds the overhead of the runtime again.
     memory_bytes = needed.memory_bytes - overhead_bytes(spec.runtime, spec.privileged)
     return Spec(
         HOST_IMAGE, needed.cpu_millicores, memory_bytes, spec.disk_bytes, 0,

@@ -22,8 +22,9 @@ class VolumeRow(Struct, frozen=True, array_like=True, gc=False):
         directory: Id of the directory that several nodes have and that has the files; empty: the
             volume is not shared.
         epoch: Number of times that a shared volume got a node.
-        last_use: What its last sandbox needed of a node, so that it moves to one where the next
-            can run too. None if it is shared, or has no node yet.
+        last_use: What the last sandbox with this volume needed of a node. The volume only moves to
+            a node on which such a sandbox can run. None if the volume is shared, or has no node
+            yet.
     """
 
     name: str

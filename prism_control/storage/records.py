@@ -16,7 +16,7 @@ class Identity(msgspec.Struct, frozen=True):
         cluster_id: Empty until the member belongs to a cluster.
         given_up: Members that were lost when this one was recovered. Their logs may differ from
             this member's log, so their messages must be refused.
-        host: Where others have reached this member, if no flag has said it.
+        host: The host at which other members have reached this member, if no flag sets it.
     """
 
     member_id: MemberId

@@ -1,4 +1,4 @@
-"""Decides for each call of the API port who makes it, and whether this identity may make it."""
+"""Authenticates and authorizes each call of the API port."""
 
 import asyncio
 import contextlib
@@ -44,8 +44,9 @@ from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.call_guard import end_call
 from prism_daemon_base.grpc_server.local_user import is_local_daemon
 
-#: A control node trusts its copy of the tokens for this time after a leader has confirmed it. So a
-#: revoked token is refused everywhere after this time, also by a node without contact to a leader.
+#: A control node trusts its replica of the tokens for this time after a leader has confirmed it. So
+#: a revoked token is refused everywhere after this time, also by a node without contact to a
+#: leader.
 TRUST_S: Final = 0.9
 #: How often the copy is confirmed in the background, so that calls do not have to wait for it.
 _CONFIRM_INTERVAL_S: Final = 0.3
@@ -58,11 +59,11 @@ _ANYBODY: Final = Caller()
 
 
 class _Proof(NamedTuple):
-    """Who makes a call, as its token or ticket proves.
+    """The identity of a caller, as its token or ticket proves it.
 
     Attributes:
         caller: The identity.
-        row: The token, or the one with which the ticket was signed.
+        row: The token, or the token with which the ticket was signed.
         end_s: When the ticket expires, in seconds since 1970. A token has no such time, because it
             can be rotated.
     """
@@ -116,9 +117,10 @@ class Authority:
         #: Monotonic time before which all acknowledged writes are in the copy.
         self._confirmed_s = float("-inf")
         self._confirming: asyncio.Task[None] | None = None
-        #: All calls in progress that are made with a token or a ticket. They end with it.
+        #: All calls in progress that use a token or a ticket. They are ended when it becomes
+        #: invalid.
         self._calls: dict[ServerCall, _Proof] = {}
-        #: Those whose token was gone at the last check.
+        #: The calls whose token no longer existed at the last check.
         self._ending: list[ServerCall] = []
         self.last_uses = LastUses(directory)
         #: The address of the API port.
@@ -127,7 +129,7 @@ class Authority:
     # ── One call ─────────────────────────────────────────────────────────────────────────────
 
     async def identify(self, method: str, context: ServerCall) -> Caller:
-        """Return who makes a call, if this identity may make it.
+        """Return the identity of the caller, if it has permission for this call.
 
         Args:
             method: "/package.Service/Method".
@@ -232,7 +234,7 @@ class Authority:
         return check(await self.confirmed(), token, project, method)
 
     def _find(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
-        """Return what a token proves."""
+        """Authenticate a caller by a token."""
         row, now_s = table.with_digest(tokens.digest(token)), time.time()
         if row is None:
             if not tokens.is_token(token):
@@ -245,7 +247,7 @@ class Authority:
         return _Proof(caller, row)
 
     def _admit(self, table: TokenTable, text: str, project: str, method: str) -> _Proof:
-        """Return what a ticket proves."""
+        """Authenticate a caller by a ticket."""
         ticket = tickets.parse(text)
         row = table.find(ticket.token_id) if ticket else None
         now_s = time.time()
@@ -266,7 +268,8 @@ class Authority:
 
     def _is_signed(self, ticket: tickets.Ticket, row: TokenRow, text: str) -> bool:
         if self._is_elsewhere(ticket.sandbox_id):
-            # It opens nothing here. The region of the sandbox has the key, and checks it again.
+            # The ticket grants no access in this region. The region of the sandbox has the key, and
+            # checks the ticket again.
             return ticket.is_signed_for(row.digest, text)
         key = self._ticket_key()
         return bool(key) and ticket.is_signed_by(row.digest, key, text)
@@ -332,7 +335,8 @@ class Authority:
         except TimeoutError:
             return
         except PrismError:
-            # A member that stops refuses at once. Waiting calls would ask it again without a pause.
+            # A member that is shutting down refuses at once. Without this pause, waiting calls
+            # would retry in a busy loop.
             await asyncio.sleep(_CONFIRM_INTERVAL_S)
             return
         table = self._table()

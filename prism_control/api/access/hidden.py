@@ -1,4 +1,4 @@
-"""Hides the values of environment variables from callers who may only look at a project.
+"""Hides the values of environment variables from callers who have only read access.
 
 They are often secrets. The values are removed from the encoded answer of a call, so this applies to
 every call, and costs other callers nothing.
@@ -111,7 +111,7 @@ def _without_values(settings: Mapping[str, Any]) -> dict[str, Any]:
     return shown
 
 
-#: What hides the values of a message, by its type.
+#: The function that hides the values of a message, by the type of the message.
 _HIDE: Final[Mapping[str, Callable[[Any], None]]] = {
     sandbox_pb2.SandboxSpec.DESCRIPTOR.full_name: _hide_variables,
     image_pb2.ImageConfig.DESCRIPTOR.full_name: _hide_variables,

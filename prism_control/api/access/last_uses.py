@@ -14,14 +14,14 @@ logger = logging.getLogger(__name__)
 
 #: File in the data directory.
 _FILE: Final = "token-uses"
-#: A control node that is killed forgets the uses of this time. Nobody needs them to the minute.
+#: A control node that is killed loses the uses of this interval. Nobody needs them to the minute.
 _SAVE_INTERVAL_S: Final = 60.0
 
 
 class LastUses:
     """When each token was last used.
 
-    A call only changes a dictionary. A file gets its content once a minute, and at the end.
+    A call only updates a dictionary, which is written to a file once a minute and at shutdown.
 
     Args:
         directory: The data directory.
@@ -32,7 +32,7 @@ class LastUses:
         #: In seconds since 1970, by the id of the token.
         self.times_s = self._read()
         self._saved_s = dict(self.times_s)
-        #: The last write can begin while a thread still writes.
+        #: The final write at shutdown can begin while a thread is still writing.
         self._writing = threading.Lock()
 
     def forget_removed(self, table: TokenTable) -> None:

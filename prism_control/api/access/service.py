@@ -1,6 +1,7 @@
 """AccessService: creates, lists and revokes tokens.
 
-A secret exists only in the answer to the call that creates it. The replicated state has its digest.
+A token's secret appears only in the response to the call that creates it. The replicated state
+stores only its digest.
 """
 
 import asyncio
@@ -51,11 +52,11 @@ _ROLES: Final = frozenset(map(int, Role))
 _USE_TIMEOUT_S: Final = 1.0
 #: 100 years. Longer times would exceed what a timestamp can hold.
 _TTL_S_MAX: Final = 100 * 365 * 86_400
-#: Tokens that the administrators of a project can create. The cluster can have 5,000.
+#: Maximum tokens that the administrators of a project can create. The cluster can have 5,000.
 _PROJECT_TOKENS_MAX: Final = 500
-#: Tokens that an error names.
+#: Maximum number of tokens that an error message names.
 _NAMED_MAX: Final = 5
-#: How long a ticket for a port is valid, if the caller says nothing else, and at most.
+#: Default and maximum lifetime of a ticket for a port.
 _TICKET_S: Final = 3600
 _TICKET_S_MAX: Final = 30 * 86_400
 
@@ -237,7 +238,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         async def create(
             request: pb.CreatePortTicketRequest, left_s: float
         ) -> pb.CreatePortTicketResponse:
-            # The first ticket. If another call stores a key at the same time, this one is refused.
+            # The first ticket needs a new key. If a concurrent call stores a key first, this
+            # command is refused.
             await self._api.submit(PutSecret(SecretRow(TICKET_KEY, secrets.token_hex(32))), 200)
             return _create_ticket(self._api.machine(), request, ttl_s)
 
@@ -278,7 +280,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         """
         me = caller.identity.get()
         own = [e for e in self._all() if me.role is Role.OPERATOR or e[0].project == me.project]
-        # An id comes first: otherwise a token with this name would protect the other one.
+        # Ids take precedence: otherwise a token named like the id of another token would protect
+        # that token from revocation.
         found = [each for each in own if each[0].id == reference] or [
             each for each in own if plain_name(each[0].name) == reference
         ]

@@ -1,4 +1,4 @@
-"""Slows down clients that guess tokens. Valid tokens are never affected.
+"""Rate-limits clients that guess tokens. Valid tokens are never affected.
 
 Tokens are so long that nobody can guess one. But thousands of attempts per second take CPU time
 from others. So an address with many wrong tokens gets its answers late, and a client that waits for
@@ -22,15 +22,15 @@ from prism_daemon_base.grpc_server.local_user import peer_address
 
 logger = logging.getLogger(__name__)
 
-#: Wrong tokens of an address that are answered at once: in a burst, and per second. Few programs
-#: with an expired token send more.
+#: Rate limit for the wrong tokens of one address that are answered without delay: the burst, and
+#: the rate per second. Few programs with an expired token send more.
 _BURST: Final = 100
 _PER_SECOND: Final = 1.0
-#: How late the other answers are.
+#: Delay of the responses above the rate limit.
 _DELAY_S: Final = 1.0
-#: Answers that are late at the same time. Each needs about 20 KiB of memory, so there is a limit.
+#: Maximum number of delayed responses at the same time. Each needs about 20 KiB of memory.
 _DELAYED_MAX: Final = 2000
-#: Addresses to remember, the latest ones.
+#: Maximum number of addresses to remember. The least recent ones are evicted.
 _ADDRESSES_MAX: Final = 10_000
 #: An IPv6 network of this size usually belongs to one machine or customer.
 _IPV6_PREFIX: Final = 64
@@ -44,7 +44,7 @@ class _Allowance:
     def __init__(self, now_s: float) -> None:
         self.left = float(_BURST)
         self.updated_s = now_s
-        #: Whether the log has named the address since it last had its whole allowance.
+        #: Whether the address was logged since its bucket was last full.
         self.is_logged = False
 
     def take(self, now_s: float) -> bool:
@@ -63,7 +63,7 @@ class WrongTokens:
     """Counts the wrong tokens of each address, and delays the answers if there are many.
 
     Args:
-        metrics: Counts those of all addresses together.
+        metrics: Counts the wrong tokens of all addresses together.
         now_s: Returns the monotonic time in seconds.
         sleep: Waits for some seconds.
     """

@@ -1,8 +1,8 @@
-"""Lets one node pull an image from its registry, and all others get it from nodes.
+"""Lets one node pull an image from its registry. All other nodes get it from their peers.
 
-The node that the leader has chosen also says what the data of the image is. Another node counts
-only if it has the same data, so it cannot replace an image by saying that it has one. A new leader
-knows nothing of this, and lets one node pull each image again.
+The node that the leader has chosen also determines the content digest of the image. Another node
+counts as a source only if it has the same content, so it cannot replace an image by claiming to
+have it. This state is not replicated: a new leader lets one node pull each image again.
 """
 
 from collections.abc import Callable, Iterable
@@ -18,7 +18,7 @@ from prism_control.api.copies.sources import Found, find_by_digest, with_neighbo
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow, NodeState
 
-#: Images that are remembered, the most recently needed ones. Each takes about 1 KiB.
+#: Maximum images to remember; the least recently needed are evicted. Each takes about 1 KiB.
 _IMAGES_MAX: Final = 50_000
 #: Nodes that are remembered for an image, besides the first one.
 _NODES_MAX: Final = 8
@@ -30,7 +30,7 @@ class _Pulled:
 
     Attributes:
         reference: The short reference for which it needed the image.
-        content_digest: What it has said about the image; empty: it was not asked in time yet.
+        content_digest: The content digest that the node has reported; empty: not known yet.
         others: Ids of the nodes that were sent to other nodes for the image, the latest last.
     """
 
@@ -51,7 +51,8 @@ class FirstPulls:
     def __init__(self, api: ApiContext, needs: Callable[[str], Iterable[str]]) -> None:
         self._api = api
         self._needs = needs
-        #: By the short reference and the digest. A node could name any digest for its reference.
+        #: By short reference and digest. The digest alone is not enough, because a node could claim
+        #: any digest for its reference.
         self._images: dict[tuple[str, str], _Pulled] = {}
         #: By a short reference: the digest of the image that a node was last told to pull for it.
         self._latest: dict[str, str] = {}
@@ -64,16 +65,16 @@ class FirstPulls:
         Args:
             machine: The replicated state.
             reader: The node.
-            reference: The short reference for which it waits, with the owner.
-            digest: The digest that it has got from the registry.
+            reference: The short reference for which the node waits, with the owner.
+            digest: The digest that the node has received from the registry.
 
         Raises:
             CopyInProgressError: Another node pulls the image now.
-            NotFoundError: This node is to pull it.
+            NotFoundError: No node has the image, so the reader must pull it.
         """
         key = (reference, digest)
         while (pulled := self._images.get(key)) is not None:
-            # Before the nodes are asked: the pull may end meanwhile.
+            # Check this before the nodes are asked, because the pull may end meanwhile.
             is_running = self._is_running(machine, pulled) and pulled.node_id != reader.id
             found = await self._ask(machine, pulled, digest, reader)
             if self._images.get(key) is not pulled:
@@ -106,7 +107,7 @@ class FirstPulls:
         return [] if pulled is None else await self._ask(machine, pulled, digest, reader)
 
     def forget(self, reference: str, digest: str, content_digest: str) -> str:
-        """Let the next node pull an image again. Return the id of its first node, if known."""
+        """Forget a pull, so that the next node pulls again. Return the puller's id, if known."""
         pulled = self._images.get((reference, digest))
         if pulled is None or pulled.content_digest != content_digest:
             return ""
@@ -124,7 +125,7 @@ class FirstPulls:
     async def _ask(
         self, machine: Machine, pulled: _Pulled, digest: str, reader: NodeRow
     ) -> list[Found]:
-        """Return the nodes with an image. It is empty unless one of them has all of it."""
+        """Return the nodes that have an image; empty unless one of them has the complete image."""
         ids = {pulled.node_id, *pulled.others} - {reader.id}
         nodes = [row for row in map(machine.node, ids) if row is not None]
         found = await find_by_digest(self._api, split_owner(pulled.reference)[0], digest, nodes)
@@ -132,6 +133,7 @@ class FirstPulls:
             if node.id == pulled.node_id and not pulled.content_digest:
                 pulled.content_digest = image.content_digest
         found = [each for each in found if each[0].content_digest == pulled.content_digest]
-        # The reader gets the first description, and would have to refuse a wrong one.
+        # The reader gets the description of the first node in the list, so put the trusted node
+        # first.
         found.sort(key=lambda each: each[1].id != pulled.node_id)
         return found if any(image.is_complete for image, _ in found) else []

@@ -1,6 +1,7 @@
-"""Makes objects of the images and snapshots of other regions (docs/adr/0120).
+"""Imports images and snapshots of other regions into the catalogue (docs/adr/0120).
 
-Such an object gets its row first. Then one node gets its data, and all others get it from there.
+An imported object gets its row first. Then one node fetches its data, and all other nodes get the
+data from that node.
 """
 
 import asyncio
@@ -51,7 +52,7 @@ class _Transfer:
     done_bytes: int = 0
 
     def in_progress(self) -> CopyInProgressError:
-        """Return the answer for other nodes, which show this progress."""
+        """Return the error for other nodes that need the object. It contains the progress."""
         done_bytes = min(self.done_bytes, self.total_bytes)
         return CopyInProgressError(
             f"another node gets it from the region {self.sender.region}",
@@ -60,13 +61,14 @@ class _Transfer:
 
 
 class RegionImports:
-    """Looks names up in other regions, and knows which node gets what from there.
+    """Resolves names in other regions, and tracks the transfers from there.
 
     Args:
         api: This control node.
         quota: Checks the quotas of projects.
         regions: Calls the other regions.
-        waits: Takes the ids of a node, and of a sandbox or a pull. Returns whether that one waits.
+        waits: Takes a node id, and the id of a sandbox or a pull. Returns whether the sandbox or
+            pull still waits for data on that node.
     """
 
     def __init__(
@@ -80,9 +82,10 @@ class RegionImports:
         self._quota = quota
         self._regions = regions
         self._waits = waits
-        #: By name: held while it is bound, so that many nodes get one object.
+        #: By name: a lock that is held while the name is bound, so that concurrent nodes get the
+        #: same object.
         self._binding = WeakValueDictionary[str, asyncio.Lock]()
-        #: By reference. Those that are over stay until the next one begins.
+        #: By reference. Finished transfers are removed when the next transfer begins.
         self._transfers: dict[str, _Transfer] = {}
 
     # ── names ──
@@ -93,7 +96,7 @@ class RegionImports:
         Args:
             name: The short name, with its owner.
             node: The node that will probably get the data.
-            is_patient: As for `OtherRegions.search`.
+            is_patient: See `OtherRegions.search`.
 
         Returns:
             The `note` of the search.
@@ -162,7 +165,7 @@ class RegionImports:
         return is_there and any(self._waits(transfer.node_id, key) for key in transfer.needed_by)
 
     async def check_arrived(self, row: SavedRow, reader: NodeRow) -> None:
-        """Raise a CopyInProgressError if another node gets an object, and does not have it yet."""
+        """Raise CopyInProgressError if another node is still fetching the object."""
         if (transfer := self._to_other(row, reader)) is not None:
             node = self._api.machine().find_node(transfer.node_id)
             try:
@@ -177,7 +180,7 @@ class RegionImports:
     async def begin(
         self, row: SavedRow, reader: NodeRow, needed_by: list[str]
     ) -> pb.FindImageResponse | None:
-        """Let a node get an object from another region. Return None if it is from this one.
+        """Let a node fetch an object from another region. Return None if it is a local object.
 
         Raises:
             CopyInProgressError: Another node does that already.
@@ -208,7 +211,7 @@ class RegionImports:
         return answer
 
     def read(self, row: SavedRow, request: pb.ReadChunksRequest) -> AsyncIterator[bytes] | None:
-        """Return the encoded responses of another region; None if the reader gets nothing there."""
+        """Return the encoded chunks from another region; None if the reader has no transfer."""
         if not self.is_arriving(row.reference):
             return None
         transfer = self._transfers[row.reference]

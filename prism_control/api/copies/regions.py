@@ -30,21 +30,22 @@ NOT_ALLOWED: Final = "REGION_NOT_ALLOWED"
 #: Metadata key of the id of the project. Its name can mean another project in the other region.
 PROJECT_ID: Final = "prism-project-id"
 _SERVICE: Final = "/prism.region.v1.RegionTransferService/"
-#: How long all regions have for their answers. A pull from a registry waits for that.
+#: Timeout for the responses of all regions. A pull from a registry is delayed by up to this time.
 _ANSWER_S: Final = 2.0
 #: How long a search waits if there is no other source. A region waits 5 s for a node that hangs.
 _PATIENCE_S: Final = 6.0
-#: For so long, pulls from registries do not wait for a region again that has not answered.
+#: For this time, pulls from registries do not wait again for a region that has not responded.
 _SILENT_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """A region that has something of a project.
+    """A region that has an image or a snapshot of a project.
 
     Attributes:
         address: The control node that has answered.
-        project: Its name is the same in all regions, but the owner of its images is not.
+        project: The name of the project. It is the same in all regions, but the owner of its images
+            is not.
     """
 
     region: str
@@ -58,7 +59,8 @@ class Search:
 
     Attributes:
         found: The latest image or snapshot, and its region; None: no region has sent one.
-        note: For users: which region could not say whether it has it; empty: all could.
+        note: A message for users that names a region which failed to respond; empty: all have
+            responded.
     """
 
     found: tuple[Any, Sender] | None = None
@@ -76,13 +78,13 @@ class OtherRegions:
     def __init__(self, api: ApiContext, peers: ChannelPool) -> None:
         self._api = api
         self._peers = peers
-        #: By region: changes the control node that is asked first after a failure.
+        #: By region: the index of the control node to ask first. It advances after a failure.
         self._turns: dict[str, int] = {}
         #: By region: the monotonic time until which it counts as silent.
         self._silent_until_s: dict[str, float] = {}
 
     def to_ask(self, machine: Machine, owner: str) -> list[RegionRow]:
-        """Return the other regions in which an owner may have data. No other learns its names."""
+        """Return the other regions where an owner may have data. Only these may learn its names."""
         here, project = self._api.region(), project_of(owner)
         if not here or (owner != SHARED and machine.image_owner(project) != owner):
             return []  # the owner may be an earlier project of the same name
@@ -104,7 +106,8 @@ class OtherRegions:
             owner: The owner of the image or snapshot in this region.
             method: FindImage or GetSnapshot.
             request: Its request, without the owner.
-            is_patient: Wait for slow and silent regions too, as long as no other one has it.
+            is_patient: Also wait for slow and silent regions, as long as no other region has the
+                object.
 
         Raises:
             PrismError: A region has it, but the project's data may not be in this one.

@@ -42,7 +42,7 @@ _Sender: TypeAlias = tuple[NodeRow, str]
 READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
 #: Nodes that are asked to read the object store for one request, one after the other.
 _STORE_READERS_MAX: Final = 3
-#: Nodes to which a node is sent. If all of them fail, it asks the leader.
+#: Maximum peers that are suggested to a node. If all of them fail, the node asks the leader.
 _NEIGHBOURS_MAX: Final = 3
 #: Images for which the result of the last search is remembered.
 _SEARCHES_MAX: Final = 10_000
@@ -71,10 +71,11 @@ async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
 async def ask_node(api: ApiContext, row: SavedRow, node: NodeRow, folder: str = "") -> Found:
     """Check that a node has an object, or can read it in a folder of the object store.
 
-    The row says what the data is. So no node can make others use something else by its answer.
+    The row determines the content. So the response of a node cannot make other nodes use different
+    data.
 
     Raises:
-        PrismError: It has not, or does not answer.
+        PrismError: The node does not have the object, or does not respond.
     """
     if row.is_snapshot:
         found = describe_snapshot(row)
@@ -107,11 +108,12 @@ def describe_snapshot(row: SavedRow) -> pb.FindImageResponse:
 async def with_content_digest(
     api: ApiContext, row: SavedRow, *, for_region: bool = False
 ) -> SavedRow:
-    """Return a row that has its `content_digest`. A disk gets it before its first transfer.
+    """Return the row with its `content_digest`, which a snapshot gets before its first transfer.
 
-    Only the node that has made the snapshot is asked for it. So no other node can send other data.
-    It is committed first, since a replica is of no use without it when that node is gone. Only a
-    follower that answers another region (`for_region`) leaves that to the region.
+    Only the node that has created the snapshot is asked for the digest, so no other node can
+    substitute its own data. The digest is committed first, because a replica is useless without it
+    when that node is gone. Only a follower that responds to another region (`for_region`) skips the
+    commit, and leaves it to that region.
 
     Raises:
         CopyInProgressError: That node is still computing it.
@@ -148,7 +150,7 @@ async def _get_snapshot(
 async def find_by_digest(
     api: ApiContext, owner: str, digest: str, nodes: Iterable[NodeRow]
 ) -> list[Found]:
-    """Return those of some nodes on which an owner has an image. A digest alone finds nothing."""
+    """Return the nodes among `nodes` on which this owner has an image with this digest."""
     request = pb.FindImageRequest(image=add_owner(owner, digest), digest=digest)
     return (await ask_some(nodes, partial(_find_image, api, request)))[0]
 
@@ -179,7 +181,7 @@ def digest_of(image: pb.FindImageResponse) -> str:
 
 
 def with_neighbours(found: list[Found], reader: NodeRow) -> pb.FindImageResponse:
-    """Return the first answer with some nodes that have the data, first those with all of it."""
+    """Return the first response, with some peers that have the data; complete replicas first."""
     having = [
         (not each.is_complete, random.random(), node)  # noqa: S311 - spreads the load
         for each, node in found
@@ -204,7 +206,7 @@ def _store_readers(machine: Machine, row: SavedRow) -> list[_Sender]:
 
 
 class ChunkRelay:
-    """Reads chunks for nodes and regions that do not reach a source themselves."""
+    """Relays chunks to nodes and regions that cannot reach a source themselves."""
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
@@ -219,7 +221,7 @@ class ChunkRelay:
         Args:
             owner: The owner of the data.
             row: The object; None: it is a pulled image, with the digest in the request.
-            request: The request of the reader, whose right the caller has checked.
+            request: The request of the reader, whose permission the caller has checked.
             context: The call.
 
         Raises:

@@ -1,7 +1,7 @@
-"""Which node may read what: rights follow the references of its sandboxes, and pulls.
+"""Tracks the transfers to nodes. A node may read only what its sandboxes and pulls refer to.
 
 Agents only call the leader, so one table in its memory sees all pulls. After a change of the
-leader, they begin again.
+leader, the pulls begin again.
 """
 
 import contextlib

@@ -41,7 +41,7 @@ from prism_control.state.model import SandboxRow, is_pending_or_starting
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 from prism_control.state.objects import Kind, SavedRow
 
-#: Values of one key, and labels, that CountHistories returns.
+#: Maximum values of one key, and maximum labels, that CountHistories returns.
 _VALUES_MAX, _LABELS_MAX = 100, 1000
 _SEARCH_LENGTH_MAX: Final = 1000
 #: How long SyncHistory waits without a deadline. The first replica needs the whole image.
@@ -145,7 +145,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             return pb.ListStepsResponse(warning=warning)
         if _is_on_node(self._api.machine(), find()) or self._api.forwarder.leads:
             return await serve(request, 0)
-        # A node asks the leader for what it lacks, and the leader has to know that it may.
+        # A node asks the leader for the data that it lacks, so the leader must know that the node
+        # may read it.
         return await self._api.forwarder.call(request, context, serve)
 
     async def SyncHistory(self, request: pb.SyncHistoryRequest, context: Context) -> pb.History:
@@ -225,7 +226,7 @@ def _latest_versions(machine: Machine, owner: str) -> Iterator[SavedRow]:
 
 
 def _resolve(machine: Machine, owner: str, reference: str) -> str:
-    """Return the id of the sandbox of the current project that an id or a name means."""
+    """Resolve an id or a name in the current project to the id of a sandbox."""
     if (row := machine.sandbox(reference, current_project())) is not None:
         return row.id
     if any(each.owner == owner for each in machine.catalogue.versions(reference)):
@@ -279,7 +280,7 @@ def _is_safe(machine: Machine, sandbox: SandboxRow, step: int) -> bool:
     """Return whether a step of a sandbox has two replicas.
 
     Raises:
-        PrismError: It will not get them.
+        PrismError: The step will never get two replicas.
     """
     versions = machine.catalogue.versions(sandbox.id)
     having = [row for row in versions if row.steps.first <= step <= row.steps.last]

@@ -25,11 +25,11 @@ from prism_daemon_base.objects import known_as, object_reference
 
 #: How long a read waits for the latest steps of a sandbox. A large one takes longer to save.
 FLUSH_S: Final = 10.0
-#: The snapshot of a step keeps its name for so long. It is made again when it is needed.
+#: The snapshot of a step keeps its name for this time. It is created again when it is needed.
 _STEP_KEPT_MS: Final = 600_000
 #: A node may first have to get the history from the object store.
 _SAVE_S: Final = 600.0
-#: A version can be replaced between the choice and the call.
+#: Number of attempts, because a version can be replaced between its choice and the call.
 _ATTEMPTS: Final = 3
 
 
@@ -55,7 +55,10 @@ async def flush(
 
 
 async def try_flush(api: ApiContext, sandbox_id: str, owner: str) -> str:
-    """Do what `flush` does if the sandbox is on a node. Return why steps may be missing."""
+    """Call `flush` if the sandbox is on a node.
+
+    Return why steps may be missing; empty: none are.
+    """
     machine = api.machine()
     row = machine.sandbox_by_id(sandbox_id)
     if row is None or not (row.spec.history_ms and is_placed(row)):
@@ -82,16 +85,16 @@ def readable_parts(machine: Machine, owner: str, sandbox_id: str) -> list[SavedR
 
 
 def remaining_parts(machine: Machine, sandbox_id: str) -> list[list[SavedRow]]:
-    """Return the versions of a history by parts. Only the last part keeps those that are lost."""
+    """Return the versions of a history by parts. Lost versions are omitted, except in the last."""
     found = parts(machine.catalogue.versions(sandbox_id))
     earlier = ([*filter(machine.replica_count, each)] for each in found[:-1])
     return [*filter(None, earlier), *found[-1:]]
 
 
 def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
-    """Return the name of the step with the first files of a sandbox; empty: its node knows them.
+    """Return the name of the step with a sandbox's initial files; empty: its node knows them.
 
-    After a recovery, its node would take the step to which it has gone back for its start.
+    After a recovery, the node would mistake the step of the recovery for the start of the sandbox.
 
     Raises:
         WrongStateError: That step is not known.
@@ -100,7 +103,7 @@ def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
     if back is None or began is None or began.kind is not Kind.HISTORY:
         return ""
     first = min((it[0].steps.first for it in remaining_parts(machine, sandbox.id)), default=0)
-    # If it has first gone back to step 0, its next start had the same files.
+    # If the first recovery went back to step 0, the next start had the same initial files.
     if sandbox.restored_revision or (first and (*back.earlier_steps, back.step)[0]):
         raise WrongStateError(
             f"sandbox {sandbox.name} has gone back to a step, and the files of its start are not "
@@ -148,13 +151,13 @@ async def ask_holder(
     *,
     saves: bool = False,
 ) -> Answer:
-    """Return the answer of a node that has a version, or that gets it.
+    """Call a node that has a version or can fetch it, and return the response.
 
     Args:
         api: This control node.
         find: Returns the version. It is called again if that is replaced meanwhile.
         ask: Calls the node.
-        saves: The node makes an object, which a drained one must not do.
+        saves: The call creates an object, which a drained node must not do.
 
     Raises:
         PrismError: No node can be reached, or the call has failed.
@@ -186,7 +189,7 @@ def choose_reader(machine: Machine, row: SavedRow, *, saves: bool = False) -> No
 
 
 def describe_step(row: SavedRow, name: str) -> snapshot_pb2.Snapshot:
-    """Return the snapshot of a step, as far as its history says it. The name has its owner."""
+    """Describe the snapshot of a step from the row of its history. `name` includes the owner."""
     snapshot = snapshot_pb2.Snapshot.FromString(row.details)
     for field in ("layers", "history", "data_bytes"):
         snapshot.ClearField(field)
@@ -200,7 +203,7 @@ async def save_step(
     name: str,
     pulling: Callable[[str, str], contextlib.AbstractContextManager[None]],
 ) -> None:
-    """Let a name of a step point to a snapshot for some minutes. Do nothing for other names.
+    """If `name` is a step, create a snapshot of it that lasts some minutes; else do nothing.
 
     Args:
         api: The leader.

@@ -1,6 +1,6 @@
 """What the leader does when a node reports a forged image (docs/adr/0179).
 
-The report can be a lie too. So the leader removes nothing: each node checks its own copy.
+The report itself can be false. So the leader removes nothing: each node checks its own replica.
 """
 
 import logging
@@ -27,7 +27,7 @@ from prism_control.state.nodes import NodeRow
 
 logger = logging.getLogger(__name__)
 
-#: A report causes a call to each node. So only this many reports of one node count in this time.
+#: Rate limit for the reports of one node, because each report causes a call to every node.
 _WINDOW_S, _NODE_REPORTS_MAX = 60.0, 10
 _UNKNOWN: Final = "unknown to this leader"
 
@@ -38,7 +38,8 @@ class Forgeries:
     def __init__(self, api: ApiContext, first_pulls: FirstPulls) -> None:
         self._api = api
         self._first_pulls = first_pulls
-        #: In the current window: the reports by node id, and the images that nodes were told of.
+        #: In the current window: the number of reports by node id, and the images about which nodes
+        #: were notified.
         self._reports = Counter[str]()
         self._passed_on: set[str] = set()
         self._window_end_s = 0.0

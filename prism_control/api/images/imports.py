@@ -48,7 +48,8 @@ from prism_control.state.objects import FinishSave, Kind, SavedRow
 from prism_daemon_base.objects import known_as
 
 _IMPORT: Final = "/prism.image.v1.ImageService/ImportImage"
-#: Parts of an archive, of up to 1 MiB, by which one of two nodes may be ahead of the other.
+#: Maximum parts of an archive, of up to 1 MiB each, by which one of the two nodes may be ahead of
+#: the other.
 _AHEAD_MAX: Final = 4
 #: Data sets for which the node of the last attempt is remembered.
 _ATTEMPTS_MAX: Final = 1000
@@ -68,7 +69,7 @@ class Imports:
     async def prepare(
         self, machine: Machine, image: str, named_node: str
     ) -> image_pb2.PrepareImportResponse:
-        """Choose the node that has the most of a data set, and return what it has.
+        """Choose the node that probably has most of a data set, and return what the node has.
 
         Args:
             machine: The latest state.
@@ -144,13 +145,13 @@ class Imports:
     async def _send_to_both(
         self, node: NodeRow, witness: NodeRow, requests: AsyncIterator[Any], context: Context
     ) -> Sequence[image_pb2.Image]:
-        """Return the images of an archive if two nodes make the same of it (docs/adr/0179).
+        """Send an archive to two nodes, and return the images if both agree (docs/adr/0179).
 
         Raises:
-            WrongStateError: They do not, or the witness has failed.
+            WrongStateError: The nodes disagree, or the witness has failed.
             PrismError: The first node has failed.
         """
-        #: By node id, while the node reads. None follows the last request.
+        #: A queue for each node that still reads, by node id. None marks the end of the requests.
         queues = {each.id: asyncio.Queue[Any](_AHEAD_MAX) for each in (node, witness)}
 
         async def copy(request: object) -> None:
@@ -216,7 +217,7 @@ class Imports:
         return rows
 
     async def _check_stays(self, node: NodeRow, context: Context) -> None:
-        """Check that a node group has not given up a node, which was empty, during an import."""
+        """Check that the node's group has not stopped it as an empty node during the import."""
         if self._api.machine().instance(node.name) is None:
             return
         instance = (await latest_machine(self._api, context)).instance(node.name)

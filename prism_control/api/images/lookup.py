@@ -1,4 +1,4 @@
-"""Finds the images that a request means, and merges what the catalogue and the nodes know."""
+"""Resolves the images of a request, and merges the data of the catalogue and of the nodes."""
 
 from collections.abc import Iterable, Sequence
 
@@ -38,7 +38,7 @@ def check_image(image: str) -> str:
 
 
 def find_rows(machine: Machine, owner: str, image: str) -> list[SavedRow]:
-    """Return the rows that a reference or a digest means: its owner's, or else shared ones."""
+    """Return the owner's rows for a reference or a digest, or else the shared rows."""
     return rows_named(machine, owner, image) or rows_named(machine, SHARED, image)
 
 
@@ -72,7 +72,8 @@ def merge_images(images: Iterable[image_pb2.Image], node_id: str = "") -> list[i
                 names[:] = sorted({*names, *others})
             if image.HasField("create_time") and not known.HasField("create_time"):
                 known.create_time.CopyFrom(image.create_time)
-            # Each reference has copies of its own. The one in most danger counts.
+            # Each reference has its own replicas. Report the one with the fewest reachable
+            # replicas.
             if image.HasField("redundancy") and not (
                 known.HasField("redundancy")
                 and known.redundancy.reachable <= image.redundancy.reachable
@@ -91,7 +92,7 @@ def list_position(image: image_pb2.Image) -> str:
 
 
 def with_snapshot_hint(machine: Machine, image: str, error: PrismError) -> PrismError:
-    """Return the error for a missing image. If the name is that of a snapshot, say what helps."""
+    """Return the error for a missing image, with a hint if a snapshot has this name."""
     name = image.removeprefix(SNAPSHOT)
     # With a slash, it could name the snapshot of another project.
     if "/" in name or not machine.catalogue.named(add_owner(image_owner(machine), SNAPSHOT + name)):

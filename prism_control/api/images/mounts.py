@@ -1,4 +1,4 @@
-"""Finds the objects for mounts whose names meant none at the create (docs/adr/0212).
+"""Resolves the mounts whose names had no object when the sandbox was created (docs/adr/0212).
 
 Such a name is a step of a history, something in another region, or the tag of a registry. Each
 becomes an object before the sandbox starts, so that all copies of the sandbox get the same data.
@@ -37,14 +37,15 @@ class MountPins:
     def __init__(self, api: ApiContext, copies: CopyTable) -> None:
         self._api = api
         self._copies = copies
-        #: By name: held while a pulled image becomes an object, so that many nodes get one.
+        #: By name: a lock that is held while a pulled image is added to the catalogue, so that
+        #: concurrent nodes get the same object.
         self._adding = WeakValueDictionary[str, asyncio.Lock]()
 
     async def pin(self, reader: NodeRow, request: pb.FindImageRequest) -> None:
-        """Give an object to the sandboxes of a node that wait to mount a name.
+        """Pin an object for the sandboxes of a node that wait to mount a name.
 
         Raises:
-            NotFoundError: The name means no object. The node may turn to a registry.
+            NotFoundError: No object has this name. The node may try a registry.
             PrismError: No sandbox of the node mounts it, or it cannot be used.
         """
         name = short_name(request.image)
@@ -68,7 +69,7 @@ class MountPins:
         await commit(self._api, PinMounts(waiting), 64 * len(waiting))
 
     async def _look_up(self, reader: NodeRow, name: str, digest: str, *, is_patient: bool) -> None:
-        """Make an object of a step, or of what another region has. Errors: as `pin`."""
+        """Create an object from a step, or import it from another region. Raises as `pin` does."""
         api, note = self._api, ""
         if is_snapshot := name.startswith(SNAPSHOT):
             await save_step(api, name, self._copies.pulling)
@@ -86,7 +87,7 @@ class MountPins:
         raise error
 
     async def _pin_pulled(self, reader: NodeRow, command: PinMounts) -> None:
-        """Make an object of an image that a node has pulled, unless it is one already."""
+        """Add an image that a node has pulled to the catalogue, unless it is there already."""
         api, name, digest = self._api, command.name, command.digest
         check_digest(digest)
         size_bytes = 64 * len(command.sandbox_ids)

@@ -49,9 +49,9 @@ from prism_daemon_base.objects import known_as, object_reference
 _PULL: Final = "/prism.image.v1.ImageService/PullImage"
 #: Nodes that pull an image at the same time, so that they do not overload its registry.
 _PULLS_MAX: Final = 16
-#: Nodes that are asked to confirm a shared image, each if the one before has failed.
+#: Maximum nodes that are asked to confirm a shared image. The next is asked only after a failure.
 _WITNESSES_MAX: Final = 3
-#: What registries answer for a name that they do not have.
+#: The error reasons of a registry that does not have a name.
 _NOT_IN_REGISTRY: Final = ("IMAGE_NOT_FOUND", "IMAGE_DENIED")
 #: How often another region is asked while it computes the digest of a snapshot.
 _ASK_EVERY_S: Final = 0.25
@@ -71,7 +71,8 @@ class Pulls:
         """Pull an image or a snapshot of an owner, and write the progress of each node."""
         if request.node and request.all_nodes:
             raise InvalidArgumentError("node: must be empty with all_nodes", field="node")
-        # The nodes may ask the leader, which has to know that they may read it.
+        # Only the leader serves this: the nodes may ask it for data, so it must know that they may
+        # read it.
         if leader := await self._api.forwarder.leader_channel(context):
             async for response in call_leader(leader, _PULL, request, context):
                 await context.write(response)
@@ -147,7 +148,7 @@ class Pulls:
     async def _share(
         self, name: str, node: NodeRow, context: Context, *, is_trusted: bool
     ) -> SavedRow:
-        """Let a node pull an image for all projects. Unless it is trusted, another confirms it."""
+        """Pull an image for all projects. Unless the node is trusted, a second node confirms it."""
         api = self._api
         witnesses = [] if is_trusted else choose_witnesses(api.machine(), node)
         try:
@@ -163,7 +164,7 @@ class Pulls:
                 else:
                     witness = await self._confirm(row, node, witnesses, context)
                     await commit(api, FinishSave(lease, (row,)), row.row_bytes)
-                # It has the data, so this replica costs nothing.
+                # The witness has the data already, so this replica costs nothing.
                 await or_failure(witness, self._pull_quietly(witness, row.reference, context))
                 await records.announce(api, [row])
                 return row
@@ -171,10 +172,10 @@ class Pulls:
             await ask_some((node, *witnesses), lambda each: records.drop_copy(api, each, name))
 
     async def keep_equal(self, row: SavedRow, node: NodeRow, context: Context) -> SavedRow:
-        """Return the row of a new image, with `previous` if its name has the same image already.
+        """Return the row of a new image, with `previous` set if an equal image has its name.
 
-        Then the node gets a replica of that object, from its own data. Replacing the object would
-        leave a single replica for a while.
+        In that case, the node creates a replica of the existing object from its own data. Replacing
+        the object would leave a single replica for a while.
         """
         known = self._api.machine().catalogue.named(row.name)
         if known is None or known.origin or (known.kind, known.content) != (row.kind, row.content):
@@ -201,10 +202,10 @@ class Pulls:
         witnesses: list[NodeRow],
         context: Context,
     ) -> NodeRow:
-        """Return a witness that gets the same image as the first node; without any, that node.
+        """Return a witness that pulls the same image as `first`; `first` if there are no witnesses.
 
         Raises:
-            WrongStateError: One gets another image, or all fail.
+            WrongStateError: A witness gets a different image, or all witnesses fail.
         """
         problem = ""
         for node in witnesses:

@@ -23,12 +23,13 @@ from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
 
-#: The leader compares a missing name with so many neighbours on each side, in alphabetical order
-#: from the front and from the end, and only so many characters. A comparison takes quadratic time.
+#: The leader compares a missing name with this number of neighbours on each side, in alphabetical
+#: order from the front and from the end, and compares only this number of characters. A comparison
+#: takes quadratic time.
 _NEIGHBOURS_MAX, _COMPARED_LENGTH_MAX = 8, 64
-#: How equal two repositories must be, from 0 to 1.
+#: Minimum similarity of two repository names, from 0 to 1.
 _SIMILARITY_MIN: Final = 0.6
-#: Begins the names of images that Prism makes for itself.
+#: Prefix of the names of images that Prism creates for its own use.
 _INTERNAL: Final = "localhost/prism/"
 
 
@@ -51,7 +52,7 @@ def show(image: image_pb2.Image, owner: str) -> bool:
 
 
 def confirm(machine: Machine, image: image_pb2.Image) -> image_pb2.Image:
-    """Give an agent's image the names that the catalogue has for its objects, and return it."""
+    """Replace the references in an agent's image with the catalogue's names, and return it."""
 
     def name_of(reference: str) -> str:
         row = machine.catalogue.rows.get(reference)
@@ -149,7 +150,7 @@ def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[im
 
 
 def agent_of(api: ApiContext, node: NodeRow) -> "image_pb2_grpc.ImageServiceAsyncStub":
-    """Return the service of a node for images."""
+    """Return the stub for the ImageService of a node."""
     return image_pb2_grpc.ImageServiceStub(api.channel_to(node))
 
 

@@ -1,6 +1,6 @@
 """ImageService: the images in the catalogue, and those that nodes have only pulled.
 
-The leader serves all calls that store or remove something, because it records them.
+The leader serves all calls that store or remove an image, because it commits these changes.
 """
 
 import asyncio
@@ -95,7 +95,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         self._quota = quota
         self._pulls = Pulls(api, quota, copies)
         self._imports = Imports(api, quota, self._pulls)
-        #: Otherwise two calls could each leave the last replica to the node of the other one.
+        #: Without this lock, two concurrent calls could each remove one of the last two replicas.
         self._removing_replica = asyncio.Lock()
 
     async def PullImage(  # type: ignore[override]  # uses context.write and yields nothing
@@ -189,7 +189,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             found, failures = await ask_nodes(machine, "", ask)
         if not found and not rows:
             raise image_not_found(request.image, failures)
-        # The nodes may have pulled the reference at different times: return the usual image.
+        # The nodes may have pulled the reference at different times: return the most common image.
         merged = merge_images(
             [*found, *from_rows(machine, rows, owner)], _node_id(machine, request.node)
         )
@@ -386,7 +386,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     def _room(
         self, machine: Machine, image: str, *, shared: bool = False
     ) -> contextlib.AbstractAsyncContextManager[Room]:
-        """Let the current project store an image; see `StoredQuota.image`."""
+        """Reserve quota for a new image of the current project; see `StoredQuota.image`."""
         if shared:
             return contextlib.nullcontext(Room())
         return self._quota.image(machine, current_project(), image)
@@ -455,6 +455,6 @@ def _node_id(machine: Machine, node: str) -> str:
 
 
 def _is_named(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:
-    """Return whether an agent has sent the image of some rows, if there are any."""
+    """Return whether an agent's image has the digest of these rows; true if there are no rows."""
     digest = f"sha256:{hashlib.sha256(image.config_json.encode()).hexdigest()}"
     return not rows or image.digest == digest == rows[0].id

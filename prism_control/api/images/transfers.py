@@ -74,11 +74,12 @@ class ImageTransferServicer(
     async def _find_name(
         self, reader: NodeRow, name: str, *, after_registry: bool
     ) -> pb.FindImageResponse:
-        """Answer for a name that meant no object when the sandboxes of a node were created.
+        """Resolve a name that had no object when the sandboxes of a node were created.
 
         Raises:
-            CopyInProgressError: It means one now, which the next assignments have.
-            NotFoundError: It means none, and no other node has pulled it.
+            CopyInProgressError: The name has an object now, which the node's next assignments
+                contain.
+            NotFoundError: The name has no object, and no other node has pulled it.
         """
         machine, note = self._api.machine(), ""
         waiting = [
@@ -97,7 +98,7 @@ class ImageTransferServicer(
             if name.startswith(SNAPSHOT):
                 await save_step(self._api, name, self._copies.pulling)
             if not self._api.machine().catalogue.reference_of(name):
-                # A registry comes next, and that must not wait long.
+                # If the node will try a registry next, do not delay it by waiting for slow regions.
                 is_patient = after_registry or name.startswith(SNAPSHOT)
                 note = await self._copies.imports.look_up(name, reader, is_patient=is_patient)
             if not self._api.machine().catalogue.reference_of(name):
@@ -111,7 +112,7 @@ class ImageTransferServicer(
     async def ReportForgery(
         self, request: pb.ReportForgeryRequest, context: Context
     ) -> pb.ReportForgeryResponse:
-        """Take the report of a node that has found a forged image."""
+        """Handle the report of a node that has found a forged image."""
         _, reporter = await self._authenticate(request.node_id, context)
         await self._forgeries.report(reporter, request)
         return pb.ReportForgeryResponse()
@@ -144,8 +145,8 @@ class ImageTransferServicer(
     ) -> tuple[str, SavedRow | None]:
         """Return the owner of the data in a request, and its object; None: a pulled image.
 
-        A node stores equal images once. So it may ask in the name of another object or tag than
-        the one that its sandbox has.
+        A node stores equal images only once. So its request may name another object or tag than the
+        one to which its sandbox refers.
 
         Raises:
             PermissionDeniedError: Nothing on the node refers to this data.

@@ -38,19 +38,19 @@ class LoginConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
     Attributes:
         name: Name of the provider, for people.
         issuer: Its URL. The provider describes itself below this URL.
-        client_id: How the provider calls Prism.
+        client_id: The id under which Prism is registered at the provider.
         client_secret_file: File with the secret of the client; None if it has none.
-        audience: For whom ID tokens must be; usually the client id.
+        audience: The audience that ID tokens must have; usually the client id.
         ca_file: PEM file with the authorities that sign the provider's certificate; None: those of
             the system.
-        scopes: What Prism asks the provider for.
-        prompt: What the provider asks the person in any case; empty: it decides.
+        scopes: The OAuth scopes that Prism requests.
+        prompt: The `prompt` parameter of OpenID Connect; empty: the provider decides.
         roles_claim: The claim that decides about roles, such as `groups`.
         name_claim: The claim that names a person in the audit log.
-        loopback_uri: Where `prismctl` receives the browser.
+        loopback_uri: The redirect URI at which `prismctl` listens for the browser.
         session_minutes: How long a token is valid. The default is a working day: a terminal in a
-            sandbox is disconnected when the token expires. Who leaves the company keeps access for
-            up to this time, so it has a limit.
+            sandbox is disconnected when the token expires. A person who leaves the company keeps
+            access for up to this time, so it has a limit.
         operators: The values of `roles_claim` whose people are operators.
         projects: By the names of the projects; that of the default project is empty.
     """

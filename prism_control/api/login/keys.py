@@ -9,19 +9,19 @@ import jwt
 from prism_contract.errors import UnauthenticatedError
 from prism_control.api.login.config import LoginConfig
 
-#: Only algorithms with public keys. With others, the client secret could sign ID tokens, and with
-#: `none` anybody.
+#: Only public-key algorithms. With symmetric ones, the client secret could sign ID tokens, and with
+#: `none`, anybody could.
 ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
 )  # fmt: skip
 _KINDS: Final = frozenset({"RSA", "EC", "OKP"})
 _REQUIRED: Final = ("iss", "sub", "aud", "exp", "iat")
-#: Differences between the clocks of the provider and of this node.
+#: Allowed clock skew between the provider and this node.
 _LEEWAY_S: Final = 60
 #: After this time, the keys are fetched again, so that a withdrawn key is not accepted for longer.
 _KEYS_VALID_S: Final = 3600
-#: An unknown key can be new. But anybody can name unknown keys, so that the provider is not asked
-#: more often.
+#: Minimum interval between fetches for an unknown key. Such a key can be new, but anybody can name
+#: unknown keys, so the fetches are rate-limited.
 _REFRESH_INTERVAL_S: Final = 10
 #: Providers have two or three keys.
 _KEYS_MAX: Final = 50
@@ -97,8 +97,8 @@ async def verify(
     Args:
         id_token: The token, as the provider has sent it.
         keys: The provider's keys.
-        config: Whose token it must be, and for whom.
-        nonce: What the token must repeat; None if the login has none.
+        config: The expected issuer and audience.
+        nonce: The nonce that the token must contain; None if the login has none.
 
     Raises:
         UnauthenticatedError: The token is not valid.

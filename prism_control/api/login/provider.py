@@ -1,6 +1,7 @@
 """The requests to an identity provider: OpenID Connect Discovery 1.0, RFC 6749 and RFC 8628.
 
-Authlib makes those of OAuth 2.0 and of UserInfo. This module limits their time and their answers.
+Authlib makes the OAuth 2.0 and UserInfo requests. This module adds timeouts, and limits the size of
+the responses.
 """
 
 import asyncio
@@ -27,10 +28,10 @@ from prism_control.api.login.person import has_roles_claim
 from prism_control.api.login.turns import Turns
 from prism_daemon_base import caller
 
-#: For everything that one call of a client needs from the provider.
+#: Timeout for all requests to the provider that one call of a client needs.
 _TIMEOUT_S: Final = 10.0
 _ANSWER_BYTES_MAX: Final = 512 * 1024
-#: How long the description of the provider is used.
+#: How long the provider's discovery document is cached.
 _DESCRIPTION_VALID_S: Final = 3600
 _SECRET_LENGTH_MAX: Final = 4096
 _DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
@@ -43,7 +44,7 @@ class PendingError(Exception):
     """The person has not entered the code yet.
 
     Args:
-        delay_s: How long to wait before the next question.
+        delay_s: How long to wait before the next poll.
     """
 
     def __init__(self, delay_s: int) -> None:
@@ -52,9 +53,9 @@ class PendingError(Exception):
 
 
 class _Client(AsyncOAuth2Client):
-    """Authlib's client, which gets each answer as a small JSON object; an empty one if it is none.
+    """Authlib's client, with each response limited to a small JSON object; else an empty one.
 
-    It remembers the tokens that it gets. So it must serve only one person.
+    The client stores the tokens that it receives, so it must serve only one person.
     """
 
     async def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
@@ -79,10 +80,10 @@ class _Client(AsyncOAuth2Client):
 
 
 class Provider:
-    """An identity provider. Each request has a time limit, so that a provider can hang.
+    """An identity provider. Each request has a timeout, because the provider may hang.
 
     Args:
-        config: Where it is, and how it calls Prism.
+        config: The provider's URL, and Prism's client settings.
     """
 
     def __init__(self, config: LoginConfig) -> None:
@@ -90,7 +91,7 @@ class Provider:
         self._tls = ssl.create_default_context(cafile=config.ca_file)
         self._keys = KeySet(self._fetch_keys)
         self._description: dict[str, Any] = {}
-        #: Monotonic time at which the description was fetched.
+        #: Monotonic time at which the discovery document was fetched.
         self._described_s = float("-inf")
         self._turns = Turns()
 

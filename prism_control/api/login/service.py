@@ -34,7 +34,8 @@ _TEXT_LENGTH_MAX: Final = 16 * 1024
 _VERIFIER: Final = re.compile(r"[A-Za-z0-9._~-]{43,128}")
 _CHALLENGE: Final = re.compile(r"[A-Za-z0-9_-]{43}")
 _WEB: Final = re.compile(r"https?://[^\s#]{1,2000}")
-#: Devices and browsers in which one person is logged in. Each has a row in the replicated state.
+#: Maximum devices and browsers in which one person is logged in. Each has a row in the replicated
+#: state.
 _LOGINS_MAX: Final = 10
 #: Expired tokens that one login removes.
 _REMOVED_MAX: Final = 100

@@ -1,4 +1,4 @@
-"""Limits the calls that wait for the identity provider, and lets their clients take turns.
+"""Limits the concurrent calls to the identity provider, and queues the others fairly.
 
 Everybody can make these calls, because they need no token. So somebody who makes thousands of them
 must not delay the login of another person.
@@ -14,7 +14,7 @@ from prism_contract.errors import TooManyCallsError
 from prism_control.api.access.wrong_tokens import address_of
 from prism_control.batching.fair_queue import FairQueue
 
-#: Calls that wait for the provider at the same time. A provider that hangs must not use up memory.
+#: Maximum concurrent calls to the provider. A provider that hangs must not use up memory.
 _CALLS_MAX: Final = 32
 #: Calls that wait for their turn.
 _WAITING_MAX: Final = 512
@@ -27,11 +27,11 @@ _Turn: TypeAlias = asyncio.Future[None]
 
 
 class Turns:
-    """The turns of all clients.
+    """A fair queue for the calls to the identity provider.
 
-    Two levels are fair: first the machines that connect to the control nodes, and then the HTTP
-    clients of each one. So nobody gets more turns with invented HTTP clients, and all people behind
-    one gateway get theirs.
+    The queue is fair on two levels: between the machines that connect to the control nodes, and
+    between the HTTP clients of each machine. So nobody gets more turns by inventing HTTP clients,
+    and all people behind one gateway get their turns.
     """
 
     def __init__(self) -> None:
@@ -43,7 +43,7 @@ class Turns:
 
     @asynccontextmanager
     async def take(self, peer: str, http_client: str) -> AsyncIterator[None]:
-        """Wait until it is the turn of a client, and let the next one go on after the block.
+        """Wait for the turn of a client, and hold its slot during the block.
 
         Args:
             peer: The connection of the client, as `ServicerContext.peer` returns it.
@@ -81,7 +81,7 @@ class Turns:
             raise
 
     def _pass_on(self) -> None:
-        """Let the next call go on."""
+        """Pass a free slot to the next waiting call."""
         while self._machines:
             (machine,) = self._machines.pop(1)
             (turn,) = self._waiting[machine].pop(1)

@@ -13,7 +13,7 @@ from prism_control.state.model import SandboxState
 from prism_control.state.nodes import IMAGE_LABEL
 from prism_control.state.specs import Pairs
 
-#: How long the image of a create counts that has not created its sandbox yet.
+#: How long the image of a create counts towards the quota while its sandbox does not exist yet.
 _CREATE_S: Final = 60.0
 #: States of sandboxes that may still need their image or snapshot.
 WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.SCHEDULED, SandboxState.STARTING})
@@ -34,7 +34,10 @@ class ExpectedImages:
         self._labels: dict[str, tuple[Pairs, frozenset[tuple[str, str]]]] = {}
 
     def add(self, project: str, image: str) -> None:
-        """Let an image count from now on. `record_create` must follow at once."""
+        """Count an image from now on.
+
+        The caller must call `record_create` immediately afterwards.
+        """
         self._creates.setdefault(project, {})[image] = deque()
 
     def record_create(self, project: str, image: str, sandbox_id: str) -> None:

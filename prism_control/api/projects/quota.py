@@ -1,11 +1,11 @@
 """Checks the quotas for the images and snapshots of projects.
 
-The catalogue has the objects, also those of nodes that are away. Pulled images count too, and only
-their nodes know them. So the nodes are asked before something is added, if the project has such a
-limit. A node also refuses what is larger than the rest of the quota.
+The catalogue lists the objects, also those on unreachable nodes. Pulled images count too, and only
+their nodes know them. So if the project has such a limit, the nodes are asked before an image or a
+snapshot is added. A node also refuses data that is larger than the remaining quota.
 
-Calls that add something at the same time could exceed it together. So each one is checked again
-before its commit, one after the other. A pull has no commit: its image is removed afterwards.
+Concurrent calls could exceed the quota together. So each call is checked again before its commit,
+under a lock. A pull has no commit: if it exceeds the quota, its image is removed afterwards.
 """
 
 import asyncio
@@ -52,10 +52,10 @@ logger = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Room:
-    """The room in a project's quota for something new.
+    """The remaining quota of a project for a new image or snapshot.
 
     Attributes:
-        bytes_max: Its maximum size; 0: there is no limit.
+        bytes_max: The maximum size of the new image or snapshot; 0: there is no limit.
         pulled: The digests of the images that nodes have pulled. The caller adds them.
     """
 
@@ -99,7 +99,7 @@ class StoredAmounts:
         return size_bytes
 
     def add(self, row: SavedRow) -> None:
-        """Count an object, the oldest first. Without a name, it counts only for the size limits."""
+        """Count an object; add the oldest first. Unnamed objects count only for the size limits."""
         if row.kind is Kind.PAUSED:  # the disk quota pays for it
             return
         if row.kind is Kind.HISTORY or row.kind is Kind.STEP:
@@ -134,7 +134,7 @@ class StoredQuota:
         self._new_images: Counter[str] = Counter()
         self._new_snapshots: Counter[str] = Counter()
         self._expected = ExpectedImages()
-        #: By project: held while a call checks the limits again, and commits.
+        #: By project: a lock that is held while a call checks the limits again, and commits.
         self._checking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         #: Checks that go on although their clients have cancelled the calls.
         self._checks: set[asyncio.Task[None]] = set()
@@ -148,7 +148,7 @@ class StoredQuota:
         snapshots: bool = True,
         new: Sequence[SavedRow] = (),
     ) -> StoredAmounts:
-        """Return what the catalogue has of a project, and what else the nodes that answer have.
+        """Measure a project's images and snapshots, in the catalogue and on reachable nodes.
 
         Objects in `new` count as if they were committed. An image that they replace makes room.
         """
@@ -201,7 +201,7 @@ class StoredQuota:
 
     @asynccontextmanager
     async def image(self, machine: Machine, project: str, reference: str) -> AsyncIterator[Room]:
-        """Let a project store another image during the block, and yield the room for it.
+        """Reserve quota for one more image during the block, and yield the remaining room.
 
         Args:
             machine: The replicated state.
@@ -253,7 +253,7 @@ class StoredQuota:
 
     @asynccontextmanager
     async def snapshot(self, machine: Machine, project: str) -> AsyncIterator[Room]:
-        """Let a project store another snapshot during the block, as `image` does for images."""
+        """Reserve quota for one more snapshot during the block, as `image` does for images."""
         quota = _quota_of(machine, project)
         if not quota.snapshots and not quota.snapshot_bytes:
             yield Room()
@@ -345,9 +345,10 @@ class StoredQuota:
     async def check_creates(
         self, items: Sequence[tuple[Command, int] | PrismError]
     ) -> Sequence[tuple[Command, int] | PrismError]:
-        """Return commands on the leader, with an error in place of each that a quota forbids.
+        """Return the commands, with an error in place of each create that exceeds a quota.
 
-        The quota for images has to have room if no node has the image of a new sandbox.
+        This runs on the leader. If no node has the image of a new sandbox, the image quota must
+        have room for it.
 
         Args:
             items: Commands with their sizes, and errors of others.
@@ -411,7 +412,7 @@ def _quota_of(machine: Machine, project: str) -> Quota:
 
 
 def _snapshots(found: StoredAmounts) -> str:
-    """Return the word for snapshots in an error. No list shows those that were removed."""
+    """Return the word "snapshots" for an error, with the sizes that no list of snapshots shows."""
     if found.history_bytes:
         return f"snapshots ({format_amount(found.history_bytes)} of them in histories)"
     if not found.removed_bytes:

@@ -47,7 +47,7 @@ from prism_daemon_base.isolation import ANY_ISOLATION, ISOLATIONS
 from prism_daemon_base.objects import unknown_name
 
 _WEIGHT_MAX: Final = 1000
-#: Snapshots that the refusal to delete a project names.
+#: Maximum snapshots that the refusal to delete a project names.
 _NAMED_MAX: Final = 5
 #: Far above the resources of any cluster, so that sums fit into 64 bits.
 _LIMIT_MAX: Final = 1 << 60

@@ -34,7 +34,7 @@ def list_usage(
     size = validation.parse_page_size(request.page_size)
     after = _parse_token(request.page_token)
     if project:
-        # Before that, another project can have had this name.
+        # Before its creation, another project may have had the same name.
         row = machine.project(project)
         created = datetime.fromtimestamp(0 if row is None else row.create_ms / 1000, UTC)
         first = max(first, (created.date() - _EPOCH).days)

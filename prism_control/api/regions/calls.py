@@ -27,7 +27,8 @@ Batch = TypeVar(
 )
 #: Both batch responses have the results in the same field.
 _Results: Final = sandbox_pb2.BatchCreateSandboxesResponse
-#: Time for the way back from the farthest region, and for a client's answer.
+#: Time that is reserved for the response from the farthest region, and for passing it to the
+#: client.
 _MARGIN_S: Final = 0.5
 _SANDBOXES: Final = sandbox_pb2.DESCRIPTOR.services_by_name["SandboxService"]
 #: The methods that return a sandbox.
@@ -37,14 +38,14 @@ _RETURN_SANDBOX: Final = frozenset(
     if method.output_type is sandbox_pb2.Sandbox.DESCRIPTOR
 )
 _FORK: Final = f"/{_SANDBOXES.full_name}/ForkSandbox"
-#: For so long, clients are told to try again if no control node of a region answers: they may
-#: restart. After that, their calls fail at once.
+#: For this time, clients are told to retry if no control node of a region responds, because the
+#: control nodes may be restarting. After that, the calls fail at once.
 _PATIENCE_S: Final = 5.0
 _RETRY_AFTER_S: Final = 0.2
 
 
 class RegionCalls:
-    """Passes the call that is being served on to another region. Answers stay encoded.
+    """Forwards the current call to another region. Responses stay encoded.
 
     Args:
         peers: Channels to control nodes.
@@ -60,7 +61,7 @@ class RegionCalls:
     async def answer(
         self, row: RegionRow, path: str, request: Any, timeout_s: float | None
     ) -> bytes:
-        """Return the only answer to a call. Sandboxes in it get the name of the region.
+        """Return the response to a unary call. Sandboxes in it get the name of the region.
 
         Raises:
             RemoteError: The region has reported an error.
@@ -87,7 +88,7 @@ class RegionCalls:
     async def answer_in_time(
         self, machine: Machine, region: str, path: str, request: Message, left_s: float
     ) -> bytes:
-        """Return the same as `answer`, so early that the client still gets it."""
+        """Like `answer`, but with a timeout that ends before the client's deadline."""
         row = machine.region(region)
         if row is None:
             raise no_region(region)
@@ -102,14 +103,14 @@ class RegionCalls:
         left_s: float,
         serve_here: Callable[[Batch], Awaitable[bytes]],
     ) -> bytes:
-        """Give each region its part of a batch, and return the encoded response to all of it.
+        """Send each region its part of a batch, and return the merged, encoded response.
 
         Args:
             machine: The replicated state.
             path: The method.
             batch: Its request.
             regions: The region of each item; None: this one.
-            left_s: For how long the client waits.
+            left_s: The time until the client's deadline.
             serve_here: Returns the encoded response to the part of this region.
         """
         parts: dict[str | None, list[int]] = {}
@@ -147,7 +148,7 @@ class RegionCalls:
     async def stream(
         self, row: RegionRow, path: str, request: Any, context: ServerCall
     ) -> AsyncIterator[bytes]:
-        """Yield the answers to a call. Errors are those of `answer`."""
+        """Yield the responses to a streaming call. Raises the same errors as `answer`."""
         turn = self._turns.get(row.cluster_id, 0)
         call = self._open(row, turn, path, request, context.time_remaining())
         end = CallEnd(call)
@@ -174,10 +175,10 @@ class RegionCalls:
         )
 
     def _note_failure(self, row: RegionRow, turn: int, error: RemoteError) -> PrismError:
-        """Ask another control node from now on if that may help. Return the client's error."""
+        """Switch to another control node if that may help. Return the error for the client."""
         is_silent = error.reason == "UNAVAILABLE"  # without ErrorInfo, the connection has failed
-        # A control node that answers may still be cut off from its leader. Many calls fail
-        # together, and only the first one changes the turn.
+        # A control node that responds may still be cut off from its leader. Many calls fail
+        # together, and only the first failure switches to the next control node.
         if is_silent or error.reason in SAFE_TO_RESEND:
             self._turns[row.cluster_id] = max(turn + 1, self._turns.get(row.cluster_id, 0))
         if not is_silent:

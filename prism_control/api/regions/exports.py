@@ -1,6 +1,7 @@
 """RegionTransferService: sends images and snapshots to other regions (docs/adr/0120).
 
-This region decides what leaves it: each call checks who asks, and the policy of the project.
+This region decides which data leaves it: each call checks the calling region, and the policy of the
+project.
 """
 
 from collections.abc import AsyncIterator
@@ -84,7 +85,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
     async def _find(
         self, name: str, context: Context, digest: str = "", *, shared: bool = False
     ) -> SavedRow:
-        """Return the object of the calling project that has a digest, or else a name.
+        """Return the project's object with this digest, or with this name if there is no digest.
 
         Raises:
             PrismError: There is none, or the calling region may not have it.
@@ -99,7 +100,8 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
             row = next((row for row in rows if row.id == digest and not row.is_snapshot), None)
         else:
             row = catalogue.resolve(add_owner(owner, name))
-        # A copy can be older than its original, or the original was removed on purpose.
+        # Do not export an imported copy by name: its original may be newer, or may have been
+        # removed on purpose.
         if row is None or (row.origin and not digest):
             raise sources.not_found(name)
         if not shared:
@@ -120,7 +122,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         The secret is checked here, because a cluster without tokens lets everybody call.
 
         Raises:
-            PermissionDeniedError: The caller is no region.
+            PermissionDeniedError: The caller is not a region.
             NotFoundError: There is no such project.
         """
         machine = await latest_machine(self._api, context)

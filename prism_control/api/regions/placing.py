@@ -37,7 +37,8 @@ from prism_daemon_base.isolation import is_isolated
 
 _CREATE: Final = "/prism.sandbox.v1.SandboxService/CreateSandbox"
 _BATCH: Final = "/prism.sandbox.v1.SandboxService/BatchCreateSandboxes"
-#: After so many requests of a batch, the leader does other work. Each looks at all regions.
+#: After this number of requests of a batch, the leader yields to the event loop. Each request
+#: examines all regions.
 _CHUNK_ITEMS: Final = 20
 
 
@@ -47,7 +48,8 @@ class RegionPlacer:
     Args:
         api: The replicated state and the leader.
         own: Describes this region.
-        exchange: Returns what is known about the others; None: this control node does not lead.
+        exchange: Returns the leader's state about the other regions; None: this control node is not
+            the leader.
         calls: Passes calls on.
     """
 
@@ -119,7 +121,8 @@ class RegionPlacer:
         isolation = machine.isolation(project)
         for position, request in enumerate(requests):
             if isolation and not request.spec.runtime:
-                # The other region may not know of it yet, and its default project is another one.
+                # Set the runtime here: the other region may not know the project's isolation yet,
+                # and its default project is a different one.
                 request.spec.runtime = isolation
             known = machine.answer_to(request.request_id, project)
             regions.append(_passed_on_to(known))
@@ -138,7 +141,8 @@ class RegionPlacer:
                 if choice := self._choose(request, candidates, placement, count):
                     choices[position], regions[position] = choice, choice.region
             elif not regions[position]:
-                # Also a known request: its id may be forgotten before it is applied.
+                # Check a known request too: its request id may expire before the command is
+                # applied.
                 check_may_be_here(machine, here)
             if (position + 1) % _CHUNK_ITEMS == 0:
                 await asyncio.sleep(0)
@@ -194,7 +198,7 @@ class RegionPlacer:
             return None  # this region reports the error
         if not is_isolated(command.spec.runtime, machine.isolation(project)):
             return None  # the same
-        # A name that is taken here must not give a second sandbox elsewhere.
+        # A name that is taken here must not create a second sandbox in another region.
         is_taken = request.name and machine.sandbox(request.name, project) is not None
         if request.near or is_taken or is_tied(command.spec):
             own = [each for each in candidates if each.name == here]
@@ -204,7 +208,7 @@ class RegionPlacer:
 
 
 def _parse(request: pb.CreateSandboxRequest) -> CreateSandbox:
-    """Check a request, also its id: that becomes a part of the replicated state."""
+    """Check a request, including its id, which becomes a part of the replicated state."""
     validate_request_id(request.request_id)
     return create_command(request)[0]
 

@@ -65,7 +65,7 @@ class RegionRouter:
     async def route(
         self, path: str, request: Any, context: ServerCall, serve_here: Any
     ) -> tuple[Any, Any]:
-        """Return the request, and what serves it.
+        """Return the request, and the handler that serves it.
 
         Args:
             path: "/package.Service/Method".
@@ -84,7 +84,7 @@ class RegionRouter:
         name = caller.metadata_text(metadata, REGION)
         if name == HERE or is_choice(name):
             name = ""
-        # A control node has decided already. Deciding again could lead in a circle.
+        # Another control node has routed this call already. Routing it again could cause a loop.
         is_passed_on = bool(caller.metadata_text(metadata, caller.ORIGIN))
         if path == _BATCH_DELETE and here and not is_passed_on:
             return request, partial(self._delete_everywhere, name, serve_here)
@@ -192,13 +192,13 @@ def is_elsewhere(machine: Machine, here: str, sandbox_id: str) -> bool:
 
 
 def _set_region(name: str) -> None:
-    """Let the metadata of the call name a region, also for the leader if the call goes there."""
+    """Set the region in the call's metadata, which is also forwarded to the leader."""
     others = (pair for pair in caller.metadata.get() if pair[0] != REGION)
     caller.metadata.set(((REGION, name), *others))
 
 
 async def _look_at_first(path: str, request: Any) -> tuple[Message | None, Any]:
-    """Return the message that can name a sandbox, and the request as it was."""
+    """Peek at the first message, which can name a sandbox. Return it and the unconsumed request."""
     if isinstance(request, Message):
         return request, request
     first = await anext(request, None) if path.startswith(_SANDBOXES) else None

@@ -52,7 +52,8 @@ from prism_daemon_base import tokens
 logger = logging.getLogger(__name__)
 
 _ADDRESSES_MAX: Final = 7
-#: What to do if the other cluster refuses a join, by the reason; empty: its message says it.
+#: Advice for the user if the other cluster refuses a join, by error reason; empty: use the error's
+#: own message.
 _REFUSALS: Final = {
     "UNAUTHENTICATED": "add `--token` with a valid token of that cluster",
     "PERMISSION_DENIED": "the token in `--token` needs the role operator",
@@ -72,7 +73,7 @@ _WAIT_MAX_S: Final = 60.0
 _USUAL_SANDBOX: Final = Needs(
     frozenset(), {"memory": MEMORY_BYTES_DEFAULT // RESERVED_MEMORY_DIVISOR, "slots": 1}
 )
-#: Whatever a region says, its room fits into the field.
+#: Upper limit for the room that a region reports, so that it fits into the field.
 _ROOM_MAX: Final = 1 << 62
 
 
@@ -85,7 +86,8 @@ class RegionServicer(
         api: The replicated state and the leader.
         own: Describes this region.
         cluster_id: Returns the id of this cluster.
-        exchange: Returns what asks the other regions; None: this control node does not lead.
+        exchange: Returns the component that polls the other regions; None: this control node is not
+            the leader.
         peers: Channels to control nodes.
     """
 
@@ -212,9 +214,9 @@ class RegionServicer(
         Args:
             addresses: Its API addresses.
             request: The request.
-            metadata: Proves who calls.
-            authority: That of a cluster that is no region yet, and would refuse this node's
-                certificate; None: it is a region, or does not use TLS.
+            metadata: The credentials of the caller.
+            authority: The certificate authority of a cluster that is not a region yet, and would
+                refuse this node's certificate; None: the cluster is a region, or does not use TLS.
         """
 
         async def call(address: str) -> pb.ExchangeRegionResponse:
@@ -237,7 +239,7 @@ class RegionServicer(
         The row becomes newer than those that are `known` elsewhere, where it may have been removed.
 
         Raises:
-            InvalidArgumentError: It is no region yet, and there is no name.
+            InvalidArgumentError: This cluster is not a region yet, and no name is given.
             AlreadyExistsError: It has another name.
         """
         cluster_id = self._cluster_id()
@@ -259,7 +261,7 @@ class RegionServicer(
     async def DeleteRegion(
         self, request: pb.DeleteRegionRequest, context: Context
     ) -> empty_pb2.Empty:
-        """Let this cluster leave, or forget one that is lost."""
+        """Remove this cluster from the regions, or remove another region that is lost."""
 
         async def remove(request: pb.DeleteRegionRequest, left_s: float) -> empty_pb2.Empty:
             machine = self._api.machine()
@@ -271,7 +273,7 @@ class RegionServicer(
                 await commit(self._api, PutRegions((gone,)), 500)
                 return empty_pb2.Empty()
             others = [each for each in machine.regions() if each is not row]
-            # One that does not answer learns it from the others.
+            # A region that does not respond learns of the removal from the other regions.
             await asyncio.gather(*(self._tell(each, gone) for each in others))
             await commit(self._api, LeaveRegions(), 50)
             return empty_pb2.Empty()
@@ -319,7 +321,7 @@ class RegionServicer(
         return await self._api.forwarder.call(request, context, merge)
 
     async def _wait_for_directory(self, request: pb.ExchangeRegionRequest) -> None:
-        """Return when the directory is not the caller's any more, or when its time is up."""
+        """Wait until the directory differs from the caller's version, at most `wait_ms`."""
         version = request.directory_version
         if version != self._own.directory().version:
             return
@@ -339,7 +341,7 @@ class RegionServicer(
             answer.directory_version, answer.directory = part
         if request.wants_regions:
             answer.regions = encode_regions(machine.all_regions())
-        # Agents and tenants decide what is in the summary, so revocations must not depend on it.
+        # Agents and tenants influence the summary, so an error in it must not block revocations.
         try:
             part = self._own.summary()[1]
         except Exception:
@@ -384,7 +386,7 @@ def _check_authorities(rows: Iterable[RegionRow], cluster_id: str) -> None:
     """Check that no two regions have the same authority. Their agents could register in both.
 
     Raises:
-        InvalidArgumentError: Two have.
+        InvalidArgumentError: Two regions have the same authority.
     """
     latest = {row.cluster_id: row for row in sorted(rows, key=lambda row: row.change_ms)}
     found = [row.authority for key, row in latest.items() if not row.is_gone and key != cluster_id]
@@ -400,12 +402,12 @@ def _check_names(rows: Iterable[RegionRow], name: str, cluster_id: str) -> None:
     """Check that no two regions get the same name, or ids that end with the same digits.
 
     Args:
-        rows: Those of both sides of a join.
+        rows: The regions that both sides of a join know.
         name: The name that this cluster is to have.
         cluster_id: Its id.
 
     Raises:
-        AlreadyExistsError: Two would.
+        AlreadyExistsError: Two regions would conflict.
     """
     latest = {row.cluster_id: row for row in sorted(rows, key=lambda row: row.change_ms)}
     names = {key: row.name for key, row in latest.items() if not row.is_gone} | {cluster_id: name}

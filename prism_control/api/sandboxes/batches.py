@@ -69,7 +69,7 @@ class BatchHandler:
         self._api = api
         self._waiter = waiter
         self._quota = quota
-        #: Deletes have turns of their own, so they never wait for creates.
+        #: Deletes have their own admission control, so they never wait for creates.
         self._deletes = Admission()
 
     async def create(

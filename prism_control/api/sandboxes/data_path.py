@@ -63,11 +63,12 @@ _WAITING_BYTES_PER_CLIENT_MAX: Final = 8 * MIB
 _WAITING_BYTES_MAX: Final = 32 * MIB
 #: How long an exec without a deadline waits until its sandbox runs.
 _EXEC_WAIT_MAX_S: Final = 86_400.0
-#: What a call counts for these limits while it waits for a saved sandbox.
+#: Assumed size of a call for these limits, while it waits for a saved sandbox.
 _WAITING_CALL_BYTES: Final = 4096
 #: How long GetSandbox waits for the resource usage from the agent.
 _USAGE_TIMEOUT_S: Final = 2.0
-#: How long UpdateSandbox waits for new network rules, and the times between its looks.
+#: How long UpdateSandbox waits for new network rules, and the first and the longest interval
+#: between its polls.
 _NETWORK_WAIT_MAX_S: Final = 20.0
 _NETWORK_FIRST_LOOK_S: Final = 0.02
 _NETWORK_LOOK_MAX_S: Final = 0.5
@@ -364,11 +365,11 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
     async def _wake(
         self, row: SandboxRow, context: Context, *, only_waits: bool = False
     ) -> SandboxRow:
-        """Let the saved programs of a sandbox go on, and return it when they run.
+        """Resume a saved sandbox, and return it when it is READY.
 
         Args:
             row: The sandbox.
-            context: The call that needs them.
+            context: The call that needs the sandbox.
             only_waits: The call began before the pause, and must not undo it.
 
         Raises:
@@ -382,7 +383,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
             if only_waits:
                 return await self._waiter.wait_while_saved(row.id, deadline_s)
             if row.state in (SandboxState.SAVED, SandboxState.SAVING):
-                # For a ticket, the gateway decides.
+                # For a call with a ticket, the gateway decides whether to wake the sandbox.
                 if NO_WAKE in row.spec.labels or caller.identity.get().only_port is not None:
                     raise state_error(row, "READY")
                 key = generate_id("rq")

@@ -1,4 +1,4 @@
-"""Explains to people why a sandbox waits or has ended, or why it is on its node."""
+"""Explains to users why a sandbox waits or has ended, or why it is on its node."""
 
 from collections.abc import Iterator
 from itertools import islice
@@ -29,7 +29,7 @@ from prism_daemon_base.capabilities import Capability
 
 #: Waiting sandboxes that one explanation looks at. If there are more, it estimates.
 _LOOKED_AT_MAX: Final = 10_000
-#: Deleted sandboxes that show how fast places become free.
+#: Maximum recently deleted sandboxes from which the rate of freed capacity is estimated.
 _DELETED_MAX: Final = 1000
 _RECENT_MS: Final = 600_000
 _RUNS: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY})
@@ -127,7 +127,7 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
 
 
 def _count_before(machine: Machine, row: SandboxRow) -> int:
-    """Return how many sandboxes get their turn first; of very many, an estimate."""
+    """Return how many sandboxes are ahead in the queue; an estimate if there are very many."""
     own = queue_entry(row)
     total = machine.counts[SandboxState.PENDING] + machine.counts[SandboxState.QUEUED]
     looked_at = list(islice(machine.waiting(), _LOOKED_AT_MAX))

@@ -1,4 +1,4 @@
-"""ForkSandbox: saves a disk for a moment, and creates sandboxes from it (docs/adr/0144)."""
+"""ForkSandbox: takes a temporary snapshot, and creates sandboxes from it (docs/adr/0144)."""
 
 import asyncio
 from collections.abc import Sequence
@@ -36,7 +36,7 @@ _SPECS_BYTES_MAX: Final = 3 * limits.MIB
 
 
 def check_fork(request: pb.ForkSandboxRequest) -> None:
-    """Check what needs no state, and fill in the count and the request id.
+    """Validate the fields that need no state, and fill in the count and the request id.
 
     Raises:
         InvalidArgumentError: A field is invalid.
@@ -57,7 +57,7 @@ def check_fork(request: pb.ForkSandboxRequest) -> None:
 class ForkHandler:
     """Serves ForkSandbox on the leader.
 
-    One command adds the snapshot and the forks, which are its only references.
+    One command adds both the snapshot and the forks. Only the pins of the forks keep the snapshot.
     """
 
     def __init__(self, api: ApiContext, waiter: SandboxWaiter, quota: StoredQuota) -> None:
@@ -68,7 +68,7 @@ class ForkHandler:
     async def fork(
         self, request: pb.ForkSandboxRequest, context: Context
     ) -> pb.ForkSandboxResponse:
-        """Create all forks or none, or return those of an earlier copy of the request."""
+        """Create all forks or none. A retried request returns the forks of its first attempt."""
         machine = await latest_machine(self._api, context)
         known = machine.answer_to(_request_id(request, 1), current_project())
         if isinstance(known, Ok):
@@ -147,7 +147,7 @@ class ForkHandler:
         return creates, size + COMMAND_BYTES * request.count
 
     def _check_quota(self, creates: Sequence[CreateSandbox]) -> None:
-        """Raise a QuotaExceededError if the commit would do so now. That saves the copy."""
+        """Raise QuotaExceededError early if the commit would, to avoid saving the disk in vain."""
         machine, (*others, last) = self._api.machine(), creates
         if machine.is_answered(last.request_id, last.project):
             return  # another copy of the request has just made the forks

@@ -24,8 +24,8 @@ from prism_daemon_base import caller
 
 #: Page token: create revision of the last row shown, and revision of the state that was shown.
 _PAGE_TOKEN: Final = re.compile(r"([0-9]{1,18}) ([0-9]{1,18})")
-#: Size limit of a page. 50 sandboxes with large environments would not fit into a message. What
-#: hides the values of short variables can be longer than them.
+#: Size limit of a page. 50 sandboxes with large environments would not fit into a message. The
+#: placeholder for hidden values can be longer than the values that it replaces.
 _PAGE_BYTES_MAX: Final = limits.MESSAGE_BYTES_MAX // 2
 #: Number of prepared pages. If a client stops before the last page, one prepared page is never
 #: used.

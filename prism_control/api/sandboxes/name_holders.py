@@ -41,7 +41,7 @@ async def wait_created(
 async def free_names(
     api: ApiContext, waiter: SandboxWaiter, creates: Iterable[CreateSandbox], deadline_s: float
 ) -> None:
-    """Make the names of new sandboxes free, if their holders never started or are being deleted.
+    """Free the names of new sandboxes from sandboxes that never started or are being deleted.
 
     For example, the image was misspelled, and the user repeats the command with the right one. Or a
     program deletes a sandbox, and creates the next one with the same name at once.

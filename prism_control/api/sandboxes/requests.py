@@ -39,7 +39,7 @@ from prism_daemon_base.isolation import ISOLATIONS
 COMMAND_BYTES: Final = 128
 #: Size of the cache for specs. Successive sandboxes usually share theirs, which saves time later.
 _SPECS_MAX: Final = 64
-#: How long a history is kept that a sandbox needs only to be restored.
+#: Retention of the history of a sandbox that has one only to recover from a node loss.
 _RESTORE_HISTORY_MS: Final = 3_600_000
 _CHANGES_OF_STATE: Final = (
     commands.RestoreSandbox,
@@ -119,10 +119,11 @@ def create_command(
 
 
 def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot, machine: Machine) -> Spec:
-    """Return a spec for the nodes that can run the programs in its snapshot, if there are any.
+    """Return a spec that requires a node which can resume the memory in the snapshot, if any.
 
     Raises:
-        InvalidArgumentError: Its runtime cannot run saved programs, so no new node would help.
+        InvalidArgumentError: The spec's runtime cannot resume saved memory, so no new node would
+            help.
     """
     kind = agent_text(snapshot.memory_format, MEMORY_FORMAT_LENGTH_MAX)
     if kind and spec.runtime not in ("", snapshot.spec.runtime):
@@ -208,7 +209,7 @@ def _own_image(spec: Spec, owner: str) -> Spec:
 
 @functools.lru_cache(maxsize=_SPECS_MAX)
 def _with_image_object(spec: Spec, reference: str) -> Spec:
-    """Return a spec with the object of its image, so that it is placed where that is."""
+    """Return a spec with the object of its image, so that the scheduler prefers nodes with it."""
     return replace(spec, image_object=reference) if reference else spec
 
 
@@ -318,13 +319,15 @@ def row_of(result: Result, command: Command, machine: Machine) -> SandboxRow:
     if isinstance(result, Refused):
         error = result.error()
         if isinstance(error, AlreadyExistsError) and isinstance(command, commands.CreateSandbox):
-            # The state is no part of the replicated message. Users forget a sandbox that FAILED.
+            # The replicated message does not contain the state. Add it, because users often forget
+            # a sandbox that has FAILED.
             holder = machine.sandbox(command.name, command.project)
             if holder is not None and holder.id in error.message:
                 error.message += f", which is {holder.state.public.name}"
         if isinstance(error, WrongStateError) and isinstance(command, _CHANGES_OF_STATE):
             row = machine.sandbox(command.sandbox, command.project)
-            # Clients say what to do about the state. But no state lets a container be saved.
+            # Clients add advice that depends on the state. But a container cannot be saved in any
+            # state.
             if row is not None and error.field != "to_disk":
                 condition_of(row).explain(error)
         raise error

@@ -29,7 +29,7 @@ from prism_control.state.model import SandboxRow
 
 
 def check_restore(request: pb.RestoreSandboxRequest) -> None:
-    """Check what needs no state, and fill in the request id.
+    """Validate the fields that need no state, and fill in the request id.
 
     Raises:
         InvalidArgumentError: A field is invalid.

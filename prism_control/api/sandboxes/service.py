@@ -70,7 +70,7 @@ _Create: TypeAlias = Callable[[Any, float], Awaitable[bytes]]
 
 #: A watch sends a response at least this often, even if nothing has changed.
 _PROGRESS_INTERVAL_S: Final = 10.0
-#: So often a watch of one sandbox sends its usage, if the client asks for it.
+#: How often a watch of one sandbox sends its usage, if the client asks for it.
 _USAGE_INTERVAL_S: Final = 1.0
 #: Events that a watch reads from the state at a time.
 _EVENTS_PER_READ_MAX: Final = 500

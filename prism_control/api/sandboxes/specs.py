@@ -54,7 +54,7 @@ def parse_create(request: sandbox_pb2.CreateSandboxRequest) -> tuple[Spec, bytes
     """
     data = request.spec.SerializeToString()
     if len(data) > _SPEC_BYTES_MAX:
-        # Reading it would take so long that it delays everybody else.
+        # Parsing a larger spec would delay all other calls.
         raise InvalidArgumentError(
             f"spec: {len(data)} bytes; use at most {_SPEC_BYTES_MAX}", field="spec"
         )
@@ -148,7 +148,7 @@ def _convert_spec(proto: sandbox_pb2.SandboxSpec) -> Spec:
             )
     parse_downloads(proto.downloads, "spec.downloads")
     requested = proto.limits
-    # Who reserves more than the default limit wants a higher limit.
+    # If the reservation is above the default limit, the user wants a higher limit too.
     cpu_millicores = _limit(
         "cpu_millicores",
         requested,

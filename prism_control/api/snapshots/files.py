@@ -1,4 +1,4 @@
-"""SnapshotFileService: passes each call on to a node that has the files, or that gets them."""
+"""SnapshotFileService: forwards each call to a node that has the files, or can fetch them."""
 
 import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
@@ -80,7 +80,7 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
                 return
 
     async def _find(self, name: str) -> tuple[SavedRow, str]:
-        """Return the object with a snapshot of the current project, and what its node reads."""
+        """Return the object with a snapshot of the project, and the name to send to its node."""
         whole = add_owner(image_owner(self._api.machine()), SNAPSHOT + name)
         if (step := await find_step(self._api, whole)) is not None:
             return step[0], f"{step[0].reference}{STEP_SEPARATOR}{step[1]}"
@@ -110,7 +110,8 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
             left_s = time_left_s(context)
             sandbox, node = await find_source_sandbox(self._api, machine, request.sandbox, left_s)
             wanted.sandbox = sandbox.id
-        # A node asks the leader for what it lacks, and the leader has to know that it may.
+        # A node asks the leader for the data that it lacks, so the leader must know that the node
+        # may read it.
         lacks = any(node.id not in machine.catalogue.holders(row) for row in rows)
         if lacks and (leader := await self._api.forwarder.leader_channel(context)):
             responses = call_leader(leader, path, request, context)
@@ -160,7 +161,7 @@ def _find(machine: Machine, name: str) -> SavedRow:
 
 
 def _choose(machine: Machine, rows: Sequence[SavedRow]) -> NodeRow:
-    """Return the node that has to get the least of some snapshots."""
+    """Return the node that must fetch the least data to read these snapshots."""
     holders = [set(machine.catalogue.holders(row)) for row in rows]
 
     def rank(node: NodeRow) -> tuple[int, bool]:
@@ -184,7 +185,7 @@ def _choose(machine: Machine, rows: Sequence[SavedRow]) -> NodeRow:
 
 @contextlib.contextmanager
 def _with_names(rows: Sequence[SavedRow]) -> Iterator[None]:
-    """Put the names of snapshots in the place of their ids, in an error of the block."""
+    """In an error that the block raises, replace the ids of snapshots with their names."""
     try:
         yield
     except PrismError as error:

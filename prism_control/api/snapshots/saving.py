@@ -53,7 +53,7 @@ async def save_disk(
         lease: The lease, which was taken for the sandbox.
         sandbox: The sandbox.
         request: The request, with a name that has no owner.
-        timeout_s: For the node; None: no limit.
+        timeout_s: Timeout for the call to the node; None: no limit.
         snapshot_id: The id that clients see; empty: a new one.
     """
     machine = api.machine()
@@ -70,7 +70,7 @@ async def save_disk(
     if snapshot.name != wanted.name:
         raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
 
-    # The node describes the data. Everything else is the leader's word.
+    # Trust the node only to describe the data. The leader sets all other fields.
     snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind
     snapshot.ClearField("history")
     name_origin(machine, sandbox, snapshot)
@@ -91,7 +91,7 @@ async def save_disk(
 
 
 def name_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
-    """Replace what a node has said about the image and the relatives of a new snapshot."""
+    """Overwrite the image, parent and labels of a new snapshot, because the node is not trusted."""
     snapshot.origin = snapshot.parent = snapshot.previous = ""
     snapshot.labels.clear()
     if sandbox.spec.image.startswith(SNAPSHOT):

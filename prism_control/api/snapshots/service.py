@@ -108,7 +108,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         return without_owners(saved)
 
     def _first_answer(self, request: pb.CreateSnapshotRequest) -> pb.Snapshot | None:
-        """Return the snapshot of an earlier copy of a request; None if its name is free.
+        """Return the snapshot of an earlier attempt of this request; None if the name is free.
 
         Raises:
             AlreadyExistsError: Another snapshot has the name.

@@ -1,1 +1,1 @@
-"""What the providers for clouds share."""
+"""Code that the cloud providers share."""

@@ -36,7 +36,7 @@ def user_data(given: dict[str, Any], name: str) -> str:
     """Return the settings of a new machine. cloud-init reads JSON as YAML.
 
     Args:
-        given: What the provider got.
+        given: The provider's input; see `scaling.provider`.
         name: Name of the machine.
     """
     tls = given.get("tls", {}).get(name, {})

@@ -13,7 +13,7 @@ class RefusedError(Exception):
     """A cloud has refused a call.
 
     Args:
-        code: What is wrong, as the cloud calls it.
+        code: The cloud's error code.
         message: A text for people, often with several sentences.
         status: The HTTP status; 0 if the cloud had accepted the call, and refused it later.
     """
@@ -41,7 +41,7 @@ def carry_out(machines: Machines, cloud: str, explain: Callable[[RefusedError], 
 
     Args:
         machines: The machines of the group.
-        cloud: What people call the cloud.
+        cloud: The name of the cloud, for messages.
         explain: Returns why the cloud has refused a call, in one sentence.
     """
     try:
@@ -60,7 +60,7 @@ class RestApi:
 
     Args:
         address: The URL before all paths.
-        token: Proves who calls.
+        token: The bearer token.
     """
 
     def __init__(self, address: str, token: str) -> None:

@@ -100,7 +100,7 @@ def _run(ec2: Any, given: dict[str, Any], name: str, ended: int) -> None:
 
     Args:
         ec2: The client.
-        given: What the provider got.
+        given: The provider's input; see `scaling.provider`.
         name: Name of the machine.
         ended: How many machines with this name have ended. AWS may take away one that has just
             started, and never starts another one for the same token.

@@ -32,7 +32,8 @@ _ADDRESS: Final = "https://management.azure.com"
 _VERSION: Final = {"api-version": "2024-07-01"}
 _NETWORK_VERSION: Final = "2022-11-01"
 _USER: Final = "azureuser"
-#: So many starts end before the cluster gives up. It asks again for those that are missing.
+#: Maximum starts in one call, so that the call ends before its timeout. The cluster asks again for
+#: the missing machines.
 _STARTS_MAX: Final = 100
 _PARALLEL_CALLS: Final = 8
 #: Azure accepts starts for which it has no machine, and refuses them after some seconds.
@@ -136,7 +137,7 @@ class _ResourceGroup:
             },
         }
         if options.get("spot") == "true":
-            # Up to the price of other machines.
+            # -1: pay up to the price of a regular machine.
             price = {"maxPrice": -1}
             found |= {"priority": "Spot", "evictionPolicy": "Delete", "billingProfile": price}
         return found
@@ -202,7 +203,7 @@ def _explain(error: RefusedError) -> str:
 
 def _token(address: str) -> str:
     """Return a token for the credentials of this control node."""
-    # Those of services, and not those of people who work on this machine.
+    # Use only the credentials of services, not those of people who work on this machine.
     os.environ.setdefault("AZURE_TOKEN_CREDENTIALS", "prod")
     try:
         from azure.core.exceptions import ClientAuthenticationError
@@ -212,7 +213,7 @@ def _token(address: str) -> str:
             "azure-identity is missing: install it with "
             f"`pip --python {sys.executable} install azure-identity`"
         ) from None
-    # Without a handler, its warnings would stand before our sentence.
+    # Without a handler, the library's warnings would be printed before our error message.
     logging.getLogger("azure").addHandler(logging.NullHandler())
     try:
         return str(DefaultAzureCredential().get_token(f"{address}/.default").token)

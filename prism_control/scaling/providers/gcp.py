@@ -24,7 +24,8 @@ from prism_control.scaling.clouds.rest import RefusedError, RestApi, carry_out
 _OPTIONS: Final = ("project", "zone", "type", "image", "subnet", "spot", "template")
 _ADDRESS: Final = "https://compute.googleapis.com/compute/v1/"
 _SCOPE: Final = "https://www.googleapis.com/auth/compute"
-#: So many starts end before the cluster gives up. It asks again for those that are missing.
+#: Maximum starts in one call, so that the call ends before its timeout. The cluster asks again for
+#: the missing machines.
 _STARTS_MAX: Final = 100
 _PARALLEL_CALLS: Final = 8
 #: Google accepts starts for which it has no machine, and refuses them after some seconds.
@@ -44,7 +45,7 @@ class _Zone:
     def existing(self) -> list[str]:
         """Return the names of the machines, without those that Google stops or removes now.
 
-        One that has stopped is there, because its disk costs money: the cluster will remove it.
+        A stopped machine is listed, because its disk costs money: the cluster will remove it.
         """
         parameters = {
             "filter": " ".join(f'(labels.{key} = "{each}")' for key, each in self._labels.items()),

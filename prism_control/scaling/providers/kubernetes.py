@@ -34,7 +34,7 @@ class _Namespace:
     Args:
         api: The module `kubernetes.client`.
         name: The namespace.
-        given: What the provider got.
+        given: The provider's input; see `scaling.provider`.
     """
 
     def __init__(self, api: Any, name: str, given: dict[str, Any]) -> None:

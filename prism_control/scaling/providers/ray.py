@@ -25,7 +25,7 @@ from prism_control.scaling import agent_job
 _ADDRESS: Final = "RAY_API_SERVER_ADDRESS"
 _TOKEN: Final = "RAY_AUTH_TOKEN"  # noqa: S105
 _TIMEOUT_S: Final = 30
-#: What Ray keeps for a job, by option.
+#: For each option: the parameter with which Ray reserves that resource for a job.
 _RESOURCES: Final = {
     "cpus": "entrypoint_num_cpus",
     "gpus": "entrypoint_num_gpus",
@@ -99,7 +99,7 @@ def _jobs(given: Mapping[str, Any]) -> dict[str, bool]:
 
 
 def _resources(options: Mapping[str, str]) -> dict[str, Any]:
-    """Return what Ray keeps for each job."""
+    """Return the resources that Ray reserves for each job."""
     if "cpus" not in options:  # without any resources, Ray runs all jobs on its head
         raise SystemExit("the option `cpus` is missing: how many CPUs each node gets from Ray")
     found = {}

@@ -22,7 +22,7 @@ _SBATCH: Final = frozenset((
 ))  # fmt: skip
 #: How long before its time limit a job is asked to end. The agent deletes its sandboxes in 30 s.
 _LEAVE_S: Final = 120
-#: A job takes no new sandboxes when its time limit is so near.
+#: A job takes no new sandboxes when its time limit is nearer than this.
 _ENDING_MINUTES: Final = 10
 
 
@@ -58,7 +58,7 @@ def _run(*command: str, text: str = "") -> str:
 
 
 def _comment(group: str) -> str:
-    """Return what marks the jobs of a group. Their names could also belong to another one."""
+    """Return the comment that tags the jobs of a group. Job names alone could be ambiguous."""
     return f"prism:{group}"
 
 
