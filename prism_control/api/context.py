@@ -13,7 +13,7 @@ from prism_contract.names import shorten
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.api.forward import Context, Forwarder, time_left_s
 from prism_control.api.leader_memory import LeaderMemory
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
@@ -71,7 +71,7 @@ class ApiContext:
     expect_image: Callable[[str, str], None]
     cipher: SecretCipher
     region: Callable[[], str] = str
-    admission: Admission = field(default_factory=Admission)
+    admission: AdmissionControl = field(default_factory=AdmissionControl)
     copies_wanted: int = 2
     memory: LeaderMemory = field(default_factory=LeaderMemory)
 

@@ -49,7 +49,7 @@ class _Waiter(NamedTuple):
     late_s: float
 
 
-class Admission:
+class AdmissionControl:
     """Makes creates and agents wait for their turn. Agents come first, and are never refused.
 
     Projects take turns, and so do the clients of a project. So the clients that cause an overload

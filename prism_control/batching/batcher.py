@@ -25,7 +25,7 @@ from prism_contract.errors import (
 )
 from prism_control.batching.clock import ClusterClock
 from prism_control.batching.fair_queue import PopFilter
-from prism_control.batching.placements import Placements
+from prism_control.batching.placements import PlacementProposer
 from prism_control.batching.request_queue import (
     BatchingSettings,
     BatchWaiter,
@@ -222,7 +222,7 @@ class Batcher:
             DeleteSandbox: self._deletes,
         }
         #: Set while this member leads.
-        self.placements: Placements | None = None
+        self.placements: PlacementProposer | None = None
         self._closed: PrismError | None = None
         #: Its time is a part of each entry.
         self.clock = ClusterClock()

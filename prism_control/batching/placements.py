@@ -28,7 +28,7 @@ _COMMAND_BYTES: Final = 256
 _PLACEMENT_BYTES: Final = 64
 
 
-class Placements:
+class PlacementProposer:
     """Proposes the placements of one leader's scheduler, and reports their results to it.
 
     Args:
@@ -121,7 +121,9 @@ class _Outcome:
         unplaced: Number of creates in the entry for which there was no node.
     """
 
-    def __init__(self, placements: Placements, command: AssignSandboxes, unplaced: int) -> None:
+    def __init__(
+        self, placements: PlacementProposer, command: AssignSandboxes, unplaced: int
+    ) -> None:
         self._placements = placements
         self._command = command
         self._unplaced = unplaced

@@ -18,7 +18,7 @@ from prism_control.state.machine import Machine
 _RETRY_MAX_S: Final = 30.0
 #: CPU time to send a message, and to check for messages.
 _MESSAGE_S: Final = 0.0001
-_LOOK_S: Final = 0.00002
+_CHECK_S: Final = 0.00002
 #: The fraction of a core that the watches of one project may use continuously.
 _SHARE: Final = 0.2
 #: CPU time that a project can use at once: for a burst of some 5,000 messages.
@@ -139,7 +139,7 @@ class WatchRates:
         if project is None or not (project or self._is_shared()):
             return
         now_s, burst_s = self._now_s(), _BURST_S / _SHARE
-        used_s = (_LOOK_S + messages * _MESSAGE_S) / _SHARE
+        used_s = (_CHECK_S + messages * _MESSAGE_S) / _SHARE
         free_s = self._free_s[project] = max(self._free_s.get(project, 0), now_s - burst_s) + used_s
         if free_s > now_s:
             await self._sleep(free_s - now_s)

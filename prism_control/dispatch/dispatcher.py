@@ -21,7 +21,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.limits import DUE_HISTORIES_MAX
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.dispatch.messages import parse_images, parse_reports, welcome
 from prism_control.dispatch.sender import Sender
@@ -84,7 +84,9 @@ class Dispatcher:
             at once.
     """
 
-    def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher, admission: Admission) -> None:
+    def __init__(
+        self, metrics: LeaderMetrics, cipher: SecretCipher, admission: AdmissionControl
+    ) -> None:
         self._admission = admission
         self._sender = Sender(metrics, cipher, admission)
         #: None while this member does not lead.

@@ -10,7 +10,7 @@ from prism.agent.v1 import agent_pb2
 from prism_contract.errors import (
     WrongStateError,
 )
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.session import (
     LeaderContext,
     Session,
@@ -42,7 +42,9 @@ _TIMER_RESOLUTION_S: Final = 0.0005
 class Sender:
     """Writes to the sessions of all agents. The arguments are those of `Dispatcher`."""
 
-    def __init__(self, metrics: LeaderMetrics, cipher: SecretCipher, admission: Admission) -> None:
+    def __init__(
+        self, metrics: LeaderMetrics, cipher: SecretCipher, admission: AdmissionControl
+    ) -> None:
         self._admission = admission
         self._metrics = metrics
         self._cipher = cipher

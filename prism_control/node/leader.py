@@ -13,7 +13,7 @@ from prism_contract.errors import NotLeaderError, PrismError
 from prism_contract.rpc.channels import ChannelPool
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.clock import monotonic_ms
-from prism_control.batching.placements import Placements
+from prism_control.batching.placements import PlacementProposer
 from prism_control.batching.request_queue import pause_after
 from prism_control.batching.usage_queue import USAGE_INTERVAL_S, UsageQueue
 from prism_control.dispatch.dispatcher import Dispatcher
@@ -146,7 +146,7 @@ class LeaderDuties:
         self._liveness = Liveness(machine.nodes(), monotonic_ms())
         self._deadlines = Deadlines(machine.sandboxes())
         usage = UsageQueue()
-        placements = Placements(self._scheduler, self._batcher.submit, self._metrics)
+        placements = PlacementProposer(self._scheduler, self._batcher.submit, self._metrics)
         self._batcher.placements = placements
         self._replica.listener = partial(self._observe, placements)
         self._dispatcher.open(
@@ -220,7 +220,7 @@ class LeaderDuties:
         scheduler.explainer.forecast = groups.forecast
         return groups
 
-    def _observe(self, placements: Placements, events: list[Event]) -> None:
+    def _observe(self, placements: PlacementProposer, events: list[Event]) -> None:
         """Pass the changes of an applied entry to everything that follows the state."""
         if self._scheduler is None or self._liveness is None or self._deadlines is None:
             return

@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 #: With -P, Python does not import modules from the working directory.
 _PROGRAM: Final = (sys.executable, "-P", "-m", "prism_agent.main")
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 #: Backoff between restarts, for an agent that cannot work on this machine.
 _PAUSE_MIN_S, _PAUSE_MAX_S = 1.0, 300.0
 #: With --on-exit=delete, an agent needs up to 30 s.
@@ -65,7 +65,7 @@ class LocalAgent:
             except OSError as error:
                 logger.error("cannot start an agent: %s", error)
             while self._find() is not None:  # noqa: ASYNC110 - it may be no child
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
             if time.monotonic() - started_s > _PAUSE_MAX_S:
                 pause_s = _PAUSE_MIN_S
             logger.warning(

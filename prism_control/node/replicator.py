@@ -24,7 +24,12 @@ from prism_control.api.copies import sources
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.images.references import agent_of
 from prism_control.metrics import LeaderMetrics
-from prism_control.scheduler.replicas import ReplicaPlanner, Task, choose_bases, fingerprints_of
+from prism_control.scheduler.replicas import (
+    ReplicaPlanner,
+    ReplicaTask,
+    choose_bases,
+    fingerprints_of,
+)
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
 from prism_control.state.stored import BeginUpload, FinishUpload, Folder, StoredCopy
@@ -61,7 +66,7 @@ class Replicator:
         self._copies = copies
         self._short_nodes = short_nodes
         self._metrics = metrics
-        self._running: dict[Task, asyncio.Task[bool]] = {}
+        self._running: dict[ReplicaTask, asyncio.Task[bool]] = {}
         #: Set also when a task has ended.
         self._wake = api.memory.has_new_rows
 
@@ -93,13 +98,13 @@ class Replicator:
                     async with asyncio.timeout(_INTERVAL_S):
                         await self._wake.wait()
 
-    def _is_wanted(self, task: Task) -> bool:
+    def _is_wanted(self, task: ReplicaTask) -> bool:
         machine = self._api.machine()
         node = machine.node(task.node_id)
         is_there = node is not None and node.state is not NodeState.LOST
         return is_there and task.row.reference in machine.catalogue.rows
 
-    async def _try(self, task: Task) -> bool:
+    async def _try(self, task: ReplicaTask) -> bool:
         """Make a replica, and return whether that has worked."""
         counter = self._metrics.uploads if task.store else self._metrics.copies
         try:
@@ -126,7 +131,7 @@ class Replicator:
         if not row.is_snapshot and (image.digest, image.content_digest) != row.content:
             raise WrongAnswerError("it has stored another image")
 
-    async def _upload(self, task: Task, node: NodeRow) -> None:
+    async def _upload(self, task: ReplicaTask, node: NodeRow) -> None:
         api, (row, fingerprints) = self._api, await self._describe(task.row, node)
         folder = Folder(uuid.uuid4().hex, task.store, row.reference)
         request = agent_pb2.WriteFolderRequest(

@@ -12,7 +12,7 @@ from prism_contract.errors import PermissionDeniedError
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_control.driver.replica import Replica
-from prism_control.node.first_contact import FirstContact
+from prism_control.node.authority_exchange import AuthorityExchange
 from prism_control.node.own_authority import OwnAuthority
 from prism_control.node.settings import NodeSettings
 from prism_control.raft.types import Member
@@ -61,7 +61,7 @@ class Security:
         self._replica = replica
         self._raft = settings.raft
         self._own: OwnAuthority | None = None
-        self._contact: FirstContact | None = None
+        self._contact: AuthorityExchange | None = None
         self.signer = NodeAuthority(settings.authority_key) if settings.authority_key else None
         if settings.makes_authority:
             listen = (each.host for each in (settings.raft, settings.api) if not each.is_wildcard)
@@ -74,7 +74,7 @@ class Security:
             hosts = (identity.host, identity.name, *listen, own_host())
             self._own = OwnAuthority(settings.data_dir, hosts)
             self.signer = NodeAuthority(self._own.file, is_own=True)
-            self._contact = FirstContact(
+            self._contact = AuthorityExchange(
                 self._own,
                 settings,
                 lambda: bool(store.identity and store.identity.cluster_id),

@@ -24,7 +24,7 @@ from prism_control.api.regions.calls import RegionCalls
 from prism_control.api.regions.placing import RegionPlacer
 from prism_control.api.regions.router import RegionRouter, is_elsewhere
 from prism_control.api.regions.service import RegionServicer
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.rates import CreateRates
 from prism_control.dispatch.dispatcher import Dispatcher
@@ -83,7 +83,7 @@ class ControlNode:
         self._settings = settings
         self._metrics = ControlMetrics()
         self._replica = Replica()
-        self._admission = Admission(lambda project: self._replica.machine.weight(project))
+        self._admission = AdmissionControl(lambda project: self._replica.machine.weight(project))
         self._create_rates = CreateRates(lambda: self._replica.machine)
         self._cipher = SecretCipher(settings.secrets_keys)
         self._agents = ChannelPool(PeerRole.AGENT)

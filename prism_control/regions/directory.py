@@ -69,7 +69,7 @@ class Summary(Struct, frozen=True, array_like=True):
     used: dict[str, ProjectAmounts] = {}
 
 
-class Part(NamedTuple):
+class VersionedPart(NamedTuple):
     """An encoded part of a region's description, with a digest as its version."""
 
     version: bytes
@@ -90,11 +90,11 @@ class OwnRegion:
     def __init__(self, machine: Callable[[], Machine], cluster_id: Callable[[], str]) -> None:
         self._machine = machine
         self._cluster_id = cluster_id
-        self._directory: tuple[object, Part] | None = None
+        self._directory: tuple[object, VersionedPart] | None = None
         #: With the monotonic time and the state at which it was made.
-        self._summary: tuple[float, object, Summary, Part] | None = None
+        self._summary: tuple[float, object, Summary, VersionedPart] | None = None
 
-    def directory(self) -> Part:
+    def directory(self) -> VersionedPart:
         """Return the encoded `Directory`."""
         machine = self._machine()
         stamp = machine, machine.list_changes.get("tokens"), machine.list_changes.get("projects")
@@ -121,7 +121,7 @@ class OwnRegion:
             self._directory = stamp, _part(directory)
         return self._directory[1]
 
-    def summary(self) -> tuple[Summary, Part]:
+    def summary(self) -> tuple[Summary, VersionedPart]:
         """Return the summary, also encoded."""
         machine, now_s = self._machine(), time.monotonic()
         known, state = self._summary, (machine, machine.applied_index)
@@ -140,9 +140,9 @@ class OwnRegion:
         return known[2:]
 
 
-def _part(value: object) -> Part:
+def _part(value: object) -> VersionedPart:
     content = _encoder.encode(value)
-    return Part(hashlib.sha256(content).digest()[:8], content)
+    return VersionedPart(hashlib.sha256(content).digest()[:8], content)
 
 
 def regions_version(machine: Machine) -> bytes:

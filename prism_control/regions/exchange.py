@@ -54,7 +54,7 @@ _PAUSE_S: Final = 0.2
 _BYTES_PER_S_MAX: Final = 250_000
 _TIMEOUT_S: Final = 5.0
 #: How often the leader looks for regions that have joined or left.
-_LOOK_S: Final = 1.0
+_POLL_S: Final = 1.0
 #: How often the leader commits that a region has confirmed its unchanged tokens.
 _CONFIRM_MS: Final = 600_000
 #: How long the tokens of a region are still accepted after it has stopped responding.
@@ -62,7 +62,7 @@ LEASE_MS: Final = 3_600_000
 
 
 @dataclass(slots=True)
-class Contact:
+class RegionContact:
     """The leader's in-memory state about another region. A new leader begins with none.
 
     Attributes:
@@ -114,7 +114,7 @@ class RegionExchange:
         self._peers = peers
         self.addresses = addresses
         #: By the id of the cluster.
-        self.contacts: dict[str, Contact] = {}
+        self.contacts: dict[str, RegionContact] = {}
 
     async def run(self) -> None:
         """Ask the regions until cancelled. One that does not answer delays no other one."""
@@ -128,7 +128,7 @@ class RegionExchange:
                 others = {row.cluster_id for row in self._machine().regions()} if own else set()
                 others.discard(self._cluster_id)
                 for key in others - keepers.keys():
-                    self.contacts.setdefault(key, Contact())
+                    self.contacts.setdefault(key, RegionContact())
                     keepers[key] = tasks.create_task(self._keep(key))
                 for key in keepers.keys() - others:
                     keepers.pop(key).cancel()
@@ -138,7 +138,7 @@ class RegionExchange:
                     now_ms = max(self._now_ms(), own.change_ms + 1)
                     new = replace(own, api=api, authority=authority, change_ms=now_ms)
                     await self._propose(PutRegions((new,)))
-                await asyncio.sleep(_LOOK_S)
+                await asyncio.sleep(_POLL_S)
 
     async def _keep(self, cluster_id: str) -> None:
         contact, turn = self.contacts[cluster_id], 0
@@ -165,7 +165,7 @@ class RegionExchange:
                 pause_s = interval_s / 2 if turn % len(row.api) == 0 else _PAUSE_S
             await asyncio.sleep(pause_s)
 
-    async def _ask(self, row: RegionRow, contact: Contact, address: str) -> float:
+    async def _ask(self, row: RegionRow, contact: RegionContact, address: str) -> float:
         """Ask a region once, and return the pause before the next time."""
         began_s = time.monotonic()
         metadata = proof(self._machine(), self._cipher)
@@ -193,7 +193,7 @@ class RegionExchange:
         if directory is not None and cluster_id not in ("", directory.cluster_id):
             raise WrongStateError("another cluster answers at its address")
         cluster_id = directory.cluster_id if directory is not None else cluster_id
-        contact = self.contacts.setdefault(cluster_id, Contact())
+        contact = self.contacts.setdefault(cluster_id, RegionContact())
         if answer.regions:
             known = set(self._machine().all_regions())
             if new := tuple(row for row in read_regions(answer.regions) if row not in known):
@@ -229,7 +229,7 @@ class RegionExchange:
             contact.request.directory_version = b""  # the copy before may have been newer
 
     async def _accept_summary(
-        self, cluster_id: str, contact: Contact, answer: pb.ExchangeRegionResponse
+        self, cluster_id: str, contact: RegionContact, answer: pb.ExchangeRegionResponse
     ) -> None:
         if not (answer.summary or contact.encoded_summary):
             return  # the region could not make one

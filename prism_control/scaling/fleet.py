@@ -247,13 +247,13 @@ class Fleet:
             left = waiting
             for name, view in self._active():
                 takes = name in self._views and offers(view.row, Capability.VOLUMES)
-                if takes and left and _room(view, whole) and not self._is_in_vain(whole, view):
+                if takes and left and _room(view, whole) and not self._is_move_overdue(whole, view):
                     self._awaited.add(name)
                     left -= _fill(view, whole, left)
             count += waiting - left
         return count
 
-    def _is_in_vain(self, shape: Shape, target: NodeView) -> bool:
+    def _is_move_overdue(self, shape: Shape, target: NodeView) -> bool:
         """Note that saved sandboxes wait for a node. Return whether no move has begun for long."""
         if target.row.id in self._move_targets:
             return False

@@ -46,7 +46,7 @@ class ProviderError(PrismError):
     reason = "PROVIDER_FAILED"
 
 
-class Existing(NamedTuple):
+class ExistingMachines(NamedTuple):
     """The machines of a group that a provider has.
 
     Attributes:
@@ -83,12 +83,12 @@ class Providers:
         #: Returns the API addresses of the control nodes, which can change.
         self.control: Callable[[], Sequence[str]] = tuple
 
-    async def existing(self, group: NodeGroupRow) -> Existing:
+    async def existing(self, group: NodeGroupRow) -> ExistingMachines:
         """Return the machines of a group that exist."""
         lines = [line.strip() for line in (await self._call(group, "list", ())).splitlines()]
         problems = [line[1:].strip() for line in lines if line.startswith("!")]
         machines = [line.split() for line in lines if line and not line.startswith("!")]
-        return Existing(
+        return ExistingMachines(
             frozenset(name for name, *state in machines if state != ["ended"]),
             frozenset(name for name, *state in machines if state == ["ending"]),
             frozenset(name for name, *state in machines if state == ["ended"]),

@@ -13,14 +13,14 @@ from typing import Final
 from prism_control.scheduler.claims import Claims
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.explanations import Explainer, need_for_nodes
-from prism_control.scheduler.holds import Holds
+from prism_control.scheduler.holds import CapacityHolder
 from prism_control.scheduler.kept_room import with_kept_room
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import (
     Uniform,
 )
 from prism_control.scheduler.preemption import Preemptor
-from prism_control.scheduler.shares import Turns, in_turn
+from prism_control.scheduler.shares import ProjectOrder, in_turn
 from prism_control.scheduler.views import (
     NodeView,
     QueueEntry,
@@ -90,7 +90,7 @@ class Scheduler:
         self._reserved: dict[str, Reservation] = {}
         self._pending = PendingSandboxes()
         self._claims = Claims(self.cluster.nodes)
-        self._holds = Holds(self.cluster, self._pending)
+        self._holds = CapacityHolder(self.cluster, self._pending)
         self._preemptor = Preemptor(
             machine, self.cluster, self._pending, self._claims, self._holds, uniform
         )
@@ -246,7 +246,7 @@ class Scheduler:
         """Place sandboxes of projects, which take turns."""
         placements: list[Placement] = []
         tries = _FAILED_SHAPES_MAX
-        turns = Turns(self.cluster.shares, projects)
+        turns = ProjectOrder(self.cluster.shares, projects)
         project = turns.next
         while len(placements) < limit and tries and project is not None:
             next_item = self._pending.first(project)

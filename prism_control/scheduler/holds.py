@@ -64,7 +64,7 @@ class _Turn:
         return self.queue.shape.project
 
 
-class Holds:
+class CapacityHolder:
     """Decides whose turn it is, and keeps the room.
 
     Args:
@@ -112,7 +112,7 @@ class Holds:
             turn.queue.turn_failed_ms = -1
             turn.limits.clear()
             rivals = {queue.shape.project for queue in self._pending.shapes()}
-            if not self._is_poorest(turn.project, rivals):
+            if not self._has_lowest_share(turn.project, rivals):
                 self._end(turn, now_ms)
         self.update(projects, now_ms)
 
@@ -173,7 +173,7 @@ class Holds:
             if self._rests_until_ms.get(project, 0) <= now_ms
         )
         for *_, project in order[:_TURN_PROJECTS_MAX]:
-            is_poorest = self._is_poorest(project, projects)
+            is_poorest = self._has_lowest_share(project, projects)
             due = [
                 queue
                 for queue in waiting[project]
@@ -198,7 +198,7 @@ class Holds:
         count = queue.members if queue.is_gang else 1
         # Hold room for more sandboxes only as long as fair sharing would place them before the
         # sandboxes of the other projects.
-        while count < min(queue.members, _NODES_MAX) and self._is_poorest(
+        while count < min(queue.members, _NODES_MAX) and self._has_lowest_share(
             turn.project, projects, _times(queue.held, count + 1)
         ):
             count += 1
@@ -221,7 +221,7 @@ class Holds:
         needed = _times(queue.held, queue.members if queue.is_gang else 1)
         return shares.share(turn.project, needed) <= limit
 
-    def _is_poorest(
+    def _has_lowest_share(
         self, project: str, rivals: Collection[str], more: ResourceAmounts | None = None
     ) -> bool:
         """Whether a project has a lower share than each other project among `rivals`, if any."""

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from prism_control.scheduler.cluster import ClusterView
-from prism_control.scheduler.holds import Holds
+from prism_control.scheduler.holds import CapacityHolder
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import TakesRoom, UpdateSandbox
 from prism_control.state.machine import Machine
@@ -33,7 +33,11 @@ class _Demand(NamedTuple):
 
 
 def with_kept_room(
-    commands: Sequence[TakesRoom], machine: Machine, cluster: ClusterView, holds: Holds, now_ms: int
+    commands: Sequence[TakesRoom],
+    machine: Machine,
+    cluster: ClusterView,
+    holds: CapacityHolder,
+    now_ms: int,
 ) -> list[TakesRoom]:
     """Return the commands of a log entry, each with the room that it must leave to others."""
     demands = [_demand(each, machine, cluster) for each in commands]
@@ -80,6 +84,6 @@ def _ask_networks(demand: _Demand, cluster: ClusterView, now_ms: int) -> None:
     # A shape always needs a slot, but an update and a move need none.
     spare = ResourceAmounts(slots=1 - more.slots)
     view.allocate(spare, -1)
-    if more != NO_RESOURCES and cluster.private_networks.give_way(shape, [view], now_ms):
+    if more != NO_RESOURCES and cluster.private_networks.release_room(shape, [view], now_ms):
         cluster.capacity_freed(view)
     view.allocate(spare, 1)

@@ -47,7 +47,7 @@ _FAILURES_MAX, _NAMED_MAX = 10_000, 5
 _Names: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]
 
 
-class Progress(NamedTuple):
+class MoveProgress(NamedTuple):
     """What happens to the volumes and the stopped sandboxes of a node that should be emptied.
 
     Attributes:
@@ -306,10 +306,10 @@ class MovePlanner:
         if len(self._failures) > _FAILURES_MAX:
             del self._failures[next(iter(self._failures))]
 
-    def progress(self, machine: Machine, node_ids: Collection[str]) -> dict[str, Progress]:
+    def progress(self, machine: Machine, node_ids: Collection[str]) -> dict[str, MoveProgress]:
         """Return by node id what happens to the data of some nodes."""
         cluster = _Cluster(machine, self._short_of_space)
-        found = dict.fromkeys(node_ids, Progress())
+        found = dict.fromkeys(node_ids, MoveProgress())
         for node in (cluster.sources[key] for key in node_ids if key in cluster.sources):
             moving, staying = 0, []
             for bundle in cluster.bundles(node):
@@ -318,7 +318,7 @@ class MovePlanner:
                     staying.append(f"{', '.join(_shorten(things))}: {reason}")
                 else:
                     moving += len(things)
-            found[node.id] = Progress(moving, _shorten(staying))
+            found[node.id] = MoveProgress(moving, _shorten(staying))
         return found
 
     def _why_not(self, cluster: _Cluster, bundle: Bundle, node: NodeRow) -> str:

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, TypeAlias
 from prism_control.scheduler.claims import Claims
 from prism_control.scheduler.cluster import ClusterView
 from prism_control.scheduler.gangs import GangMembers
-from prism_control.scheduler.holds import Holds
+from prism_control.scheduler.holds import CapacityHolder
 from prism_control.scheduler.pending import PendingSandboxes, ShapeQueue
 from prism_control.scheduler.placement import Uniform
 from prism_control.scheduler.shares import ProjectShares
@@ -97,7 +97,7 @@ class VictimFinder:
         self._ending: dict[str, list[SandboxRow]] = {}
         #: Cached results of `_spare`, by its first argument and then by the other arguments.
         self._spares: dict[str, dict[tuple[str, tuple[str, ...]], list[int]]] = {}
-        for row in machine.giving_way():
+        for row in machine.being_preempted():
             self._end(row)
         stuck.intersection_update(self._ending)
         self._stuck = stuck
@@ -229,7 +229,7 @@ class VictimFinder:
     def _units_on(self, node_id: str) -> list[_Unit]:
         units = self._candidates.get(node_id)
         if units is None:
-            rows = filter(_can_give_way, self._machine.sandboxes_on(node_id))
+            rows = filter(_is_preemptible, self._machine.sandboxes_on(node_id))
             found = {unit[0].id: unit for unit in map(self._unit_of, rows)}
             units = self._candidates[node_id] = sorted(found.values(), key=_least_important_first)
         return units
@@ -239,7 +239,7 @@ class VictimFinder:
         if not gang:
             return (row,)
         if gang not in self._gangs:
-            self._gangs[gang] = tuple(filter(_can_give_way, self._members.of(gang).values()))
+            self._gangs[gang] = tuple(filter(_is_preemptible, self._members.of(gang).values()))
         return self._gangs[gang] or (row,)
 
     def _spare(self, project: str, other: str, kinds: tuple[str, ...]) -> list[int]:
@@ -279,7 +279,7 @@ class Preemptor:
         cluster: ClusterView,
         pending: PendingSandboxes,
         claims: Claims,
-        holds: Holds,
+        holds: CapacityHolder,
         uniform: Uniform,
     ) -> None:
         self._machine = machine
@@ -366,7 +366,7 @@ class Preemptor:
         return sorted(waiting, key=lambda queue: (queue.preempt_failures > 0, queue.entries[0]))
 
 
-def _can_give_way(row: SandboxRow) -> bool:
+def _is_preemptible(row: SandboxRow) -> bool:
     # The sandboxes of a private network need each other, so one alone would be of no use.
     return next_state(row.state, Cause.PREEMPT) is not None and row.spec.private is None
 

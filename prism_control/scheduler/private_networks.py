@@ -40,7 +40,7 @@ class _Network:
         #: Since when another project needs the kept room; None: none has needed it.
         self.wanted_since_ms: int | None = None
         #: Whether the network has released its room to another project.
-        self.has_given_way = False
+        self.has_released_room = False
         #: Shapes of the placed sandboxes, by id.
         self.members: dict[str, Shape] = {}
         #: Their nodes. These differ while the events of a move arrive.
@@ -123,7 +123,7 @@ class PrivateNetworks:
         if view is not None:
             view.allocate(network.kept, -1)
         network.kept = NO_RESOURCES
-        if view is not None and not network.has_given_way:
+        if view is not None and not network.has_released_room:
             # Only what the first sandbox has asked for is known to fit.
             missing = _missing(network.members.values())
             network.kept = view.free_part(minus(missing, minus(missing, limit)))
@@ -136,7 +136,7 @@ class PrivateNetworks:
         if not keeping:
             del self._keeping[network.node_id]
 
-    def give_way(self, shape: Shape, nodes: Sequence[NodeView], now_ms: int) -> NodeView | None:
+    def release_room(self, shape: Shape, nodes: Sequence[NodeView], now_ms: int) -> NodeView | None:
         """Release room that networks of other projects have reserved, if a shape is entitled to it.
 
         Args:
@@ -154,16 +154,16 @@ class PrivateNetworks:
             others = [each for each in self._keeping[view.row.id] if each.project != shape.project]
             if view.fits(whole) or not self._fits(view, whole, *others):
                 continue
-            due = [each for each in others if self._must_give_way(each, shape.project, now_ms)]
+            due = [each for each in others if self._must_release(each, shape.project, now_ms)]
             for network in reversed(due):  # the youngest first
-                if not view.fits(whole) and self._must_give_way(network, shape.project, now_ms):
-                    network.has_given_way = True
+                if not view.fits(whole) and self._must_release(network, shape.project, now_ms):
+                    network.has_released_room = True
                     self._keep(network, NO_RESOURCES)
             if due:
                 return view
         return None
 
-    def _must_give_way(self, network: _Network, other: str, now_ms: int) -> bool:
+    def _must_release(self, network: _Network, other: str, now_ms: int) -> bool:
         """Record that another project needs a network's room; return whether it is released."""
         if network.wanted_since_ms is None:
             network.wanted_since_ms = now_ms

@@ -69,7 +69,7 @@ def _lane_of(catalogue: Catalogue, gap: _Gap) -> _Lane:
     return _Lane(gap.in_store, row.kind is Kind.HISTORY and added_bytes <= _SMALL_BYTES_MAX)
 
 
-class Task(NamedTuple):
+class ReplicaTask(NamedTuple):
     """An order for a node to fetch a replica; or, with `store`, to upload its replica there."""
 
     row: SavedRow
@@ -166,7 +166,9 @@ class ReplicaPlanner:
         """Examine new objects in the next pass, and not only when their turn comes."""
         self._unexamined += references
 
-    def plan(self, machine: Machine, now_ms: int, short_of_space: Collection[str]) -> list[Task]:
+    def plan(
+        self, machine: Machine, now_ms: int, short_of_space: Collection[str]
+    ) -> list[ReplicaTask]:
         """Return the tasks to begin now. Call `finish` for each of them.
 
         Args:
@@ -179,7 +181,7 @@ class ReplicaPlanner:
             return []
         nodes = _Nodes(machine, short_of_space)
         self._examine(machine, nodes)
-        tasks: list[Task] = []
+        tasks: list[ReplicaTask] = []
         for _ in range(min(_ROWS_AT_ONCE, self.wanting_count)):
             gap = self._next_gap(machine, nodes)
             if gap is None or not self._may_begin(machine, gap, now_ms):
@@ -191,7 +193,7 @@ class ReplicaPlanner:
                 tasks.append(task)
         return tasks
 
-    def finish(self, task: Task, now_ms: int, *, succeeded: bool) -> None:
+    def finish(self, task: ReplicaTask, now_ms: int, *, succeeded: bool) -> None:
         """Record that a task has ended."""
         lane = self._running.pop(task.gap)
         self._of_owners[lane] -= Counter((task.row.owner,))
@@ -244,7 +246,9 @@ class ReplicaPlanner:
         has_room = running.total() < limit and running[row.owner] < limit // 2
         return has_room and gap not in self._running
 
-    def _choose(self, machine: Machine, nodes: _Nodes, gap: _Gap, now_ms: int) -> Task | None:
+    def _choose(
+        self, machine: Machine, nodes: _Nodes, gap: _Gap, now_ms: int
+    ) -> ReplicaTask | None:
         """Return the task that fills a gap; None: no node can do that now."""
         catalogue, pauses = machine.catalogue, self._pauses.get(gap, {})
         row = catalogue.rows[gap.reference]
@@ -275,7 +279,7 @@ class ReplicaPlanner:
         best = min(suitable, key=rank, default=None)
         if best is None or busy[best.id] >= (_NODE_SMALL_MAX if lane.is_small else _NODE_TASKS_MAX):
             return None
-        return Task(row, best.id, object_store_of(best) if gap.in_store else "")
+        return ReplicaTask(row, best.id, object_store_of(best) if gap.in_store else "")
 
 
 def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
@@ -398,7 +402,9 @@ def fingerprints_of(texts: Iterable[str]) -> tuple[int, ...]:
     return tuple(sorted({zlib.crc32(each.encode()) for each in texts if each}))
 
 
-def choose_bases(catalogue: Catalogue, upload: Task, fingerprints: Iterable[int]) -> list[str]:
+def choose_bases(
+    catalogue: Catalogue, upload: ReplicaTask, fingerprints: Iterable[int]
+) -> list[str]:
     """Return the folders that probably have the most chunks of an upload.
 
     The folders belong to the same owner as the upload. So no project can notice, or depend on, the

@@ -120,7 +120,7 @@ class ProjectShares:
         return self._capacity
 
 
-class Turns:
+class ProjectOrder:
     """The order in which projects place sandboxes during one scheduling pass.
 
     Shares may only grow while it is used. With one project, nothing is calculated.
@@ -161,7 +161,7 @@ def in_turn(creates: Sequence[CreateSandbox], shares: ProjectShares) -> Iterator
     waiting: dict[str, deque[CreateSandbox]] = {}
     for create in sorted(creates, key=lambda create: -create.spec.priority):
         waiting.setdefault(create.project, deque()).append(create)
-    turns = Turns(shares, waiting)
+    turns = ProjectOrder(shares, waiting)
     project = turns.next
     while project is not None:
         yield waiting[project].popleft()

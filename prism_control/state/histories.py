@@ -109,7 +109,7 @@ def _last_usable(tables: Tables, row: SandboxRow) -> SavedRow | None:
     return next(usable, None)
 
 
-def go_back(tables: Tables, row: SandboxRow, cause: str, why: str) -> SandboxRow:
+def roll_back(tables: Tables, row: SandboxRow, cause: str, why: str) -> SandboxRow:
     """Roll a sandbox back to its latest available step, from which its next placement starts."""
     catalogue, earlier = tables.catalogue, row.recovery or Recovery()
     changes: dict[str, object] = {}
@@ -136,10 +136,10 @@ def needs_earlier_step(tables: Tables, row: SandboxRow) -> bool:
     return row.start_count == 1 and not row.ready_ms and _last_usable(tables, row) is not None
 
 
-def go_back_further(tables: Tables) -> None:
+def roll_back_further(tables: Tables) -> None:
     """After a node loss, choose earlier steps for PENDING sandboxes whose step has no replica."""
     waiting = map(tables.sandboxes.__getitem__, tables.by_state[SandboxState.PENDING])
     for row in sorted((it for it in waiting if it.recovery), key=lambda it: it.create_revision):
         version = tables.catalogue.rows.get(row.pin)
         if row.recovery and version is not None and not replica_count(tables, version):
-            go_back(tables, row, row.recovery.cause, row.recovery.message)
+            roll_back(tables, row, row.recovery.cause, row.recovery.message)

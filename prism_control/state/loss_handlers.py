@@ -61,7 +61,7 @@ def reschedule(
 ) -> None:
     """Make a sandbox PENDING again, with the next generation."""
     if row.spec.on_node_loss is OnNodeLoss.RESTORE:
-        row = histories.go_back(tables, row, reason, message)
+        row = histories.roll_back(tables, row, reason, message)
     elif row.restore is not None:  # it begins anew, so it has no files to keep
         row = restores.adopt(tables, row, row.restore)
     tables.update_sandbox(

@@ -354,7 +354,7 @@ class Machine:
         """
         return sorted(self.waiting(), key=lambda row: (-row.spec.priority, row.create_revision))
 
-    def giving_way(self) -> list[SandboxRow]:
+    def being_preempted(self) -> list[SandboxRow]:
         """Return the sandboxes that are being stopped or deleted because they were preempted."""
         ending = (*STOPPING_STATES, SandboxState.DELETING)
         return [row for state in ending for row in self.in_state(state) if row.displaced_by]

@@ -192,7 +192,7 @@ def lose(tables: Tables, command: LoseNode) -> Applied:
     tables.put_node(replace(node, state=NodeState.LOST, last_seen_ms=seen_ms))
     for row in tables.placed_on(node.id):
         lose_sandbox(tables, row, NODE_LOST, f"its node {row.node_name!r} was lost", seen_ms)
-    histories.go_back_further(tables)
+    histories.roll_back_further(tables)
     return Applied()
 
 

@@ -124,7 +124,7 @@ def _preempt(tables: Tables, preemption: Preemption) -> bool:
             and next_state(row.state, Cause.PREEMPT) is not None
             and not starts_from_saved_copy(row)  # a stop would lose what it has not got yet
         ):
-            _give_way(tables, row, winner)
+            _evict_victim(tables, row, winner)
             names.append(row.name if row.project == winner.project else "one of another project")
     text = f"takes the place of {', '.join(names[:_NAMES_MAX])}" if names else ""
     if len(names) > _NAMES_MAX:
@@ -140,7 +140,7 @@ def _preempt(tables: Tables, preemption: Preemption) -> bool:
     return True
 
 
-def _give_way(tables: Tables, row: SandboxRow, winner: SandboxRow) -> None:
+def _evict_victim(tables: Tables, row: SandboxRow, winner: SandboxRow) -> None:
     name = f"sandbox {winner.name}" if winner.project == row.project else "one of another project"
     place = "a place of its gang" if gang_of(row) else "its place"
     text = f"{name} with the priority {winner.spec.priority} has taken {place}"

@@ -128,13 +128,13 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
         if row.state in SAVING_STATES and _pause_failed(row, report) and is_current:
             _save_failed(tables, row, report)
         return
-    for fits, action in _RULES[_news(row, report, state)]:
+    for fits, action in _RULES[_classify(row, report, state)]:
         if fits is None or fits(row, report):
             action(tables, row, report, state)
             return
 
 
-class _News(enum.IntEnum):
+class _ReportKind(enum.IntEnum):
     """What a report says, compared with the row of its sandbox."""
 
     #: The sandbox is LOST, but its node reports it.
@@ -149,14 +149,18 @@ class _News(enum.IntEnum):
     ENDED = enum.auto()
 
 
-def _news(row: SandboxRow, report: Report, state: SandboxState) -> _News:
+def _classify(row: SandboxRow, report: Report, state: SandboxState) -> _ReportKind:
     if row.state is SandboxState.LOST:
-        return _News.FOUND
+        return _ReportKind.FOUND
     if report.start_count < row.start_count and report.state is not ObservedState.DELETED:
-        return _News.EARLIER_START
+        return _ReportKind.EARLIER_START
     if state is row.state and row.acknowledged and report.runtime in ("", row.runtime):
-        return _News.SAME_STATE
-    return _News.ENDED if state in _ENDED or state is SandboxState.PENDING else _News.CHANGED
+        return _ReportKind.SAME_STATE
+    return (
+        _ReportKind.ENDED
+        if state in _ENDED or state is SandboxState.PENDING
+        else _ReportKind.CHANGED
+    )
 
 
 # ── Conditions ───────────────────────────────────────────────────────────────────────────────────
@@ -330,7 +334,9 @@ def _start_elsewhere(tables: Tables, row: SandboxRow, report: Report, state: San
     reschedule(tables, row, SandboxState.PENDING, LEASE_EXPIRED, message)
 
 
-def _go_back(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
+def _recover_after_reboot(
+    tables: Tables, row: SandboxRow, report: Report, state: SandboxState
+) -> None:
     message = f"its node {row.node_name!r} was rebooted"
     reschedule(tables, row, SandboxState.PENDING, _NODE_REBOOTED, message)
 
@@ -401,26 +407,26 @@ _Action: TypeAlias = Callable[[Tables, SandboxRow, Report, SandboxState], None]
 _OTHERWISE: Final = None
 
 #: The first condition that holds selects the action for a report.
-_RULES: Final[Mapping[_News, Sequence[tuple[_Condition | None, _Action]]]] = {
-    _News.FOUND: [(_OTHERWISE, _recover_lost)],
-    _News.EARLIER_START: [(_OTHERWISE, _ignore)],
-    _News.SAME_STATE: [
+_RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]] = {
+    _ReportKind.FOUND: [(_OTHERWISE, _recover_lost)],
+    _ReportKind.EARLIER_START: [(_OTHERWISE, _ignore)],
+    _ReportKind.SAME_STATE: [
         (_is_still_saved, _trust_copy),
         (_has_new_reason, _record_reason),
         (_pause_failed, _revert_desired),
         (_OTHERWISE, _ignore),
     ],
-    _News.CHANGED: [
+    _ReportKind.CHANGED: [
         # It starts elsewhere only after its end, so that there are never two running copies.
         (_lease_expired, _ignore),
         (_state_in(*SAVING_STATES), _ignore),
         (_state_in(*RESTARTING_STATES), _record_leaving),
         (_OTHERWISE, _record_state),
     ],
-    _News.ENDED: [
+    _ReportKind.ENDED: [
         (_state_in(SandboxState.STOPPING_TO_RESCHEDULE), _move),
         (_lease_expired, _start_elsewhere),
-        (_goes_back_after_reboot, _go_back),
+        (_goes_back_after_reboot, _recover_after_reboot),
         (_is_saved, _record_saved),
         (_OTHERWISE, _record_end),
     ],

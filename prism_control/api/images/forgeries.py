@@ -32,7 +32,7 @@ _WINDOW_S, _NODE_REPORTS_MAX = 60.0, 10
 _UNKNOWN: Final = "unknown to this leader"
 
 
-class Forgeries:
+class ForgeryHandler:
     """Serves ReportForgery on the leader."""
 
     def __init__(self, api: ApiContext, first_pulls: FirstPulls) -> None:

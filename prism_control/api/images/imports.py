@@ -34,7 +34,7 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.forward import Context
-from prism_control.api.images.pulls import Pulls, choose_node, choose_witnesses
+from prism_control.api.images.pulls import PullHandler, choose_node, choose_witnesses
 from prism_control.api.images.references import (
     agent_of,
     as_saved,
@@ -55,10 +55,10 @@ _AHEAD_MAX: Final = 4
 _ATTEMPTS_MAX: Final = 1000
 
 
-class Imports:
+class ImportHandler:
     """Serves PrepareImport and ImportImage on the leader."""
 
-    def __init__(self, api: ApiContext, quota: StoredQuota, pulls: Pulls) -> None:
+    def __init__(self, api: ApiContext, quota: StoredQuota, pulls: PullHandler) -> None:
         self._api = api
         self._quota = quota
         self._pulls = pulls

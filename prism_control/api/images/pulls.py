@@ -39,7 +39,7 @@ from prism_control.api.copies.sources import not_found
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context
 from prism_control.api.images.references import agent_of, confirm, nearest_name, show
-from prism_control.api.projects.quota import Room, StoredQuota
+from prism_control.api.projects.quota import RemainingQuota, StoredQuota
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import PULLS_IMAGES_LABEL, NodeRow
@@ -57,7 +57,7 @@ _NOT_IN_REGISTRY: Final = ("IMAGE_NOT_FOUND", "IMAGE_DENIED")
 _ASK_EVERY_S: Final = 0.25
 
 
-class Pulls:
+class PullHandler:
     """Serves PullImage on a control node."""
 
     def __init__(self, api: ApiContext, quota: StoredQuota, copies: CopyTable) -> None:
@@ -112,7 +112,7 @@ class Pulls:
                     raise
         if row is not None and nodes:
             wanted = pb.PullImageRequest(image=row.reference)
-            await self._pull(wanted, name, nodes, Room(), context, request.all_nodes)
+            await self._pull(wanted, name, nodes, RemainingQuota(), context, request.all_nodes)
 
     async def _look_up(
         self, name: str, node: NodeRow, *, is_patient: bool
@@ -154,7 +154,7 @@ class Pulls:
         try:
             async with records.leased(api) as lease:
                 wanted = pb.PullImageRequest(image=name, save_as=object_reference(SHARED, lease))
-                pulled = await self._pull(wanted, name, [node], Room(), context, False)
+                pulled = await self._pull(wanted, name, [node], RemainingQuota(), context, False)
                 if not pulled:
                     raise WrongAnswerError(f"node {node.name} has pulled nothing")
                 row = replace(records.image_row(api, lease, name, *pulled[0]), kind=Kind.PULLED)
@@ -234,7 +234,7 @@ class Pulls:
         request: pb.PullImageRequest,
         name: str,
         nodes: list[NodeRow],
-        room: Room,
+        room: RemainingQuota,
         context: Context,
         reports_failures: bool,
     ) -> list[tuple[pb.Image, NodeRow]]:

@@ -52,7 +52,7 @@ from prism_control.api.context import (
 from prism_control.api.copies.sources import find_object, unreachable
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
-from prism_control.api.images.imports import Imports
+from prism_control.api.images.imports import ImportHandler
 from prism_control.api.images.lookup import (
     check_image,
     find_rows,
@@ -63,7 +63,7 @@ from prism_control.api.images.lookup import (
     rows_on_node,
     with_snapshot_hint,
 )
-from prism_control.api.images.pulls import Pulls
+from prism_control.api.images.pulls import PullHandler
 from prism_control.api.images.references import (
     agent_of,
     as_saved,
@@ -73,7 +73,7 @@ from prism_control.api.images.references import (
     rows_named,
     show,
 )
-from prism_control.api.projects.quota import Room, StoredQuota
+from prism_control.api.projects.quota import RemainingQuota, StoredQuota
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow
@@ -93,8 +93,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     def __init__(self, api: ApiContext, quota: StoredQuota, copies: CopyTable) -> None:
         self._api = api
         self._quota = quota
-        self._pulls = Pulls(api, quota, copies)
-        self._imports = Imports(api, quota, self._pulls)
+        self._pulls = PullHandler(api, quota, copies)
+        self._imports = ImportHandler(api, quota, self._pulls)
         #: Without this lock, two concurrent calls could each remove one of the last two replicas.
         self._removing_replica = asyncio.Lock()
 
@@ -385,10 +385,10 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
 
     def _room(
         self, machine: Machine, image: str, *, shared: bool = False
-    ) -> contextlib.AbstractAsyncContextManager[Room]:
+    ) -> contextlib.AbstractAsyncContextManager[RemainingQuota]:
         """Reserve quota for a new image of the current project; see `StoredQuota.image`."""
         if shared:
-            return contextlib.nullcontext(Room())
+            return contextlib.nullcontext(RemainingQuota())
         return self._quota.image(machine, current_project(), image)
 
     async def _find_copy(self, image: str, node: str, context: Context) -> tuple[NodeRow, str, str]:

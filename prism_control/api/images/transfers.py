@@ -21,7 +21,7 @@ from prism_control.api.copies import sources
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context
 from prism_control.api.histories.steps import save_step
-from prism_control.api.images.forgeries import Forgeries
+from prism_control.api.images.forgeries import ForgeryHandler
 from prism_control.api.images.mounts import MountPins
 from prism_control.api.images.references import nearest_name
 from prism_control.state.machine import Machine
@@ -41,7 +41,7 @@ class ImageTransferServicer(
         self._copies = copies
         self._relay = sources.ChunkRelay(api)
         self._mounts = MountPins(api, copies)
-        self._forgeries = Forgeries(api, copies.first_pulls)
+        self._forgeries = ForgeryHandler(api, copies.first_pulls)
 
     async def FindImage(
         self, request: pb.FindImageRequest, context: Context

@@ -22,10 +22,10 @@ from prism_contract.errors import (
     InvalidArgumentError,
     UnauthenticatedError,
 )
+from prism_control.api.login.call_queue import ProviderCallQueue
 from prism_control.api.login.config import LoginConfig, check_url
 from prism_control.api.login.keys import KeySet, verify
 from prism_control.api.login.person import has_roles_claim
-from prism_control.api.login.turns import Turns
 from prism_daemon_base import caller
 
 #: Timeout for all requests to the provider that one call of a client needs.
@@ -93,7 +93,7 @@ class Provider:
         self._description: dict[str, Any] = {}
         #: Monotonic time at which the discovery document was fetched.
         self._described_s = float("-inf")
-        self._turns = Turns()
+        self._turns = ProviderCallQueue()
 
     async def make_url(self, redirect_uri: str, state: str, code_challenge: str) -> str:
         """Return the page with which a person logs in (RFC 6749, section 4.1.1, and RFC 7636).

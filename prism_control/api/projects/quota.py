@@ -51,7 +51,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
-class Room:
+class RemainingQuota:
     """The remaining quota of a project for a new image or snapshot.
 
     Attributes:
@@ -200,7 +200,9 @@ class StoredQuota:
         return found
 
     @asynccontextmanager
-    async def image(self, machine: Machine, project: str, reference: str) -> AsyncIterator[Room]:
+    async def image(
+        self, machine: Machine, project: str, reference: str
+    ) -> AsyncIterator[RemainingQuota]:
         """Reserve quota for one more image during the block, and yield the remaining room.
 
         Args:
@@ -214,13 +216,13 @@ class StoredQuota:
         """
         quota = _quota_of(machine, project)
         if not quota.images and not quota.image_bytes:
-            yield Room()
+            yield RemainingQuota()
             return
         found = await self.measure(machine, project, snapshots=False)
         self._expected.update(machine, project)
         left, replaced = self._find_room(machine, project, reference, found)
         self._new_images[project] += not replaced
-        room = Room(left)
+        room = RemainingQuota(left)
         try:
             yield room
         finally:
@@ -252,11 +254,11 @@ class StoredQuota:
         return (left if quota.image_bytes else 0), replaced
 
     @asynccontextmanager
-    async def snapshot(self, machine: Machine, project: str) -> AsyncIterator[Room]:
+    async def snapshot(self, machine: Machine, project: str) -> AsyncIterator[RemainingQuota]:
         """Reserve quota for one more snapshot during the block, as `image` does for images."""
         quota = _quota_of(machine, project)
         if not quota.snapshots and not quota.snapshot_bytes:
-            yield Room()
+            yield RemainingQuota()
             return
         found = await self.measure(machine, project, images=False)
         count = len(found.snapshots) + self._new_snapshots[project]
@@ -266,7 +268,7 @@ class StoredQuota:
         if quota.snapshot_bytes and used >= quota.snapshot_bytes:
             raise _full(project, used, quota.snapshot_bytes, _snapshots(found), is_size=True)
         self._new_snapshots[project] += 1
-        room = Room(quota.snapshot_bytes - used if quota.snapshot_bytes else 0)
+        room = RemainingQuota(quota.snapshot_bytes - used if quota.snapshot_bytes else 0)
         try:
             yield room
         finally:

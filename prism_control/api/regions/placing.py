@@ -110,12 +110,14 @@ class RegionPlacer:
             RequestIdReusedError: The call names this region, but was passed on before.
         """
         machine, here, project = self._api.machine(), self._api.region(), current_project()
-        wish = caller.metadata_text(caller.metadata.get(), REGION)
+        requested = caller.metadata_text(caller.metadata.get(), REGION)
         row = machine.project(project)
         placement = Placement.HERE if row is None else row.placement
-        must_stay = wish in (here, HERE)
-        is_free = wish or placement is not Placement.HERE or not machine.may_be_in(project, here)
-        candidates = self._candidates(wish) if is_free and not must_stay else []
+        must_stay = requested in (here, HERE)
+        is_free = (
+            requested or placement is not Placement.HERE or not machine.may_be_in(project, here)
+        )
+        candidates = self._candidates(requested) if is_free and not must_stay else []
         regions: list[str | None] = []
         choices: dict[int, PassOn] = {}
         isolation = machine.isolation(project)

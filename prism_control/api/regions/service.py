@@ -44,7 +44,7 @@ from prism_control.regions.directory import (
     read_regions,
     regions_version,
 )
-from prism_control.regions.exchange import LEASE_MS, Contact, RegionExchange, exchange
+from prism_control.regions.exchange import LEASE_MS, RegionContact, RegionExchange, exchange
 from prism_control.scheduler.regions import Needs, count_room
 from prism_control.state.regions import REGIONS_MAX, LeaveRegions, PutRegions, RegionRow
 from prism_daemon_base import tokens
@@ -124,7 +124,7 @@ class RegionServicer(
 
         return await self._api.forwarder.call(request, context, find)
 
-    def _proto(self, row: RegionRow, contact: Contact | None) -> pb.Region:
+    def _proto(self, row: RegionRow, contact: RegionContact | None) -> pb.Region:
         machine = self._api.machine()
         region = pb.Region(name=row.name, api_addresses=row.api, authority=row.authority.decode())
         summary, access = Summary(), machine.region_access(row.cluster_id)

@@ -23,7 +23,7 @@ from prism_control.api.sandboxes.requests import (
     row_of,
 )
 from prism_control.api.waiter import SandboxWaiter
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.encoding.row_bytes import encode_results
 from prism_control.state.commands import Command, CreateGang, CreateSandbox, Member
 from prism_control.state.machine import Machine
@@ -70,7 +70,7 @@ class BatchHandler:
         self._waiter = waiter
         self._quota = quota
         #: Deletes have their own admission control, so they never wait for creates.
-        self._deletes = Admission()
+        self._deletes = AdmissionControl()
 
     async def create(
         self, request: sandbox_pb2.BatchCreateSandboxesRequest, left_s: float

@@ -84,17 +84,17 @@ def _call(method: str, path: str = "", body: object = None) -> Any:
     raise SystemExit(f"Ray refused the job: {reasons[-1]}")
 
 
-def _marks(given: Mapping[str, Any]) -> dict[str, str]:
+def _group_metadata(given: Mapping[str, Any]) -> dict[str, str]:
     return {"prism-cluster": given["cluster"], "prism-group": given["group"]}
 
 
 def _jobs(given: Mapping[str, Any]) -> dict[str, bool]:
     """Return the jobs of a group by name, and whether each one waits or runs."""
-    marks = _marks(given).items()
+    tags = _group_metadata(given).items()
     return {
         job["submission_id"]: job["status"] in ("PENDING", "RUNNING")
         for job in _call("GET")
-        if job["submission_id"] and marks <= (job["metadata"] or {}).items()
+        if job["submission_id"] and tags <= (job["metadata"] or {}).items()
     }
 
 
@@ -141,7 +141,7 @@ def _start(given: Mapping[str, Any]) -> None:
             "submission_id": name,
             "entrypoint": _ENTRYPOINT,
             "runtime_env": {"env_vars": variables},
-            "metadata": _marks(given),
+            "metadata": _group_metadata(given),
             **resources,
         }
         _call("POST", body=job)

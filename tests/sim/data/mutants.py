@@ -95,7 +95,7 @@ def _always_safe(original: Any, *_: object) -> bool:
     return True
 
 
-@known_bug("data: a sandbox may go on from an abandoned step", 300, histories, "go_back")
+@known_bug("data: a sandbox may go on from an abandoned step", 300, histories, "roll_back")
 def _any_branch(original: Any, tables: Tables, row: Any, cause: str, why: str) -> Any:
     earlier = row.recovery and replace(row.recovery, next_step=0)
     return original(tables, replace(row, recovery=earlier), cause, why)

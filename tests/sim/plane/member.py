@@ -13,7 +13,7 @@ from prometheus_client import CollectorRegistry
 
 from prism_contract.errors import NotLeaderError
 from prism_contract.rpc.channels import ChannelPool
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.batching.batcher import Batcher
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.dispatch.dispatcher import Dispatcher
@@ -176,7 +176,7 @@ class SimMember:
             self.store.in_order(),
         )
         cipher = SecretCipher()
-        dispatcher = Dispatcher(LeaderMetrics(registry), cipher, Admission())
+        dispatcher = Dispatcher(LeaderMetrics(registry), cipher, AdmissionControl())
         batcher = Batcher(
             self.batching,
             BatcherMetrics(registry),

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from prism_contract.errors import (
     PrismError,
 )
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.batching.usage_queue import UsageQueue
 from prism_control.dispatch.dispatcher import Dispatcher
 from prism_control.dispatch.session import LeaderContext
@@ -38,7 +38,7 @@ class Control:
     def __init__(self) -> None:
         self.machine = Machine()
         self.dispatcher = Dispatcher(
-            LeaderMetrics(CollectorRegistry()), SecretCipher(), Admission()
+            LeaderMetrics(CollectorRegistry()), SecretCipher(), AdmissionControl()
         )
         self.submitted: list[Command] = []
         self.refusal: PrismError | None = None

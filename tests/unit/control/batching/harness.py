@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from prometheus_client import CollectorRegistry
 
 from prism_contract.errors import PrismError
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from prism_control.batching.batcher import Batcher, EntryBatch
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.metrics import BatcherMetrics
@@ -39,7 +39,7 @@ class Bench:
         self.registry = CollectorRegistry()
         self.wakes = 0
         self.room = True
-        self.admission = Admission()
+        self.admission = AdmissionControl()
         self.machine = Machine()
         self.batcher = Batcher(
             settings,

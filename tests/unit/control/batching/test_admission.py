@@ -10,7 +10,7 @@ import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import OverloadedError
-from prism_control.batching.admission import Admission
+from prism_control.batching.admission import AdmissionControl
 from tests.unit.control.api.leader import CALL, Leader
 from tests.unit.control.sessions import Agent, Control, joined, register
 
@@ -113,7 +113,7 @@ async def test_agents_register_few_at_a_time_and_get_their_lists_last(control: C
 async def test_agents_come_before_creates_and_are_never_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    admission, clock = Admission(), Clock(monkeypatch)
+    admission, clock = AdmissionControl(), Clock(monkeypatch)
     creates = start(admission.admit_creates(1, "", "a") for _ in range(100))
     agents = start([admission.admit_assignments(1000), admission.admit_registration(1000)])
     await asyncio.sleep(0)
@@ -124,7 +124,7 @@ async def test_agents_come_before_creates_and_are_never_refused(
 
 
 async def test_a_burst_waits_without_refusals(monkeypatch: pytest.MonkeyPatch) -> None:
-    admission, clock = Admission(), Clock(monkeypatch)
+    admission, clock = AdmissionControl(), Clock(monkeypatch)
     for _ in range(2):
         creates = start(admission.admit_creates(1, "", "a") for _ in range(100))
         await asyncio.sleep(0)
@@ -137,7 +137,7 @@ async def test_an_overload_is_refused_and_the_rest_is_served(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """In each iteration of 0.1 s, a hundred creates of one project arrive, and one of another."""
-    admission, clock = Admission(), Clock(monkeypatch)
+    admission, clock = AdmissionControl(), Clock(monkeypatch)
     outcomes, waits_s, retries_s = Counter[str](), list[float](), list[float]()
 
     start_s = clock.now_s

@@ -19,7 +19,7 @@ from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.regions.directory import (
     Directory,
     OwnRegion,
-    Part,
+    VersionedPart,
     encode_regions,
     new_secret,
     read_directory,
@@ -123,7 +123,11 @@ def test_no_project_and_no_node_can_make_the_summary_invalid():
 
 @pytest.mark.parametrize(
     "summary",
-    [OverflowError(), [(None, Part(b"1", b"damaged"))], [(None, Part(b"1", bytes(4 * MIB)))]],
+    [
+        OverflowError(),
+        [(None, VersionedPart(b"1", b"damaged"))],
+        [(None, VersionedPart(b"1", bytes(4 * MIB)))],
+    ],
     ids=["none", "damaged", "too large"],
 )
 async def test_revocations_do_not_depend_on_the_summary(summary):

@@ -8,7 +8,7 @@ import pytest
 from prism_contract.errors import NotLeaderError
 from prism_control.scaling import driver
 from prism_control.scaling.driver import NodeGroups
-from prism_control.scaling.provider import Existing
+from prism_control.scaling.provider import ExistingMachines
 from prism_control.state.commands import SuspectNode
 from prism_control.state.model import SandboxState
 from prism_control.state.node_groups import (
@@ -38,7 +38,7 @@ async def lead(
     """Make 20 plans for a group whose machine runs, and return the provider."""
     state, plans = state or with_group(), asyncio.Queue[None]()
     providers = AsyncMock(cost_max=0)
-    providers.existing.return_value = Existing(
+    providers.existing.return_value = ExistingMachines(
         frozenset(existing), frozenset(), frozenset(ended), ""
     )
 
@@ -99,11 +99,11 @@ async def test_a_provider_starts_a_machine_as_soon_as_the_plan_is_committed(
     state, started = Driver(), asyncio.Event()
     state.run(PutNodeGroup(NodeGroupRow("cpu", "test", 5), is_new=True))
 
-    def existing(_: NodeGroupRow) -> Existing:
+    def existing(_: NodeGroupRow) -> ExistingMachines:
         # The next plan is due already. After it, nothing happens by the clock.
         monkeypatch.setattr(driver, "_PLAN_S", 3600)
         state.run(PutNodeGroup(GROUP, is_new=False))
-        return Existing(frozenset(), frozenset(), frozenset(), "")
+        return ExistingMachines(frozenset(), frozenset(), frozenset(), "")
 
     providers = AsyncMock(cost_max=0)
     providers.existing.side_effect = existing

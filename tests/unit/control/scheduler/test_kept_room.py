@@ -6,7 +6,7 @@ from unittest.mock import Mock, patch
 import pytest
 from msgspec.structs import replace
 
-from prism_control.batching.placements import Placements
+from prism_control.batching.placements import PlacementProposer
 from prism_control.batching.request_queue import BatchingSettings
 from prism_control.scheduler.holds import PATIENCE_MS
 from prism_control.state import commands as c
@@ -40,7 +40,7 @@ TAKERS: dict[str, c.Command] = {
 async def submit(leader: Leader, command: c.Command, *in_flight: c.Command) -> Result:
     """Propose a command as the leader does. Those `in_flight` are applied just before it."""
     bench = Bench(BatchingSettings())
-    bench.batcher.placements = Placements(leader.scheduler, bench.batcher.submit, Mock())
+    bench.batcher.placements = PlacementProposer(leader.scheduler, bench.batcher.submit, Mock())
     submitted = bench.submit(command)
     await settle()
     with patch("prism_control.batching.placements.monotonic_ms", lambda: leader.now_ms):

@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from prism_control.scheduler.core import Scheduler
-from prism_control.scheduler.moves import MovePlanner, Progress
+from prism_control.scheduler.moves import MovePlanner, MoveProgress
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState
 from prism_control.state.model import SandboxState as S
@@ -33,7 +33,7 @@ def plan(driver: Driver, planner: MovePlanner | None = None, now_ms: int = 0) ->
     return (planner or MovePlanner()).plan(driver.machine, now_ms, (), (), lambda: next(_ids))
 
 
-def progress(driver: Driver, planner: MovePlanner | None = None) -> Progress:
+def progress(driver: Driver, planner: MovePlanner | None = None) -> MoveProgress:
     return (planner or MovePlanner()).progress(driver.machine, ["n1"])["n1"]
 
 
@@ -54,7 +54,7 @@ def test_a_volume_leaves_a_drained_node_when_its_last_sandbox_has_stopped():
     assert plan(driver) == []
     driver.run(c.DrainNode("n1", 60_000))
     assert [(it.sandbox_ids, it.volumes) for it in plan(driver)] == [(("alone",), ())]
-    assert progress(driver) == Progress(2)
+    assert progress(driver) == MoveProgress(2)
     driver.report(ObservedState.STOPPED)
     assert (("s1",), ("data",)) in [(it.sandbox_ids, it.volumes) for it in plan(driver)]
 
@@ -139,12 +139,12 @@ def test_a_failed_move_is_repeated_later_or_elsewhere_and_then_explained():
     driver.create_in_state(S.STOPPED)
     driver.run(c.DrainNode("n1"))
     for now_ms in (0, 1000, 3000):
-        assert progress(driver, planner) == Progress(1)
+        assert progress(driver, planner) == MoveProgress(1)
         (move,) = plan(driver, planner, now_ms)
         planner.finish(move, now_ms, "its disk is full")
         assert plan(driver, planner, now_ms + 990) == []
     text = "sandbox name-s1: its disk is full; it is tried again"
-    assert progress(driver, planner) == Progress(0, (text,))
+    assert progress(driver, planner) == MoveProgress(0, (text,))
     driver.run(register("n3", runtimes=WITH_VOLUMES))
     assert [move.target_id for move in plan(driver, planner, 99_000)] == ["n3"]
 

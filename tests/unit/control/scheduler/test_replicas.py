@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from prism_contract.downloads import version_name
 from prism_control.scheduler.replicas import (
     ReplicaPlanner,
-    Task,
+    ReplicaTask,
     choose_bases,
     count_moving,
     replaced_versions,
@@ -44,14 +44,14 @@ class Cluster:
                 self.run(ChangeInstances((InstanceChange(name, "cpu", WANTED),)))
             self.run(register(name, name=name, labels=LABELS))
 
-    def finish(self, task: Task) -> None:
+    def finish(self, task: ReplicaTask) -> None:
         self.planner.finish(task, self.now_ms, succeeded=True)
         if task.store:
             self.driver.upload(task.row, task.store)
         else:
             self.driver.hold(task.node_id, task.row.reference)
 
-    def plan(self, after_ms: int = 0, short: tuple[str, ...] = ()) -> list[Task]:
+    def plan(self, after_ms: int = 0, short: tuple[str, ...] = ()) -> list[ReplicaTask]:
         self.now_ms += after_ms
         return self.planner.plan(self.machine, self.now_ms, short)
 
@@ -177,10 +177,10 @@ def test_what_is_meant_to_last_is_written_once_by_a_node_that_has_it():
     row = cluster.save(READY, "a", "b")
     cluster.save("snapshot://expires", "b", expire_ms=1, copies=1)
     cluster.save("snapshot://far", "b", origin="west")
-    assert cluster.plan() == [Task(row, "b", "s")]
+    assert cluster.plan() == [ReplicaTask(row, "b", "s")]
     assert cluster.plan() == []
     cluster.driver.upload(row)
-    cluster.planner.finish(Task(row, "b", "s"), 0, succeeded=True)
+    cluster.planner.finish(ReplicaTask(row, "b", "s"), 0, succeeded=True)
     assert cluster.plan(60_000) == []
 
 
@@ -188,7 +188,7 @@ def test_the_store_gets_the_pulled_image_of_a_snapshot_before_the_snapshot():
     cluster = cluster_with(a="s")
     row = cluster.save(READY, "a", base="sha256:1")
     base = cluster.machine.catalogue.rows[row.parent]
-    for task in (Task(base, "a"), Task(base, "a", "s"), Task(row, "a", "s")):
+    for task in (ReplicaTask(base, "a"), ReplicaTask(base, "a", "s"), ReplicaTask(row, "a", "s")):
         assert cluster.plan() == [task]
         cluster.finish(task)
 
@@ -207,7 +207,7 @@ def test_a_copy_in_a_store_that_no_node_has_does_not_count():
     cluster = cluster_with(a="new", b="new")
     row = cluster.save(READY, "a")
     cluster.driver.upload(row, "old")
-    assert cluster.plan() == [Task(row, "b"), Task(row, "a", "new")]
+    assert cluster.plan() == [ReplicaTask(row, "b"), ReplicaTask(row, "a", "new")]
     assert cluster.machine.only_copies().on(cluster.machine.node("a")) == ["snapshot ready"]
 
 
@@ -230,7 +230,9 @@ def test_bases_are_the_latest_related_copies_of_the_same_owner():
         cluster.driver.upload(
             cluster.save(f"{name}:1", create_ms=time_ms), fingerprints=fingerprints
         )
-    bases = choose_bases(cluster.machine.catalogue, Task(cluster.save(READY), "a", "s"), (1, 2, 3))
+    bases = choose_bases(
+        cluster.machine.catalogue, ReplicaTask(cluster.save(READY), "a", "s"), (1, 2, 3)
+    )
     assert bases == ["new:1", "image:1"]
 
 

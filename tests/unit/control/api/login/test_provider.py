@@ -18,7 +18,7 @@ from prism_contract.errors import (
     TooManyCallsError,
     UnauthenticatedError,
 )
-from prism_control.api.login import keys, provider, turns
+from prism_control.api.login import call_queue, keys, provider
 from prism_control.api.login.config import LoginConfigFile, parse_config
 from prism_control.api.login.keys import KeySet, verify
 from prism_control.api.login.provider import PendingError, Provider
@@ -195,8 +195,8 @@ async def test_a_provider_that_hangs_costs_a_bounded_time_and_few_calls(
     idp: IdentityProvider, client: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(provider, "_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(turns, "_CALLS_MAX", 2)
-    monkeypatch.setattr(turns, "_WAIT_S", 0)
+    monkeypatch.setattr(call_queue, "_CALLS_MAX", 2)
+    monkeypatch.setattr(call_queue, "_WAIT_S", 0)
     idp.hangs.set()
     outcomes = await asyncio.gather(
         *(client.refresh("refresh") for _ in range(3)), return_exceptions=True

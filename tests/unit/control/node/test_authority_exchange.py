@@ -18,8 +18,8 @@ from prism.cluster.v1 import join_pb2_grpc
 from prism_contract.errors import PermissionDeniedError, UnauthenticatedError
 from prism_contract.rpc import tls, trust
 from prism_contract.tokens import with_fingerprint
-from prism_control.node import first_contact
-from prism_control.node.first_contact import FirstContact
+from prism_control.node import authority_exchange
+from prism_control.node.authority_exchange import AuthorityExchange
 from prism_control.state.joining import JoinToken, PutJoinToken
 from prism_daemon_base import certificates, tokens
 from tests.integration.harness import until
@@ -41,7 +41,7 @@ class Node(Driver):
         settings: Any = SimpleNamespace(
             bootstrap_expect=3, join=(PEER,), join_secret=secret, join_token=token
         )
-        self.contact = FirstContact(
+        self.contact = AuthorityExchange(
             self.own, settings, lambda: has_cluster, lambda: self.machine, AsyncMock()
         )
 
@@ -59,7 +59,7 @@ def _network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trust, "fingerprint_of", bytes.decode)
     monkeypatch.setattr(trust, "ask_server", AsyncMock(return_value=shown))
     monkeypatch.setattr(
-        first_contact, "open_without_certificate", lambda *_: contextlib.nullcontext()
+        authority_exchange, "open_without_certificate", lambda *_: contextlib.nullcontext()
     )
 
 

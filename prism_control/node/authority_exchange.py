@@ -55,7 +55,7 @@ _LOOK_AGAIN_S: Final = 0.2
 _SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
 
 
-class FirstContact(join_pb2_grpc.AuthorityServiceServicer):
+class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
     """Fetches the authority from other control nodes, and sends it to authorized callers.
 
     Args:

@@ -26,7 +26,7 @@ _COST: Final = 4096
 _Turn: TypeAlias = asyncio.Future[None]
 
 
-class Turns:
+class ProviderCallQueue:
     """A fair queue for the calls to the identity provider.
 
     The queue is fair on two levels: between the machines that connect to the control nodes, and

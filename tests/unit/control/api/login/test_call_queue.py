@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from prism_contract.errors import TooManyCallsError
-from prism_control.api.login import turns
-from prism_control.api.login.turns import Turns, last_public_address
+from prism_control.api.login import call_queue
+from prism_control.api.login.call_queue import ProviderCallQueue, last_public_address
 
 GATEWAY = "ipv4:10.0.0.9:5000"
 
@@ -15,7 +15,7 @@ class Bench:
     """Calls that keep their turn until the test ends them."""
 
     def __init__(self) -> None:
-        self.turns = Turns()
+        self.turns = ProviderCallQueue()
         self.order: list[str] = []
         self._ends: asyncio.Queue[None] = asyncio.Queue()
 
@@ -42,8 +42,8 @@ async def settle() -> None:
 
 @pytest.fixture(autouse=True)
 def _few(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(turns, "_CALLS_MAX", 2)
-    monkeypatch.setattr(turns, "_WAITING_MAX", 6)
+    monkeypatch.setattr(call_queue, "_CALLS_MAX", 2)
+    monkeypatch.setattr(call_queue, "_WAITING_MAX", 6)
 
 
 @pytest.mark.parametrize("is_behind_gateway", [False, True])
