@@ -123,7 +123,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     help="File with a long secret that becomes an operator's token, for installations by programs. "
     "The same for all control nodes.",
 )
-@settings.boolean_option("--agent", True, "Start an agent, so that this machine runs sandboxes.")
+@settings.boolean_option("--agent", True, "Start prism-agent, so that this machine runs sandboxes.")
 @click.option(
     "--agent-flags",
     default="",
@@ -215,7 +215,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     type=click.IntRange(min=0),
     default=0,
     metavar="N",
-    help="Most that the nodes of all node groups may cost in an hour, in the unit of their "
+    help="Maximum hourly cost of the nodes of all node groups, in the unit of their "
     "--price. 0: no limit.",
 )
 @click.option(

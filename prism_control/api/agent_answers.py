@@ -43,7 +43,7 @@ async def check_answer(answer: Message | None, node_name: str) -> None:
     """
     problem = "it cannot be decoded" if answer is None else await _find_problem(answer)
     if problem:
-        raise WrongAnswerError(f"the agent of node {node_name} has sent a wrong answer: {problem}")
+        raise WrongAnswerError(f"node {node_name} has sent an invalid response: {problem}")
 
 
 async def _find_problem(answer: Message) -> str:

@@ -221,7 +221,7 @@ def agent_error(error: grpc.aio.AioRpcError, node_name: str) -> RemoteError | No
     # An UNAVAILABLE without ErrorInfo does not come from the agent: the connection failed.
     if remote.reason == "UNAVAILABLE":
         return NodeUnreachableError(
-            f"the agent of node {node_name} does not answer: {remote.message}", retry_after_s=1.0
+            f"prism-agent on node {node_name} does not answer: {remote.message}", retry_after_s=1.0
         )
     return remote
 

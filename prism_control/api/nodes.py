@@ -114,7 +114,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             return await call(type(request)(), timeout=min(time_left_s(context), AGENT_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
             raise NodeUnreachableError(
-                f"the agent of node {row.name} at {row.address} does not answer: "
+                f"prism-agent on node {row.name} at {row.address} does not answer: "
                 f"{from_rpc_error(error).message}",
                 retry_after_s=1.0,
             ) from None

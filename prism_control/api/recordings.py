@@ -71,7 +71,7 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
             rows = find_recording(machine, owner, name, "name")
             if users := users_of(machine, downloads):
                 raise WrongStateError(
-                    f"recording {name}: sandbox {users[0].name} has it; delete that first",
+                    f"recording {name}: sandbox {users[0].name} uses it; delete that sandbox first",
                     reason="RECORDING_IN_USE",
                 )
             await records.remove_names(self._api, rows)

@@ -136,7 +136,7 @@ def size_of(save: FinishSave) -> int:
 def check_ids(node_name: str, *texts: str) -> None:
     """Raise a WrongAnswerError if a digest or an id that a node has sent is invalid."""
     if not all(map(_ID.fullmatch, texts)):
-        raise WrongAnswerError(f"the agent of node {node_name} has sent an invalid digest or id")
+        raise WrongAnswerError(f"node {node_name} has sent an invalid digest or id")
 
 
 def is_build_cache(reference: str) -> bool:

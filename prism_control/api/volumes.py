@@ -132,7 +132,7 @@ def _shared_directory(machine: Machine) -> str:
             nodes.setdefault(directory, row.name)
     if not nodes:
         raise WrongStateError(
-            "shared: no node has a directory for shared volumes: start the agents with "
+            "shared: no node has a directory for shared volumes: start prism-agent with "
             "--shared-volumes=DIRECTORY",
             reason="NO_SHARED_VOLUMES",
         )
@@ -140,7 +140,7 @@ def _shared_directory(machine: Machine) -> str:
         names = " and ".join(sorted(nodes.values())[:2])
         raise WrongStateError(
             f"shared: the nodes {names} have different directories for shared volumes: mount the "
-            "same file system there, and start their agents again",
+            "same file system there, and restart prism-agent on them",
             reason="DIFFERENT_SHARED_VOLUMES",
         )
     return next(iter(nodes))

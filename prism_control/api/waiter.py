@@ -139,7 +139,7 @@ class SandboxWaiter:
         except DeadlineError as error:
             return error
         if row is not None and not _has_ended(row):
-            text = f"sandbox {row.name} has had to leave node {placed.node_name}"
+            text = f"sandbox {row.name} had to leave node {placed.node_name}"
             return condition_of(row).explain(NodeUnreachableError(text))
         return _not_ready(placed.id, row)
 
@@ -185,7 +185,7 @@ class SandboxWaiter:
         if row is not None and row.interrupted_by and is_resumed and error.reason == "NOT_FOUND":
             if row.recovery is not None:
                 return recovery_error(row)
-            text = f"sandbox {row.name} has begun anew, without its earlier commands"
+            text = f"sandbox {row.name} was started again, without its earlier commands"
             condition = Condition(row.name, row.state.public.name, row.interrupted_by)
             return condition.explain(SandboxGoneError(text))
         return error

@@ -63,7 +63,7 @@ class PlacementProposer:
             told = self.scheduler.with_kept_room(list(asking.values()), monotonic_ms())
             for request, command in zip(asking, told, strict=True):
                 request.command = command
-            self.wake()  # a turn may have ended, or a private network may have given way
+            self.wake()  # a turn may have ended, or a private network may have freed room
 
     async def place_pending(self) -> None:
         """Place waiting sandboxes, with one proposal at a time, until cancelled."""

@@ -214,7 +214,9 @@ class Dispatcher:
                 f"{context.term}"
             )
         if wait_s := self._pace.wait_s(register.name):
-            raise QueueFullError(f"node {register.name} sends too much", retry_after_s=wait_s)
+            raise QueueFullError(
+                f"node {register.name} exceeds its rate limit", retry_after_s=wait_s
+            )
         self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
         await self._admission.admit_registration(len(register.sandboxes))
         self._check_leads(context)

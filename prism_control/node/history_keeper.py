@@ -220,4 +220,4 @@ def _check(node: NodeRow, snapshot: snapshot_pb2.Snapshot) -> None:
         and snapshot.ByteSize() <= _ANSWER_BYTES_MAX
     )
     if not is_valid:
-        raise WrongAnswerError(f"node {node.name} has described a history wrongly")
+        raise WrongAnswerError(f"node {node.name} has sent an invalid description of a history")

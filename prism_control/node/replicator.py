@@ -150,7 +150,7 @@ class Replicator:
         needs = tuple(sorted(set((await call_agent(call, node.name)).needs)))
         records.check_ids(node.name, *needs)
         if len(needs) > STORED_NEEDS_MAX:
-            raise WrongAnswerError("it has written something else")
+            raise WrongAnswerError("it has uploaded different data")
         await commit(api, FinishUpload(StoredCopy(folder, needs, fingerprints)), 2048)
 
     async def _describe(self, row: SavedRow, node: NodeRow) -> tuple[SavedRow, tuple[int, ...]]:

@@ -211,7 +211,7 @@ def _decode(content: bytes, kind: type[T]) -> T:
     try:
         return msgspec.msgpack.decode(content, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise InvalidArgumentError(f"the region has sent something else: {error}") from None
+        raise InvalidArgumentError(f"the region has sent invalid data: {error}") from None
 
 
 def _check_numbers(numbers: Iterable[Any], maximum: int = AMOUNT_MAX) -> None:
@@ -243,5 +243,5 @@ def proof(machine: Machine, cipher: SecretCipher) -> tuple[tuple[str, str], ...]
     """
     row = machine.secret(REGION_KEY)
     if row is None:
-        raise WrongStateError("this cluster is no region")
+        raise WrongStateError("this cluster is not a region")
     return (tokens.to_metadata(cipher.decrypt(REGION_KEY, row.value)),)

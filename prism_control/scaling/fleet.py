@@ -140,7 +140,7 @@ class Fleet:
         self._unavailable = {*unavailable, *silent}
         for name in silent:
             if not self.groups[name].problem:
-                self.limits[name] = "its machines start, but no agent registers"
+                self.limits[name] = "its machines start, but no node registers"
         #: Machines that are starting, with the resources that they will offer. Sandboxes do not
         #: wait for machines that are late, or whose provider fails.
         self._starting = {
@@ -185,7 +185,9 @@ class Fleet:
             elif view is None:
                 self._starting.pop(row.name, None)
                 self.set(
-                    row, InstanceState.STOPPING, "not needed" if leaves else "no agent answers"
+                    row,
+                    InstanceState.STOPPING,
+                    "not needed" if leaves else "the node does not answer",
                 )
             elif not self._machine.sandboxes_on(view.row.id):
                 self.set(row, InstanceState.STOPPING, "no sandboxes are left")
@@ -206,7 +208,7 @@ class Fleet:
         """Reactivate a machine that must stay for its data; if it is lost, mark it as leaving."""
         if row.name not in self._views:
             if row.state is InstanceState.WANTED:
-                self.set(row, InstanceState.LEAVING, "no agent answers, but it has data")
+                self.set(row, InstanceState.LEAVING, "the node does not answer, but it has data")
         elif row.state is InstanceState.LEAVING:
             wanted = self._members(row.group, InstanceState.WANTED)
             if len(wanted) < self.groups[row.group].nodes_max:
@@ -265,7 +267,9 @@ class Fleet:
         """Return what was decided for a shape that waits; no message: no group can ever run it."""
         if shape in self._outlooks:
             return self._outlooks[shape]
-        return Diagnosis("waiting until others have their nodes" if self._suitable(shape) else "")
+        return Diagnosis(
+            "waiting until other sandboxes have their nodes" if self._suitable(shape) else ""
+        )
 
     def _describe_wait(self, name: str) -> str:
         group = self.groups[self._instances[name].group]
@@ -282,7 +286,7 @@ class Fleet:
         return ""
 
     def _place(self, shape: Shape, count: int, coming: list[str]) -> int:
-        """Allocate sandboxes, and return for how many there is no place.
+        """Allocate sandboxes, and return the number of those that found no room.
 
         Args:
             shape: What each one needs.

@@ -134,7 +134,7 @@ class Scaler:
         self._superfluous = since
         for each in found:
             if now_ms - since[each.name] >= fleet.groups[each.group].idle_ms:
-                fleet.set(each, InstanceState.LEAVING, "others have room for what runs there")
+                fleet.set(each, InstanceState.LEAVING, "other nodes have room for the sandboxes")
         fleet.stop_empty()
 
 

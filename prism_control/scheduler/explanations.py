@@ -115,7 +115,7 @@ class Explainer:
         """
         shape, count = queue.shape, queue.members
         if queue.is_gang and self._cluster.members.is_leaving(shape):
-            return Diagnosis("waiting until the rest of its gang has given way")
+            return Diagnosis("waiting until the rest of its gang has been preempted")
         if shape.returns and not queue.kept_out:
             refusals = tuple(
                 PlacementRefusal(view.row.id, view.row.name, view.refusal(shape) or _NOT_ALL)

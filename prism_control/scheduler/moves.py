@@ -116,7 +116,7 @@ class _Cluster:
         if bundle.is_bound:
             return [], "sandboxes with shared volumes or with a cache of builds do not move"
         if not offers(source, Capability.VOLUMES):
-            return [], "its agent does not run as root"
+            return [], "prism-agent does not run as root there"
         if len(bundle.sandboxes) > _SANDBOXES_MAX:
             return [], f"at most {_SANDBOXES_MAX} sandboxes can move together"
         is_idle = source.id in self.idle and not may_grow
@@ -178,7 +178,7 @@ class _Cluster:
         which = "node outside the node groups" if is_idle else "other node"
         for view in self._candidates(is_idle):
             reasons = (view.refusal(shape) for shape in shapes if not view.could_run(shape))
-            reason = min(reasons, default="has an agent that does not run as root")
+            reason = min(reasons, default="does not run prism-agent as root")
             return f"no {which} is suitable: {view.row.name} {reason}"
         return f"no {which} takes sandboxes now"
 

@@ -422,7 +422,7 @@ class NodeView:
         if shape.image and not self.pulls_images and not self.has_image(shape.image):
             return f"has no image {without_owner(shape.image_name)[:200]}, and cannot pull images"
         if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
-            return "cannot get snapshots: its agent does not run as root"
+            return "cannot get snapshots: prism-agent does not run as root there"
         if dict(shape.node_selector).get(NODE_LABEL, self.row.id) != self.row.id:
             return "is not the node on which the sandbox must run"
         wanted = (f"{k}={v}" for k, v in shape.node_selector if self.labels.get(k) != v)

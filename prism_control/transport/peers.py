@@ -261,7 +261,7 @@ class Transport:
         self._update_links()
 
     def peer_connected(self, member: Member) -> None:
-        """Open a stream to a peer that has connected to this member, even if it is no member."""
+        """Open a stream to a peer that has connected to this member, even a non-member."""
         if member.id in self._links:
             self._links[member.id][0].reconnect_now()
         if member.id not in self._incoming and len(self._incoming) >= _INCOMING_MAX:

@@ -199,7 +199,7 @@ class Authority:
         if not self._needs_tokens(self._table()) or self._is_daemon(context):
             return Caller("(agent)")
         raise UnauthenticatedError(
-            "an agent without TLS must run on the same machine as the "
+            "without TLS, prism-agent must run on the same machine as the "
             "control node, as root or as the same user; on other machines, use `prismctl invite "
             "agent`"
         )

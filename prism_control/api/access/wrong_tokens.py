@@ -107,7 +107,7 @@ class WrongTokens:
             finally:
                 self._delayed -= 1
         return TooManyWrongTokensError(
-            f"{error.message}. {address} has sent many wrong tokens, so it gets this answer late"
+            f"{error.message}. {address} has sent many wrong tokens, so its responses are delayed"
         )
 
 

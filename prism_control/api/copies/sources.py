@@ -294,11 +294,11 @@ def unreachable(machine: Machine, row: SavedRow) -> PrismError:
     name, why = shorten(row.plain_name), records.why_unreachable(machine, row)
     if row.is_snapshot:
         name = row.plain_name
-        text = f"snapshot {name}: {why}; `prismctl snapshot rm {name}` gives it up"
+        text = f"snapshot {name}: {why}; `prismctl snapshot rm {name}` removes it"
         return WrongStateError(text, reason="SNAPSHOT_UNKNOWN")
     return WrongStateError(
         f"image {name}: {why}; `prismctl image import` stores it again, and `prismctl image rm` "
-        "gives it up",
+        "removes it",
         reason="IMAGE_NODE_LOST",
     )
 

@@ -106,7 +106,7 @@ def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
     # If the first recovery went back to step 0, the next start had the same initial files.
     if sandbox.restored_revision or (first and (*back.earlier_steps, back.step)[0]):
         raise WrongStateError(
-            f"sandbox {sandbox.name} has gone back to a step, and the files of its start are not "
+            f"sandbox {sandbox.name} has gone back to a step, and its initial files are not "
             "known: compare with a snapshot, or with a step of its history",
             reason="START_UNKNOWN",
         )

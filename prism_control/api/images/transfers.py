@@ -180,4 +180,4 @@ class ImageTransferServicer(
 
 def _denied(reader: NodeRow, reference: str) -> PermissionDeniedError:
     name = shorten(without_owner(reference))
-    return PermissionDeniedError(f"{name}: no sandbox of node {reader.name} is to start from it")
+    return PermissionDeniedError(f"{name}: no sandbox of node {reader.name} needs it")

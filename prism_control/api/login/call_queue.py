@@ -114,4 +114,4 @@ def last_public_address(addresses: str) -> str:
 
 
 def _too_many() -> TooManyCallsError:
-    return TooManyCallsError("too many people log in at the moment", retry_after_s=1.0)
+    return TooManyCallsError("too many logins are in progress: try again", retry_after_s=1.0)

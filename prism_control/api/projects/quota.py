@@ -320,7 +320,7 @@ class StoredQuota:
     def _finish_check(self, task: asyncio.Task[None]) -> None:
         self._checks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            logger.info("what a call has pulled does not stay: %s", error)
+            logger.info("the quota check of a pulled image has failed: %s", error)
 
     async def _check_pulled(self, project: str, digests: Collection[str]) -> None:
         """Remove pulled images from all nodes if they exceed the size limit.

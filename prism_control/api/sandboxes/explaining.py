@@ -56,7 +56,7 @@ def _explain_cause(row: SandboxRow) -> Iterator[str]:
                 "ended with this reason, try again in a new sandbox."
             )
         if row.interrupted_by:
-            yield f"It has had to leave a node and begin anew. The cause was {row.interrupted_by}."
+            yield f"It had to leave a node and start again. The cause was {row.interrupted_by}."
         if row.preemption:
             yield _sentence(row.preemption)
         return
@@ -68,7 +68,7 @@ def _explain_cause(row: SandboxRow) -> Iterator[str]:
     if condition.advice:
         yield f"The cause is {condition.advice}."
     elif condition.cause == REQUESTED:
-        yield "A user has asked for that."
+        yield "A user requested this."
 
 
 def _explain_saved(machine: Machine, row: SandboxRow, saved: SavedMemory) -> Iterator[str]:
@@ -94,7 +94,7 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
         yield (
             f"Its files are on {row.node_name}, so it waits for room there."
             if row.saved is None
-            else f"Its programs are saved on {row.node_name}, and go on where there is room."
+            else f"Its programs are saved on {row.node_name}, and resume on a node with room."
         )
     if row.message != row.preemption or not row.message:
         yield _sentence(row.message or "the scheduler is choosing a node")
@@ -115,7 +115,7 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
     )
     freed = machine.deleted_since(machine.now_ms - _RECENT_MS, _DELETED_MAX)
     if not freed:
-        yield "No sandbox was deleted in the last 10 minutes, so nobody can say when it starts."
+        yield "No sandbox was deleted in the last 10 minutes, so its start cannot be estimated."
         return
     each_ms = max(1, machine.now_ms - freed[-1].end_ms) / len(freed)
     minutes = round((before + 1) * each_ms / 60_000)

@@ -65,7 +65,7 @@ def test_a_volume_leaves_a_drained_node_when_its_last_sandbox_has_stopped():
         ({"labels": ()}, "name-n2 lacks the label gpu=yes"),
         (
             {"runtimes": (RuntimeRow("fake", True),)},
-            "name-n2 has an agent that does not run as root",
+            "name-n2 does not run prism-agent as root",
         ),
         (
             {"runtimes": (RuntimeRow("other", True, capabilities=("volumes",)),)},
@@ -93,7 +93,7 @@ def test_a_sandbox_stays_if_its_agent_has_no_root_or_the_other_nodes_are_full():
     driver = Driver()
     driver.create_in_state(S.STOPPED)
     driver.run(c.DrainNode("n1"), register("n2", runtimes=WITH_VOLUMES))
-    assert progress(driver).staying == ("sandbox name-s1: its agent does not run as root",)
+    assert progress(driver).staying == ("sandbox name-s1: prism-agent does not run as root there",)
     driver.run(register(runtimes=WITH_VOLUMES, reports=(c.Report("s1", 1, ObservedState.STOPPED),)))
     planner = MovePlanner()
     assert planner.plan(driver.machine, 0, {"n2"}, (), str) == []

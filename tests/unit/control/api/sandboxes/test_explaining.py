@@ -24,7 +24,7 @@ def test_a_waiting_sandbox_is_told_who_is_before_it_and_when_it_may_start():
     text = told(leader, "last")
     assert text.startswith("Waiting for a node: 1 checked, 1 without enough free capacity.\n")
     assert "3 waiting sandboxes are more important or older." in text
-    assert "nobody can say when" in text
+    assert "start cannot be estimated" in text
     assert "Their programs have 30 seconds to end" in told(leader, "important")
     for key in ("s0", "s1"):
         leader.driver.run(c.DeleteSandbox("", b"", key, grace_ms=0), after_ms=60_000)
