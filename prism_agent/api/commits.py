@@ -14,7 +14,7 @@ from prism_agent.data.disks.disk import (
     mount_again,
     wait_until_released,
 )
-from prism_agent.data.disks.freeze import noting_freeze
+from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.images import imports
 from prism_agent.data.images.changes import not_copied, read_changes
 from prism_agent.data.images.image import Image, OwnedName, StoredImage
@@ -172,7 +172,7 @@ class Committer:
             mount = Disks.mount(copy)
             stack.callback(discard, mount)
         else:
-            stack.enter_context(noting_freeze(self._directory, disk.path))
+            stack.enter_context(recording_freeze(self._directory, disk.path))
             stack.enter_context(disk.guest.freeze_disk())
             mount = mount_again(disk.path)
             stack.callback(os.close, mount)

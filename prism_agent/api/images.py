@@ -296,7 +296,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 if size - checked >= _CHECK_BYTES:
                     checked = size
                     count(size)
-                    await cache.make_room("archive", 0)
+                    await cache.free_up_space("archive", 0)
             await asyncio.to_thread(archive.flush)
         except OSError as error:
             raise ImageDiskFullError(

@@ -78,7 +78,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
             disk_id = "".join(each.id for each in disks)
             if (disk_id or layers_digest(snapshot.blobs)) != request.content_digest:
                 raise missing
-            await self._snapshots.load_rest(snapshot)
+            await self._snapshots.fetch_missing_chunks(snapshot)
             blobs = [await layers.run(layers.fetcher.open, each) for each in snapshot.blobs]
             record = Record(
                 reference=request.reference, disk=disk_id, layers=[*snapshot.layers],

@@ -15,10 +15,10 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.snapshots import hold_files
 from prism_agent.data.disks.volumes import own_directory
-from prism_agent.data.images.changes import MOUNT_POINTS, OF_THE_SANDBOX
+from prism_agent.data.images.changes import MOUNT_POINTS, SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.store import ImageStore
-from prism_agent.data.images.worker.process import WorkerTurns, on_stop
+from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
 from prism_agent.data.snapshots.snapshot import SnapshotNotFoundError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
@@ -49,7 +49,7 @@ _THREADS_MAX: Final = 4
 _DEFAULTS: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
 #: Paths that Prism writes or mounts in each sandbox. Symbolic links in them are not resolved,
 #: because a sandbox could hide other changes behind a link.
-_OF_PRISM: Final = OF_THE_SANDBOX | MOUNT_POINTS | {
+_OF_PRISM: Final = SANDBOX_SPECIFIC_PATHS | MOUNT_POINTS | {
     os.fsencode(each.strip("/")) for each in (TRUST_DIRECTORY, SECRETS_DIRECTORY)
 }  # fmt: skip
 _Result = TypeVar("_Result")
@@ -92,7 +92,7 @@ class Views:
             images,
             store,
         )
-        self.threads = WorkerTurns(_THREADS_MAX)
+        self.threads = FairWorkerPool(_THREADS_MAX)
         self._calls = SharedSlots(_CALLS_MAX)
 
     @contextlib.asynccontextmanager
@@ -139,7 +139,7 @@ class ViewReader:
         if step:
             files = await views.snapshots.files_of_step(snapshot, int(step), self._hold)
             return FileState(image, files.blobs, state.spec)
-        await views.snapshots.load_rest(snapshot)
+        await views.snapshots.fetch_missing_chunks(snapshot)
         return state
 
     async def sandbox(self, sandbox_id: str) -> tuple[FileState, Record]:

@@ -29,7 +29,7 @@ from prism_agent.data.chunks.store import ID
 from prism_agent.data.disks.block_map import map_bytes, map_of
 from prism_agent.data.disks.disk import check_foreign, is_guest_disk, wait_until_released
 from prism_agent.data.disks.disk_copy import check_reserve, check_space
-from prism_agent.data.disks.saved_machine import BESIDE_MEMORY_BYTES_MAX
+from prism_agent.data.disks.saved_machine import OVERHEAD_BYTES_MAX
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.image import Image, OwnedName
 from prism_agent.data.images.loading import Offer
@@ -412,7 +412,7 @@ def _disk_bytes(record: Record) -> int:
 def _saved_bytes_max(record: Record) -> int:
     """Return how much a saved machine can add to the file with the disk of a sandbox."""
     memory_bytes = parse_spec(record.wanted.spec).limits.memory_bytes
-    return memory_bytes + BESIDE_MEMORY_BYTES_MAX if record.wanted.resumes else 0
+    return memory_bytes + OVERHEAD_BYTES_MAX if record.wanted.resumes else 0
 
 
 def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse) -> Record:

@@ -11,7 +11,7 @@ from prism.agent.v1 import agent_pb2
 from prism_agent.cluster.node_state import SessionRefusedError, save_state
 from prism_agent.data.disks.block_map import map_of
 from prism_agent.data.disks.disk import DISK
-from prism_agent.data.disks.rescue import gather_base, set_aside
+from prism_agent.data.disks.rescue import link_base_snapshot, set_aside
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.manager import SandboxManager
@@ -68,7 +68,7 @@ class Rescue:
         try:
             if blobs and path.exists() and map_of(path).exists():
                 blob = self._data.layers / "chunks" / "blobs" / blobs[0]
-                set_aside(self._data.path, f"{key}-base", gather_base(path, blob))
+                set_aside(self._data.path, f"{key}-base", link_base_snapshot(path, blob))
             set_aside(self._data.path, key, path)
         except OSError as error:
             raise SessionRefusedError(f"cannot keep the disk of {key}: {error}") from None

@@ -13,7 +13,7 @@ _REQUEST: Final = struct.Struct("=QQIII4x")
 _EXTENT: Final = struct.Struct("=QQQ16xI12x")
 _LAST, _UNWRITTEN, _MERGED = 0x1, 0x800, 0x1000
 #: Extents in one call. Python passes up to 1 KiB without another buffer.
-_STEP: Final = 16
+_EXTENTS_PER_CALL: Final = 16
 
 
 def extents(file: int, start: int, size: int) -> Iterator[tuple[int, int, int]]:
@@ -26,7 +26,9 @@ def extents(file: int, start: int, size: int) -> Iterator[tuple[int, int, int]]:
     """
     position, end = start, start + size
     while position < end:
-        request = _REQUEST.pack(position, end - position, 0, 0, _STEP) + bytes(_STEP * _EXTENT.size)
+        request = _REQUEST.pack(position, end - position, 0, 0, _EXTENTS_PER_CALL) + bytes(
+            _EXTENTS_PER_CALL * _EXTENT.size
+        )
         answer = fcntl.ioctl(file, _FS_IOC_FIEMAP, request)
         count = _REQUEST.unpack_from(answer)[3]
         found = answer[_REQUEST.size :][: count * _EXTENT.size]
@@ -36,5 +38,5 @@ def extents(file: int, start: int, size: int) -> Iterator[tuple[int, int, int]]:
             begin, position = max(in_file, position), min(in_file + length, end)
             if not flags & _UNWRITTEN:
                 yield begin - start, on_device + begin - in_file, position - begin
-        if count < _STEP:
+        if count < _EXTENTS_PER_CALL:
             return

@@ -249,7 +249,7 @@ class Agent:
         background = [
             *self._background(data, machine, sandboxes, snapshots, store, node, volumes.shared),
             snapshots.keep_collecting,
-            fetcher.load_the_rest,
+            fetcher.complete_in_background,
             direct.run,
             downloads.run,
             sandboxes.watch_reads,

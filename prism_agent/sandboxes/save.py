@@ -96,7 +96,7 @@ class SaveHandler:
                     if stop.is_set() or time.monotonic() > began_s + limit_s:
                         raise TimeoutError
 
-                await run_copy(partial(memory.save_and_end, check), stop, is_of_machine=True)
+                await run_copy(partial(memory.save_and_end, check), stop, waits_for_guest=True)
         except OSError:
             self._monitor.watch(handle)
             raise

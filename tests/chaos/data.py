@@ -16,7 +16,7 @@ from typing import Final
 
 import psutil
 
-from prism_agent.data.chunks.blob import mark_checked
+from prism_agent.data.chunks.blob import mark_verified
 from prism_client import AsyncSandbox, DataUnavailableError, Result
 from prism_contract.limits import MIB
 from tests.chaos.cluster import REGISTRY_HOST, ChaosCluster, Worker
@@ -152,7 +152,7 @@ async def wrong(cluster: ChaosCluster) -> float:
             for chunk in latest.glob("?" * 64):
                 with chunk.open("r+b") as changed:
                     os.pwrite(changed.fileno(), changed.read()[::-1], 0)
-                    mark_checked(changed.fileno())  # otherwise the node itself would notice
+                    mark_verified(changed.fileno())  # otherwise the node itself would notice
 
         result, took_s = await image.read_during(sandbox, lambda: asyncio.to_thread(reverse))
         reverse()  # the images of later scenarios have some of these chunks too

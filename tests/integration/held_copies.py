@@ -10,7 +10,7 @@ from typing import Any
 from prism_agent.cluster import moves
 from prism_agent.data.disks.disk_copy import copy_disk
 from prism_agent.data.snapshots import clones, layer, saving
-from prism_agent.data.snapshots.reading import Known, Round
+from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass
 from prism_agent.data.snapshots.transfer import receive_files
 from tests.integration.agent.process import AgentProcess
 from tests.integration.harness import wait_for
@@ -66,8 +66,8 @@ def install() -> None:
         wait(threading.Event())
         copy_disk(*arguments)
 
-    class HeldRound(Round):
-        def read(self, *arguments: Any) -> Known:
+    class HeldScanPass(ScanPass):
+        def read(self, *arguments: Any) -> DirectoriesByInode:
             wait(threading.Event(), "", *["frozen"] * any(data_dir.glob("frozen/*")))
             return super().read(*arguments)
 
@@ -75,5 +75,5 @@ def install() -> None:
         wait(threading.Event(), "layer")
         return encode_now(*arguments)
 
-    encode_now, vars(layer)["encode"], vars(saving)["Round"] = layer.encode, encode, HeldRound
+    encode_now, vars(layer)["encode"], vars(saving)["ScanPass"] = layer.encode, encode, HeldScanPass
     vars(moves)["receive_files"], vars(clones)["copy_disk"] = receive, copy

@@ -38,7 +38,7 @@ from prism_agent.data.replicas import cluster_images
 from prism_agent.data.snapshots import fetch
 cluster_images._RETRY_S /= 10
 fetch._RETRY_S /= 10
-fetcher._FAILED_S /= 10
+fetcher._FAIL_FAST_S /= 10
 """
 #: For control nodes: a silent node is lost after about this number of seconds.
 _SHORT_LEASE = """

@@ -36,10 +36,10 @@ _EXTENTS_MAX: Final = 4096
 #: The modification time of the chunks that were written or checked since the machine has started.
 #: Others may have lost their data in a power failure. After one, the clock can be wrong too.
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
-CHECKED_S: Final = int(_BOOT_ID[:8], 16) // 4 + 1
+VERIFIED_MTIME: Final = int(_BOOT_ID[:8], 16) // 4 + 1
 
 
-def name_of(data: bytes | memoryview) -> str:
+def blake3_digest(data: bytes | memoryview) -> str:
     """Return the name of a chunk, or the id of the blob with an index."""
     return blake3(data).hexdigest()
 
@@ -188,7 +188,7 @@ class Blob:
                 if size > _READ_BYTES_MAX
                 else file.read()
             )
-        if name_of(data) != self.id:
+        if blake3_digest(data) != self.id:
             raise ValueError("the index is damaged")
         self.index = Index(data)
 
@@ -252,9 +252,9 @@ def read_failure(directory: str) -> tuple[float, str]:
         return 0.0, ""
 
 
-def mark_checked(descriptor: int) -> None:
+def mark_verified(descriptor: int) -> None:
     """Note that the file of a chunk has the right data, until the machine starts again."""
-    os.utime(descriptor, (CHECKED_S, CHECKED_S))
+    os.utime(descriptor, (VERIFIED_MTIME, VERIFIED_MTIME))
 
 
 def open_chunk(path: str, size: int) -> int | None:
@@ -272,12 +272,12 @@ def open_chunk(path: str, size: int) -> int | None:
         return None
     try:
         status = os.fstat(descriptor)
-        if status.st_size == size and status.st_mtime == CHECKED_S:
+        if status.st_size == size and status.st_mtime == VERIFIED_MTIME:
             return descriptor
         data = os.pread(descriptor, CHUNK_BYTES + 1, 0)
-        if len(data) == size and name_of(data) == os.path.basename(path):
+        if len(data) == size and blake3_digest(data) == os.path.basename(path):
             with contextlib.suppress(OSError):  # then it is compared again
-                mark_checked(descriptor)
+                mark_verified(descriptor)
             return descriptor
         with contextlib.suppress(FileNotFoundError):
             os.unlink(path)

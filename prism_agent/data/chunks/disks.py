@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 
-from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob, Index, name_of
+from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob, Index, blake3_digest
 from prism_agent.data.chunks.fetcher import Fetcher, Source
 
 #: Requests at the same time, and the chunks in each. That is 32 MiB on their way, which fill a
@@ -39,7 +39,7 @@ class DiskBlob(Blob):
     """
 
     def __init__(self, disk: Path, index: bytes) -> None:
-        self.path, self.id, self.index = str(disk), name_of(index), Index(index)
+        self.path, self.id, self.index = str(disk), blake3_digest(index), Index(index)
         self.index.check()
         #: The position of each chunk on the disk.
         self.offsets = array("Q")
@@ -82,7 +82,7 @@ def index_disk(disk: Path, stop: threading.Event) -> DiskBlob:
             for number in numbers:
                 data = os.pread(file.fileno(), CHUNK_BYTES, offsets[number])
                 if data != _ZERO_CHUNK[: len(data)]:
-                    names[32 * number : 32 * (number + 1)] = bytes.fromhex(name_of(data))
+                    names[32 * number : 32 * (number + 1)] = bytes.fromhex(blake3_digest(data))
 
         in_steps(len(offsets), digest, _INDEXERS, stop)
     end = 0

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, Self
 
-from prism_agent.data.chunks.blob import Blob, name_of, note_failure, read_failure
+from prism_agent.data.chunks.blob import Blob, blake3_digest, note_failure, read_failure
 from prism_agent.data.chunks.server import MESSAGE, SOCKET
 from prism_agent.data.chunks.store import ChunkStore
 from prism_contract.causes import DATA_UNAVAILABLE
@@ -30,9 +30,9 @@ _LANES_MAX, _URGENT_CHUNKS = 4, 16
 _BULK_CHUNKS: Final = 32
 #: After all sources of a blob have failed, reads fail at once for this time. The kernel repeats
 #: each read, and would double the wait.
-_FAILED_S: Final = 2.0
+_FAIL_FAST_S: Final = 2.0
 #: How long a thread waits for a sequential source, whose owner can make it slow forever.
-_STREAM_S: Final = 45.0
+_STREAM_TIMEOUT_S: Final = 45.0
 
 
 class DataUnavailableError(WrongStateError):
@@ -72,7 +72,7 @@ class Source(Protocol):
 
 
 @dataclass(slots=True)
-class _Work:
+class _BlobFetch:
     """What is being fetched of one blob."""
 
     #: Chunks for which a thread asks the sources now.
@@ -98,7 +98,7 @@ class Fetcher:
         self._sources = sources
         #: Guards all fields. Notified when a chunk has come, or work has ended.
         self._changed = threading.Condition()
-        self._work: dict[str, _Work] = {}
+        self._work: dict[str, _BlobFetch] = {}
         self._failures: dict[str, tuple[float, str]] = {}
         self._sockets: set[socket.socket] = set()
         self._is_closed = False
@@ -112,7 +112,7 @@ class Fetcher:
         #: Called in any thread with the id of a blob and the reason, before a read fails.
         self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
         #: Called in any thread before sources are asked. Raises a PrismError if there is no room.
-        self.need_room: Callable[[], None] = lambda: None
+        self.ensure_space: Callable[[], None] = lambda: None
         #: Called in any thread before a read of a program is served. May wait for the start.
         self.wait_for_sources: Callable[[], None] = lambda: None
 
@@ -234,7 +234,7 @@ class Fetcher:
         problems = []
         for source in sources:
             try:
-                if name_of(data := source.read_index(blob_id)[0]) == blob_id:
+                if blake3_digest(data := source.read_index(blob_id)[0]) == blob_id:
                     return data
                 problems.append(f"{source.name}: it sends wrong data")
             except SourceError as error:
@@ -256,7 +256,9 @@ class Fetcher:
         left, problems = dict.fromkeys(numbers), []
 
         def keep(blob: Blob, number: int, data: bytes) -> None:
-            if len(data) != blob.index.size(number) or name_of(data) != blob.index.name(number):
+            if len(data) != blob.index.size(number) or blake3_digest(data) != blob.index.name(
+                number
+            ):
                 raise ValueError("the data has another digest")
             take(number, data)
             left.pop(number, None)
@@ -274,7 +276,7 @@ class Fetcher:
     def _claiming(self, blob_id: str, numbers: list[int]) -> Iterator[list[int]]:
         """Return the chunks that no other thread fetches. If there are none, wait for a change."""
         with self._changed:
-            work = self._work.setdefault(blob_id, _Work())
+            work = self._work.setdefault(blob_id, _BlobFetch())
             own = [number for number in numbers if number not in work.claimed]
             work.claimed.update(own)
             if not own:
@@ -285,9 +287,9 @@ class Fetcher:
             if own:
                 with self._changed:
                     work.claimed.difference_update(own)
-                    self._tidy(blob_id)
+                    self._remove_if_idle(blob_id)
 
-    def _tidy(self, blob_id: str) -> None:
+    def _remove_if_idle(self, blob_id: str) -> None:
         work = self._work.get(blob_id)
         if work is not None and not (work.claimed or work.lanes or work.stream is not None):
             del self._work[blob_id]
@@ -295,10 +297,10 @@ class Fetcher:
 
     def _ask_sources(self, blob: Blob, numbers: list[int]) -> None:
         failed_s, message = self._failures.get(blob.id, (float("-inf"), ""))
-        if time.monotonic() - failed_s < _FAILED_S:
+        if time.monotonic() - failed_s < _FAIL_FAST_S:
             raise DataUnavailableError(message)
         self._failures.pop(blob.id, None)
-        self.need_room()
+        self.ensure_space()
         problems, received = [], set[int]()
 
         def keep(blob: Blob, number: int, data: bytes) -> None:
@@ -356,14 +358,16 @@ class Fetcher:
                 with self._changed:
                     result.append(problem)
                     work.stream = None
-                    self._tidy(blob.id)
+                    self._remove_if_idle(blob.id)
 
         with self._changed:
             work = self._work[blob.id]
             if (result := work.stream) is None:
                 result = work.stream = []
                 _start(receive, result)
-            if not self._changed.wait_for(lambda: result or all(map(blob.has, numbers)), _STREAM_S):
+            if not self._changed.wait_for(
+                lambda: result or all(map(blob.has, numbers)), _STREAM_TIMEOUT_S
+            ):
                 return "it is too slow"
         return "".join(result)
 
@@ -391,26 +395,26 @@ class Fetcher:
                 self._serve_socket(listener.accept()[0], self._read_requests)
             except OSError:  # such as: too many open files
                 with self._changed:
-                    self._changed.wait_for(lambda: self._is_closed, _FAILED_S)
+                    self._changed.wait_for(lambda: self._is_closed, _FAIL_FAST_S)
 
     def _read_requests(self, server: socket.socket) -> None:
         while message := server.recv(MESSAGE.size):
             name, number, _ = MESSAGE.unpack(message)
             with self._changed:
-                work = self._work.setdefault(name.decode(), _Work())
+                work = self._work.setdefault(name.decode(), _BlobFetch())
                 work.wanted.append((number, server))
                 if work.lanes < _LANES_MAX:
                     work.lanes += 1
                     _start(self._run_lane, name.decode(), work)
 
-    def _run_lane(self, blob_id: str, work: _Work) -> None:
+    def _run_lane(self, blob_id: str, work: _BlobFetch) -> None:
         """Fetch the chunks for which programs wait, until none does."""
         while True:
             with self._changed:
                 taken, work.wanted = work.wanted[:_URGENT_CHUNKS], work.wanted[_URGENT_CHUNKS:]
                 if not taken:
                     work.lanes -= 1
-                    self._tidy(blob_id)
+                    self._remove_if_idle(blob_id)
                     return
             began_s, blob, problem = time.monotonic(), None, ""
             try:

@@ -46,7 +46,7 @@ _ACROSS_FILES_BYTES: Final = 256 * 1024
 #: A blob has large files if they have this size on average.
 _LARGE_FILE_BYTES: Final = 4 * 1024 * 1024
 #: How long `close` waits for the end of a server that no sandbox needs.
-_END_S: Final = 2.0
+_SERVER_EXIT_TIMEOUT_S: Final = 2.0
 _READ_ONLY: Final = {"ro": None}
 
 
@@ -157,7 +157,7 @@ class BlobMounts:
         #: By the id of the blob; the most recently used last.
         self._mounted: dict[str, _OpenBlob] = {}
         #: The mount of the server's files, and a pipe that ends with the server; -1: there is none.
-        self._files = self._alive = -1
+        self._files = self._liveness_pipe = -1
         #: Wall clock time at which the server was started.
         self._started_s = 0.0
         #: For each server that was killed: from when to when it was used for mounts.
@@ -168,7 +168,11 @@ class BlobMounts:
 
         Such mounts never work again. This does not block.
         """
-        if mounted_s >= self._started_s and self._alive >= 0 and _has_ended(self._alive, 0):
+        if (
+            mounted_s >= self._started_s
+            and self._liveness_pipe >= 0
+            and _has_ended(self._liveness_pipe, 0)
+        ):
             return True
         return any(begin_s <= mounted_s <= end_s for begin_s, end_s in self._lost)
 
@@ -189,18 +193,18 @@ class BlobMounts:
     def prepare(self) -> None:
         """Start the chunk server, so that the first mount need not wait for it."""
         with self._lock, contextlib.suppress(OSError):  # that mount reports it
-            self._need_server()
+            self._ensure_server()
 
-    def _need_server(self) -> None:
-        if self._alive < 0 or _has_ended(self._alive, 0):
-            if self._alive >= 0:
+    def _ensure_server(self) -> None:
+        if self._liveness_pipe < 0 or _has_ended(self._liveness_pipe, 0):
+            if self._liveness_pipe >= 0:
                 self._lost.append((self._started_s, time.time()))
             self._started_s = time.time()
             self._close_all()
             self._start_server()
 
     def _find_or_open(self, blob_id: str) -> _OpenBlob:
-        self._need_server()
+        self._ensure_server()
         mounted = self._mounted.pop(blob_id, None) or self._open(blob_id)
         self._mounted[blob_id] = mounted
         if len(self._mounted) > _KEPT_MAX:
@@ -240,16 +244,16 @@ class BlobMounts:
             is_needed: Whether sandboxes may still use some. Otherwise wait until the server ends.
         """
         with self._lock:
-            self._close_all(0 if is_needed else _END_S)
+            self._close_all(0 if is_needed else _SERVER_EXIT_TIMEOUT_S)
 
     def _close_all(self, wait_s: float = 0) -> None:
         for mounted in self._mounted.values():
             mounted.close()
         self._mounted.clear()
-        if self._alive >= 0:
+        if self._liveness_pipe >= 0:
             os.close(self._files)
-            _has_ended(self._alive, wait_s)
-            alive, self._files, self._alive = self._alive, -1, -1
+            _has_ended(self._liveness_pipe, wait_s)
+            alive, self._files, self._liveness_pipe = self._liveness_pipe, -1, -1
             os.close(alive)
 
     def _start_server(self) -> None:
@@ -259,9 +263,9 @@ class BlobMounts:
             options = {"fd": str(device), "rootmode": "40000", "user_id": "0", "group_id": "0"}
             files = create_mount("fuse", "prism-chunks", {**options, **_READ_ONLY})
             undo.callback(os.close, files)
-            alive, of_server = os.pipe2(os.O_CLOEXEC)
+            alive, write_end = os.pipe2(os.O_CLOEXEC)
             undo.callback(os.close, alive)
-            always.callback(os.close, of_server)
+            always.callback(os.close, write_end)
             status = subprocess.call(  # noqa: S603
                 [
                     sys.executable,
@@ -272,7 +276,7 @@ class BlobMounts:
                     self._store.directory.absolute(),
                 ],
                 stdin=subprocess.DEVNULL,
-                stdout=of_server,
+                stdout=write_end,
                 stderr=subprocess.DEVNULL,
                 pass_fds=[device],
                 start_new_session=True,
@@ -282,7 +286,7 @@ class BlobMounts:
             if status:
                 raise OSError(errno.EIO, f"the chunk server has ended with status {status}")
             undo.pop_all()
-        self._files, self._alive = files, alive
+        self._files, self._liveness_pipe = files, alive
         # In a container, /sys can be read-only. The kernel then reads 128 KiB ahead.
         with contextlib.suppress(OSError):
             # `fstat` waits for the server's first answer, after which the kernel keeps the value.

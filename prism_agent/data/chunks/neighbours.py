@@ -17,7 +17,7 @@ from prism_contract.rpc.channels import CHANNEL_OPTIONS
 from prism_contract.rpc.tls import PeerRole
 
 #: A source that sends no chunk in this time has failed. The leader may have to look for the data.
-_SILENCE_S, _LEADER_SILENCE_S = 5.0, 20.0
+_TIMEOUT_S, _LEADER_TIMEOUT_S = 5.0, 20.0
 #: For this time, a source that has failed is asked last.
 _FAILED_S: Final = 30.0
 #: Channels that are kept.
@@ -81,7 +81,7 @@ class NodeSource:
         self.name, self.kind = name, kind
         self._channel = channel
         self._request = request
-        self._timeout_s = _SILENCE_S if kind == "neighbour" else _LEADER_SILENCE_S
+        self._timeout_s = _TIMEOUT_S if kind == "neighbour" else _LEADER_TIMEOUT_S
         self._failed_s = float("-inf")
         #: The last error of a call; None: there was none.
         self.error: grpc.RpcError | None = None
@@ -95,7 +95,7 @@ class NodeSource:
         """Return the index of a blob, and its first reads."""
         data, first_reads = bytearray(), list[int]()
         request = image_pb2.ReadChunksRequest(blob=blob_id)
-        for response in self._call(request, _LEADER_SILENCE_S if self.has_failed else 0):
+        for response in self._call(request, _LEADER_TIMEOUT_S if self.has_failed else 0):
             data += decompress(response.data, CHUNK_BYTES_MAX)
             first_reads = first_reads or [*response.first_reads]
             if len(data) > INDEX_BYTES_MAX:

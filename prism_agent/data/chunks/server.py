@@ -31,7 +31,13 @@ from collections import Counter, deque
 from typing import Final
 
 from prism_agent.data.chunks import reads
-from prism_agent.data.chunks.blob import CHECKED_S, FIRST_READS, FIRST_READS_MAX, Blob, note_failure
+from prism_agent.data.chunks.blob import (
+    FIRST_READS,
+    FIRST_READS_MAX,
+    VERIFIED_MTIME,
+    Blob,
+    note_failure,
+)
 from prism_agent.linux.missing_calls import add_missing_calls
 
 #: The agent's socket, in the directory of the store.
@@ -44,7 +50,7 @@ WAIT_S: Final = 60.0
 #: read, and would double the wait.
 FAILED_S: Final = 2.0
 
-_TOO_LATE: Final = (
+_TIMEOUT_REASON: Final = (
     f"no data has come in {WAIT_S:.0f} s: the agent was away, or its sources are slow"
 )
 #: Reads of the disk at the same time.
@@ -58,7 +64,7 @@ _FIRST_READS_S: Final = 10.0
 #: Pause between two attempts to reach the agent, and between two signs of life.
 _TICK_S: Final = 0.1
 #: The process is replaced if it gives no sign of life in this time.
-_HANGS_S: Final = 10
+_WATCHDOG_TIMEOUT_S: Final = 10
 #: Requests in progress. A blob that lacks chunks has a loop device, which sends up to 128.
 _SLOTS: Final = 32_768
 #: The kernel sends no more reads, of any blob, while this many are in progress.
@@ -80,8 +86,8 @@ _FOREVER_S: Final = 1 << 31
 #: Length, operation, id of the request, file; then for a read: handle, offset and size.
 _REQUEST: Final = struct.Struct("<IIQQ16xQQI")
 _HEADER_BYTES: Final = 40
-_ANSWER: Final = struct.Struct("<IiQ")
-_INIT_ANSWER: Final = struct.Struct("<IIIIHHIIH34x")
+_REPLY: Final = struct.Struct("<IiQ")
+_INIT_REPLY: Final = struct.Struct("<IIIIHHIIH34x")
 #: Inode, size, blocks, three times, mode, links, owner, group, device, size of a block.
 _ATTRIBUTES: Final = struct.Struct("<QQQ36xII12xI4x")
 _ID_BYTES: Final = 64
@@ -98,28 +104,28 @@ class _OpenBlob:
         self._path = f"{self.blob.path}/{FIRST_READS}"
         self._content_chunks = self.blob.index.content_chunks
         #: None: nothing more is noted.
-        self._noted: set[int] | None = set()
+        self._recorded: set[int] | None = set()
         self._end_s = 0.0
         self._allow = functools.partial(library.reads_allow, file)
-        library.reads_add(file, self.blob.path.encode(), CHECKED_S)
+        library.reads_add(file, self.blob.path.encode(), VERIFIED_MTIME)
         if os.path.exists(self._path):
-            self._end_notes()
+            self._stop_recording()
 
-    def note(self, number: int) -> None:
+    def record_read(self, number: int) -> None:
         self._allow(number)
-        noted = self._noted
+        noted = self._recorded
         if noted is None or number in noted or number >= self._content_chunks:
             return
         self._end_s = self._end_s or time.monotonic() + _FIRST_READS_S
         if time.monotonic() > self._end_s or len(noted) >= FIRST_READS_MAX:
-            self._end_notes()
+            self._stop_recording()
             return
         noted.add(number)
         with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as file:
             file.write(number.to_bytes(4, "little"))
 
-    def _end_notes(self) -> None:
-        self._noted = None
+    def _stop_recording(self) -> None:
+        self._recorded = None
         self._allow(reads.ALL_CHUNKS)
 
 
@@ -152,9 +158,9 @@ class _Server:
         #: The number of these slots, by the id of the blob.
         self._waiting_reads = Counter[bytes]()
         #: By the id of a blob: when a wait for it has last been too long.
-        self._late_s: dict[bytes, float] = {}
+        self._last_timeout_s: dict[bytes, float] = {}
         #: The missing chunks that the agent was not told yet.
-        self._to_ask = deque[tuple[bytes, int]]()
+        self._to_request = deque[tuple[bytes, int]]()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK)
 
     def run(self) -> None:
@@ -174,7 +180,7 @@ class _Server:
             ):
                 agent.setblocking(False)
                 agent.connect(SOCKET)
-                self._talk(agent)
+                self._request_chunks(agent)
             self._tick()
             time.sleep(_TICK_S)
 
@@ -199,24 +205,24 @@ class _Server:
             if operation in (_FORGET, _BATCH_FORGET, _INTERRUPT):
                 self._release(slot)
             elif operation != _READ:
-                self._answer(slot, 0, self._describe(operation, file, slot))
+                self._reply(slot, 0, self._handle_metadata_request(operation, file, slot))
             elif (data := self._read(slot, self._blob(file), offset, size)) is not None:
-                self._answer(slot, 0, data)
+                self._reply(slot, 0, data)
         except NotImplementedError:
-            self._answer(slot, errno.ENOSYS)
+            self._reply(slot, errno.ENOSYS)
         except (OSError, ValueError, IndexError):
             if operation == _READ:
                 note_failure(
                     f"blobs/{self._ids[file - _ROOT - 1]}", "the node cannot read its disk"
                 )
-            self._answer(slot, errno.ENOENT if operation == _LOOKUP else errno.EIO)
+            self._reply(slot, errno.ENOENT if operation == _LOOKUP else errno.EIO)
 
-    def _describe(self, operation: int, file: int, slot: int) -> bytes:
+    def _handle_metadata_request(self, operation: int, file: int, slot: int) -> bytes:
         """Return the answer to a request that is no read."""
         if operation == _INIT:
             background, pages = _READS_MAX, reads.READ_BYTES_MAX // mmap.PAGESIZE
             # No limit for reading ahead: the agent sets it.
-            return _INIT_ANSWER.pack(
+            return _INIT_REPLY.pack(
                 7, 31, 0xFFFF_FFFF, _FEATURES, background, background, 4096, 1, pages
             )
         if operation == _LOOKUP:
@@ -267,7 +273,7 @@ class _Server:
         # Many small files share a chunk, which is opened only once.
         parts = blob.index.on_device(start, len(data))
         for number, of_chunk in itertools.groupby(parts, operator.itemgetter(1)):
-            opened.note(number)
+            opened.record_read(number)
             descriptor = blob.open(number)
             if descriptor is None:
                 missing.append((blob.id.encode(), number))
@@ -280,12 +286,12 @@ class _Server:
                 os.close(descriptor)
         if not missing:
             return data
-        if time.monotonic() - self._late_s.get(missing[0][0], -FAILED_S) < FAILED_S:
-            self._answer_late(slot, missing[0][0])
+        if time.monotonic() - self._last_timeout_s.get(missing[0][0], -FAILED_S) < FAILED_S:
+            self._reply_timeout(slot, missing[0][0])
             return None
         if not self._wait(slot, missing):
             note_failure(blob.path, "too many reads of the node wait for slow sources")
-            self._answer(slot, errno.EIO)
+            self._reply(slot, errno.EIO)
         return None
 
     def _wait(self, slot: int, missing: list[tuple[bytes, int]]) -> bool:
@@ -297,7 +303,7 @@ class _Server:
             for key in missing:
                 if key not in self._waiting:
                     self._waiting[key] = (time.monotonic() + WAIT_S, [])
-                    self._to_ask.append(key)
+                    self._to_request.append(key)
             self._waiting[missing[-1]][1].append(slot)
             self._waiting_reads[blob_id] += 1
         os.eventfd_write(self._wake, 1)
@@ -312,16 +318,16 @@ class _Server:
                 del self._waiting_reads[key[0]]
         return slots
 
-    def _answer(self, slot: int, error: int, data: bytes | bytearray = b"") -> None:
+    def _reply(self, slot: int, error: int, data: bytes | bytearray = b"") -> None:
         request = _REQUEST.unpack_from(self._slots, slot)[2]
         # It fails if the kernel has given up, or an earlier process has answered.
         with contextlib.suppress(OSError):
-            os.writev(self._device, [_ANSWER.pack(_ANSWER.size + len(data), -error, request), data])
+            os.writev(self._device, [_REPLY.pack(_REPLY.size + len(data), -error, request), data])
         self._release(slot)
 
-    def _answer_late(self, slot: int, blob_id: bytes) -> None:
-        note_failure(f"blobs/{blob_id.decode()}", _TOO_LATE)
-        self._answer(slot, errno.EIO)
+    def _reply_timeout(self, slot: int, blob_id: bytes) -> None:
+        note_failure(f"blobs/{blob_id.decode()}", _TIMEOUT_REASON)
+        self._reply(slot, errno.EIO)
 
     def _release(self, slot: int) -> None:
         self._slots[slot : slot + 4] = bytes(4)
@@ -329,18 +335,18 @@ class _Server:
 
     # ── the agent ──
 
-    def _talk(self, agent: socket.socket) -> None:
+    def _request_chunks(self, agent: socket.socket) -> None:
         """Ask for missing chunks until the connection ends."""
         with self._lock:
-            self._to_ask = deque(self._waiting)
+            self._to_request = deque(self._waiting)
         poll = select.poll()  # `select.select` fails for descriptors from 1024 on
         poll.register(self._wake, select.POLLIN)
         while True:
             with contextlib.suppress(BlockingIOError):
-                while self._to_ask:
-                    agent.send(MESSAGE.pack(*self._to_ask[0], False))
-                    self._to_ask.popleft()
-            poll.register(agent, select.POLLIN | (select.POLLOUT if self._to_ask else 0))
+                while self._to_request:
+                    agent.send(MESSAGE.pack(*self._to_request[0], False))
+                    self._to_request.popleft()
+            poll.register(agent, select.POLLIN | (select.POLLOUT if self._to_request else 0))
             readable = [each for each, events in poll.poll(1000) if events != select.POLLOUT]
             if self._wake in readable:
                 os.eventfd_read(self._wake)
@@ -356,7 +362,7 @@ class _Server:
             if is_here:
                 self._handle(slot)
             else:
-                self._answer(slot, errno.EIO)
+                self._reply(slot, errno.EIO)
 
     def _tick(self) -> None:
         """Give a sign of life, and end the waits that are too long."""
@@ -367,9 +373,9 @@ class _Server:
                 key, (end_s, _) = next(iter(self._waiting.items()), (None, (now_s, [])))
             if key is None or end_s > now_s:
                 return
-            self._late_s[key[0]] = now_s
+            self._last_timeout_s[key[0]] = now_s
             for slot in self._pop_waiting(key):
-                self._answer_late(slot, key[0])
+                self._reply_timeout(slot, key[0])
 
 
 def _buffers() -> list[memoryview]:
@@ -391,7 +397,7 @@ def _watch(pid: int, slots: mmap.mmap) -> int:
     last, silent_s = b"", 0
     while not select.select([process], [], [], 1.0)[0]:
         last, silent_s = slots[:8], silent_s + 1 if slots[:8] == last else 0
-        if silent_s >= _HANGS_S:
+        if silent_s >= _WATCHDOG_TIMEOUT_S:
             os.kill(pid, signal.SIGKILL)
     os.close(process)
     return os.waitpid(pid, 0)[1]

@@ -28,8 +28,8 @@ from prism_agent.data.chunks.blob import (
     INDEX,
     Blob,
     Index,
-    mark_checked,
-    name_of,
+    blake3_digest,
+    mark_verified,
     open_chunk,
 )
 from prism_daemon_base.files import write_all, write_atomically
@@ -117,7 +117,7 @@ class ChunkStore:
             ValueError: The data is not the index of this blob.
             OSError: It cannot be written.
         """
-        if name_of(data) != blob_id:
+        if blake3_digest(data) != blob_id:
             raise ValueError("the index has another digest")
         Index(data).check()
         path = Path(self._blobs, blob_id)
@@ -138,7 +138,7 @@ class ChunkStore:
             OSError: It cannot be written.
         """
         name = blob.index.name(number)
-        if len(data) != blob.index.size(number) or name_of(data) != name:
+        if len(data) != blob.index.size(number) or blake3_digest(data) != name:
             raise ValueError("the data has another digest")
         self.put(blob.path, name, data)
 
@@ -162,7 +162,7 @@ class ChunkStore:
         descriptor = os.open(draft, _NEW, 0o600)
         try:
             write_all(descriptor, data)
-            mark_checked(descriptor)
+            mark_verified(descriptor)
         except OSError:
             os.unlink(draft)
             raise
@@ -314,7 +314,7 @@ class IndexBuilder:
 
     def add(self, data: bytes) -> str:
         """Append a chunk, and return its name."""
-        name = name_of(data)
+        name = blake3_digest(data)
         self._put(name, data)
         self.size_bytes += len(data)
         self._ends.append(self.size_bytes)
@@ -331,7 +331,7 @@ class IndexBuilder:
         Index(data).check()
         self._put(INDEX, data)
         self.size_bytes += len(data)
-        return name_of(data)
+        return blake3_digest(data)
 
     def _put(self, name: str, data: bytes) -> None:
         """Take a chunk, or the index."""

@@ -62,7 +62,7 @@ _BLOCKS_AHEAD: Final = 40
 #: `errors`: otherwise the disk decides, and a shared volume could ask for a kernel panic.
 OPTIONS: Final = {"noinit_itable": None, "discard": None, "errors": "continue"}
 #: Fields of the superblock: the magic number, the device with the journal, and mount options.
-_OUTSIDE: Final = struct.Struct("<56xH170xI280x64s")
+_EXTERNAL_FIELDS: Final = struct.Struct("<56xH170xI280x64s")
 _EXT4_MAGIC: Final = 0xEF53
 #: Errors of the kernel if it cannot mount a damaged file system.
 _DAMAGE: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
@@ -311,8 +311,8 @@ def _mount(path: Path) -> tuple[int, int]:
 def _check_superblock(path: Path) -> None:
     """Raise an OSError if a disk could make the kernel open a path or a device of the node."""
     with path.open("rb", buffering=0) as file:
-        data = os.pread(file.fileno(), _OUTSIDE.size, _SUPERBLOCK_OFFSET)
-    magic, journal, options = _OUTSIDE.unpack(data.ljust(_OUTSIDE.size, b"\0"))
+        data = os.pread(file.fileno(), _EXTERNAL_FIELDS.size, _SUPERBLOCK_OFFSET)
+    magic, journal, options = _EXTERNAL_FIELDS.unpack(data.ljust(_EXTERNAL_FIELDS.size, b"\0"))
     if magic == _EXT4_MAGIC and (journal or any(options)):
         text = "the disk has its own mount options or an external journal, so Prism did not make it"
         raise OSError(errno.EMEDIUMTYPE, text)

@@ -36,16 +36,16 @@ _Result = TypeVar("_Result")
 
 
 async def run_copy(
-    copy: Callable[[], _Result], stop: threading.Event, *, is_of_machine: bool = False
+    copy: Callable[[], _Result], stop: threading.Event, *, waits_for_guest: bool = False
 ) -> _Result:
     """Run a function that copies a disk in a thread, and return its result.
 
     Args:
         copy: The function. It should end soon after `stop` is set.
         stop: Set if the caller is cancelled. The function has ended when this call ends.
-        is_of_machine: Whether it waits for a running machine.
+        waits_for_guest: Whether it waits for a running machine.
     """
-    threads = _machine_threads if is_of_machine else _threads
+    threads = _machine_threads if waits_for_guest else _threads
     copying = asyncio.get_running_loop().run_in_executor(threads, copy)
     return await join_thread(copying, stop.set)
 

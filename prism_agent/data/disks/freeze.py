@@ -132,7 +132,7 @@ def _open_mounted(path: Path) -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def noting_freeze(directory: Path, disk: Path) -> Iterator[None]:
+def recording_freeze(directory: Path, disk: Path) -> Iterator[None]:
     """Note in a directory that the block may freeze a disk, for `thaw_disks`."""
     directory.mkdir(mode=0o700, exist_ok=True)
     note = directory / disk.parent.name
@@ -149,7 +149,7 @@ def thaw_disks(directory: Path) -> None:
     Call this before anything else uses the disks.
 
     Args:
-        directory: The directory of `noting_freeze`.
+        directory: The directory of `recording_freeze`.
     """
     for note in directory.iterdir() if directory.is_dir() else ():
         thaw(Path(os.fsdecode(note.read_bytes())))

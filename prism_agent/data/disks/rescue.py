@@ -63,7 +63,7 @@ def set_aside(directory: Path, key: str, path: Path) -> None:
     )
 
 
-def gather_base(disk: Path, blob: Path) -> Path:
+def link_base_snapshot(disk: Path, blob: Path) -> Path:
     """Return a directory with hard links to the map of a machine's disk, and to its blob.
 
     Raises:
@@ -76,7 +76,7 @@ def gather_base(disk: Path, blob: Path) -> Path:
 
 
 def add_base(disk: Path, base: Path) -> None:
-    """Give a disk all blocks that its machine has not written, from a result of `gather_base`."""
+    """Give a disk all blocks that its machine has not written, from a result of `link_base_snapshot`."""
     blob = Blob(str(next(each for each in base.iterdir() if each.is_dir())))
     machine = decode_header(_block(blob, 0)[: len(GUEST_HEADER)], blob.index.device_bytes)
     size_bytes = machine.disk_bytes if machine else blob.index.device_bytes

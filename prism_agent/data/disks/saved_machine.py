@@ -24,7 +24,7 @@ STATE_BYTES_MAX: Final = 32 * MIB
 #: More than the rings of all execs that can run at once.
 _EXECS_BYTES_MAX: Final = 8 * GIB
 #: What a saved machine adds to its disk, apart from its memory, at most.
-BESIDE_MEMORY_BYTES_MAX: Final = MIB + STATE_BYTES_MAX + _EXECS_BYTES_MAX
+OVERHEAD_BYTES_MAX: Final = MIB + STATE_BYTES_MAX + _EXECS_BYTES_MAX
 #: Beside the disk of a copy that runs: its used `ticket_of`.
 SHARED: Final = "memory"
 

@@ -154,18 +154,18 @@ class ImageCache:
         self._spare[owner, layer.digest] = layer
         with contextlib.suppress(OSError):
             content = msgspec.json.encode(_Spare(owner, layer, boot_id()))
-            write_atomically(self._note(owner, layer.digest), content, durable=False)
+            write_atomically(self._spare_path(owner, layer.digest), content, durable=False)
 
     async def remove_spare(self, owner: str, digests: Iterable[str]) -> None:
         """Give up spare layers."""
         blobs = set()
         for digest in digests:
             if (layer := self._spare.pop((owner, digest), None)) is not None:
-                self._note(owner, digest).unlink(missing_ok=True)
+                self._spare_path(owner, digest).unlink(missing_ok=True)
                 blobs.add(layer.blob)
         await self.collect(blobs)
 
-    def _note(self, owner: str, digest: str) -> Path:
+    def _spare_path(self, owner: str, digest: str) -> Path:
         return self._directory / digest_of(f"{owner} {digest}".encode()).removeprefix("sha256:")
 
     # ── remove ──
@@ -319,7 +319,7 @@ class ImageCache:
         for record in self._pinned():
             owners, layers = record.owners, self.needs_of(record)
             # A project that has only pulled an image does not pay for the sandboxes of another one.
-            keepers = users.get(record.digest, set()) | _savers(record)
+            keepers = users.get(record.digest, set()) | _keeping_owners(record)
             if SHARED in owners:
                 shared.update(layers)
             elif name.owner in (keepers or owners):
@@ -346,7 +346,7 @@ class ImageCache:
             "image rm`, or raise --image-disk"
         )
 
-    async def make_room(self, name: str, more_bytes: int) -> None:
+    async def free_up_space(self, name: str, more_bytes: int) -> None:
         """Remove what was used least recently, until there is room for more data.
 
         Images that were committed, built or imported stay, because no registry has them. Chunks of
@@ -364,7 +364,7 @@ class ImageCache:
         for (owner, digest), layer in self._spare.items():
             if layer.blob not in self._held:
                 del self._spare[owner, digest]
-                self._note(owner, digest).unlink(missing_ok=True)
+                self._spare_path(owner, digest).unlink(missing_ok=True)
                 await self._collect({layer.blob})
                 return True
         in_use = self._in_use()
@@ -411,9 +411,9 @@ class ImageCache:
 
 def is_saved(record: ImageRecord) -> bool:
     """Return whether this node has a whole copy of an image that the cluster keeps."""
-    return record.is_complete and bool(_savers(record))
+    return record.is_complete and bool(_keeping_owners(record))
 
 
-def _savers(record: ImageRecord) -> set[str]:
+def _keeping_owners(record: ImageRecord) -> set[str]:
     """Return the owners for which the cluster keeps an image."""
     return {split_owner(name)[0] for name, is_kept in record.names.items() if is_kept}

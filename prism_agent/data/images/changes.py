@@ -34,11 +34,11 @@ from prism_formats.archive.system import system
 
 #: The directory with all changes in the root directory, on the disk of a sandbox.
 _UPPER: Final = "0/upper"
-REMOVED: Final = b".wh."
-REPLACED: Final = b".wh..wh..opq"
+WHITEOUT_PREFIX: Final = b".wh."
+OPAQUE_MARKER: Final = b".wh..wh..opq"
 #: What the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker does. The
 #: next sandbox or container has other values.
-OF_THE_SANDBOX: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
+SANDBOX_SPECIFIC_PATHS: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
 #: Other file systems are mounted there.
 MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
 #: Programs cannot open longer paths, so Docker could not unpack such an image.
@@ -51,7 +51,7 @@ _BYTES_AHEAD: Final = 128 * 1024
 #: Memory for the names of directories that are still to visit, and of files with several names.
 _NAMES_BYTES_MAX: Final = 128 * MIB
 _BYTES_PER_NAME: Final = 128
-_OLD: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+_READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _SECOND_NS: Final = 10**9
 _NODE: Final = Kernel()
 
@@ -80,7 +80,7 @@ class _Changes:
         self._root = root
         self._image = image
         self._exclude = exclude
-        self._shift = owner_in_sandboxes(0)
+        self._uid_offset = owner_in_sandboxes(0)
         #: The first name of each file that has several, and how many are still to come.
         self._linked: dict[tuple[Kernel, int, int], tuple[bytes, int]] = {}
         self._names_bytes = 0
@@ -115,7 +115,7 @@ class _Changes:
             origin = None  # no layer has such a path
         is_replaced = parent.is_replaced or origin != path
         if is_replaced and not parent.is_replaced:
-            yield encode(Entry(path + b"/" + REPLACED, Kind.FILE))
+            yield encode(Entry(path + b"/" + OPAQUE_MARKER, Kind.FILE))
         seen = set[bytes]() if origin and is_replaced else None
         waiting = yield from self._files(walk.descriptor, path + b"/", seen)
         if origin and seen is not None:
@@ -152,14 +152,14 @@ class _Changes:
             raise OSError(errno.E2BIG, "there are too many directories or hard links")
 
     def _entry(self, path: bytes, kind: Kind, status: os.stat_result, target: bytes = b"") -> Entry:
-        owner = (status.st_uid - self._shift, status.st_gid - self._shift)
+        owner = (status.st_uid - self._uid_offset, status.st_gid - self._uid_offset)
         # As in Docker, times are whole seconds. Then most files need only one header.
         modified_ns = status.st_mtime_ns // _SECOND_NS * _SECOND_NS
         return Entry(path, kind, stat.S_IMODE(status.st_mode), *owner, modified_ns, target=target)
 
     def _directory(self, status: os.stat_result, directory: int, path: bytes) -> bytes:
         entry = self._entry(path, Kind.DIRECTORY, status)
-        entry.attributes = read_attributes(directory, lambda number: number - self._shift)
+        entry.attributes = read_attributes(directory, lambda number: number - self._uid_offset)
         return encode(entry)
 
     def _files(
@@ -188,7 +188,7 @@ class _Changes:
                         target = system.readlink(name, dir_fd=directory)
                         yield encode(self._entry(path, Kind.SYMLINK, status, target))
                     elif stat.S_ISCHR(status.st_mode) and status.st_rdev == 0 and seen is None:
-                        yield encode(Entry(prefix + REMOVED + name, Kind.FILE))
+                        yield encode(Entry(prefix + WHITEOUT_PREFIX + name, Kind.FILE))
         return directories
 
     def _entries(
@@ -200,7 +200,11 @@ class _Changes:
                 name = os.fsencode(found.name)
                 self.path = path = prefix + name
                 # A name with the prefix would remove another file.
-                if path in OF_THE_SANDBOX or path in self._exclude or name.startswith(REMOVED):
+                if (
+                    path in SANDBOX_SPECIFIC_PATHS
+                    or path in self._exclude
+                    or name.startswith(WHITEOUT_PREFIX)
+                ):
                     continue
                 if seen is not None:
                     if name in seen:
@@ -227,7 +231,7 @@ class _Changes:
                 entry.kind, entry.target = Kind.HARD_LINK, first
                 yield encode(entry)
                 return
-        entry.attributes = read_attributes(source, lambda number: number - self._shift)
+        entry.attributes = read_attributes(source, lambda number: number - self._uid_offset)
         entry.size = left_bytes = status.st_size
         yield encode(entry)
         while left_bytes:
@@ -310,7 +314,7 @@ def _open_ahead(
         for found in entries:
             source = -1
             if found.is_file(follow_symlinks=False):
-                source = system.open(found.name, _OLD, dir_fd=directory)
+                source = system.open(found.name, _READ_FLAGS, dir_fd=directory)
             opened.append((found, source))
             if source >= 0:
                 with contextlib.suppress(OSError):  # it was replaced by something else

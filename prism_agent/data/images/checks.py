@@ -18,7 +18,7 @@ from prism_agent.data.images.layers import index_layer
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.records import ImageTable, Layer
 from prism_agent.data.images.storing import OpenLayer
-from prism_agent.data.images.worker.process import WorkerError, WorkerTurns, on_stop
+from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError, on_stop
 
 #: Checks at the same time. One project gets half of them, and each keeps a core busy.
 _CHECKS_MAX: Final = 4
@@ -39,7 +39,7 @@ class LayerChecks:
         self._table = table
         self._fetcher = fetcher
         self._size_bytes_max = size_bytes_max
-        self._workers = WorkerTurns(_CHECKS_MAX)
+        self._workers = FairWorkerPool(_CHECKS_MAX)
         #: By `Layer.claim`: whether it is true.
         self._results: dict[tuple[str, str], bool] = {}
         #: By the owner and the claim: held during a check, because images share layers.

@@ -80,7 +80,7 @@ class RegistryError(ImageError, errors.RegistryUnreachableError):
     reason = "REGISTRY_UNREACHABLE"
 
 
-def closed_address(
+def address_denied_error(
     what: str, host: str, port: int, *, plain_http: bool = False
 ) -> ImageDeniedError:
     """Return the error for a server with which the traffic of images may not connect.

@@ -150,7 +150,7 @@ async def _opened(store: ImageStore, path: Path, owner: str) -> AsyncIterator[IO
 
     def check(size_bytes: int) -> None:
         count(size_bytes)
-        store.transfers.need_room(loop, "archive", MIB)
+        store.transfers.ensure_space(loop, "archive", MIB)
 
     with storing("archive"), store.cache.scratch(owner) as count, contextlib.ExitStack() as stack:
         archive = open_archive(path, store.scratch, check)

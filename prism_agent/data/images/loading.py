@@ -86,13 +86,15 @@ class Loader:
 
     def open(self) -> None:
         """Begin to serve the chunk servers. Call this on the event loop."""
-        self.fetcher.need_room = partial(self._need_room, asyncio.get_running_loop())
+        self.fetcher.ensure_space = partial(self._ensure_space, asyncio.get_running_loop())
         self.fetcher.__enter__()
 
-    def _need_room(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _ensure_space(self, loop: asyncio.AbstractEventLoop) -> None:
         if (error := self._cache.shortage("data", 0)) is not None:
             try:
-                making = asyncio.run_coroutine_threadsafe(self._cache.make_room("data", 0), loop)
+                making = asyncio.run_coroutine_threadsafe(
+                    self._cache.free_up_space("data", 0), loop
+                )
                 making.result(_ROOM_S)
             except (TimeoutError, CancelledError):
                 if self._cache.shortage("data", 0) is not None:
@@ -186,7 +188,7 @@ class Loader:
                 latest = config.digest, offer.sources
                 self._offered[blob_id] = [latest, *earlier[:_ASKED_IMAGES_MAX]]
                 self.fetcher.try_again(blob_id)  # it may have failed for an image that was removed
-        await self._cache.make_room(str(transfer.name), CHUNK_BYTES)
+        await self._cache.free_up_space(str(transfer.name), CHUNK_BYTES)
         results = await asyncio.gather(
             *(self.run(self._open, each, not (offer.is_far or on_demand)) for each in blobs),
             return_exceptions=True,
@@ -240,7 +242,7 @@ class Loader:
         """
 
         async def fetch(work: Callable[[], None], size_bytes: int) -> None:
-            await self._cache.make_room(str(name), size_bytes)
+            await self._cache.free_up_space(str(name), size_bytes)
             async with self._turns.turn(name.owner):
                 await self.run(work)
 

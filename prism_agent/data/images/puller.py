@@ -16,7 +16,7 @@ from prism_agent.data.images.pull import OnProgress, Pull
 from prism_agent.data.images.records import ImageRecord, Layer
 from prism_agent.data.images.remote import Remote, RemoteImage
 from prism_agent.data.images.storing import Transfer, Transfers
-from prism_agent.data.images.worker.process import WorkerTurns, on_stop
+from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
 from prism_agent.data.images.writer import ImageWriter
 from prism_contract.errors import PrismError
 
@@ -55,7 +55,7 @@ class Puller:
     ) -> None:
         self._remote, self._transfers, self._writer = remote, transfers, writer
         self._fetcher, self._group, self._begin, self._image = fetcher, group, begin, image_of
-        self._lookups = WorkerTurns(_LOOKUPS_MAX)
+        self._lookups = FairWorkerPool(_LOOKUPS_MAX)
         #: Running pulls, by reference. An image stays here until each caller has received it.
         self.running: dict[OwnedName, Pull] = {}
         self.ask_cluster: AskCluster | None = None

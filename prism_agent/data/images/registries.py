@@ -23,7 +23,11 @@ from typing import Final
 
 import msgspec
 
-from prism_agent.data.images.errors import ImageDeniedError, ImageNotFoundError, closed_address
+from prism_agent.data.images.errors import (
+    ImageDeniedError,
+    ImageNotFoundError,
+    address_denied_error,
+)
 from prism_contract.egress import PORT_MAX, parse_cidr
 from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import ImageName
@@ -104,7 +108,7 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         host, port = split_registry(name.registry)
         if is_loopback(host) and not self._names(name.registry):
             written = name.registry.removesuffix(f":{port}")
-            raise closed_address(f"image {name}", written, port)
+            raise address_denied_error(f"image {name}", written, port)
 
 
 def read_registries(path: Path) -> Registries:

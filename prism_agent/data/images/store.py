@@ -22,7 +22,7 @@ from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.data.images.remote import Remote
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.storing import Transfer, Transfers, storing
-from prism_agent.data.images.worker.process import WorkerTurns
+from prism_agent.data.images.worker.process import FairWorkerPool
 from prism_agent.data.images.writer import ImageWriter
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.errors import NotFoundError
@@ -89,7 +89,7 @@ class ImageStore:
         )
         self.transfers = Transfers(self.chunks, self._table, self.cache)
         #: For code that reads what users send, and takes only a moment.
-        self.workers = WorkerTurns(_WORKERS_MAX)
+        self.workers = FairWorkerPool(_WORKERS_MAX)
         self._writer = ImageWriter(
             self.chunks, self._table, self.cache, self.loader, self.files, in_use, self._start,
             lambda: self.on_change(),

@@ -23,7 +23,7 @@ from prism_agent.data.images.layers import CHECK_BYTES, index_layer
 from prism_agent.data.images.manifests import Descriptor
 from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
 from prism_agent.data.images.remote import damaged
-from prism_agent.data.images.worker.process import WorkerError, WorkerTurns
+from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError
 from prism_agent.errors import first_exception
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
@@ -104,9 +104,9 @@ class Transfers:
         self._table = table
         self._cache = cache
         #: For code that reads or writes a whole layer.
-        self.workers = WorkerTurns(_LAYERS_AT_ONCE)
-        self._workers_for_guests = WorkerTurns(_LAYERS_OF_GUESTS_AT_ONCE)
-        self._workers_for_clients = WorkerTurns(_DATA_SETS_AT_ONCE)
+        self.workers = FairWorkerPool(_LAYERS_AT_ONCE)
+        self._workers_for_guests = FairWorkerPool(_LAYERS_OF_GUESTS_AT_ONCE)
+        self._workers_for_clients = FairWorkerPool(_DATA_SETS_AT_ONCE)
         #: By owner and digest: held while a layer is stored, so that it comes only once.
         self._locks = WeakValueDictionary[tuple[str, str], asyncio.Lock]()
 
@@ -238,7 +238,7 @@ class Transfers:
             if space_bytes > checked_bytes + _SHARE_STEP * self._cache.limit_bytes:
                 checked_bytes = space_bytes
                 asyncio.run_coroutine_threadsafe(check_share(), loop).result()
-            self.need_room(loop, str(name), CHECK_BYTES)
+            self.ensure_space(loop, str(name), CHECK_BYTES)
 
         try:
             await check_share()  # it holds the layers that it has got so far
@@ -274,10 +274,12 @@ class Transfers:
             if transfer.on_break:
                 await transfer.on_break(Layer("", blob_id, size_bytes, draft.disk_bytes))
 
-    def need_room(self, loop: asyncio.AbstractEventLoop, name: str, size_bytes: int) -> None:
-        """Do what `ImageCache.make_room` does, from a thread."""
+    def ensure_space(self, loop: asyncio.AbstractEventLoop, name: str, size_bytes: int) -> None:
+        """Do what `ImageCache.free_up_space` does, from a thread."""
         if self._cache.shortage(name, size_bytes) is not None:
-            asyncio.run_coroutine_threadsafe(self._cache.make_room(name, size_bytes), loop).result()
+            asyncio.run_coroutine_threadsafe(
+                self._cache.free_up_space(name, size_bytes), loop
+            ).result()
 
 
 @contextlib.contextmanager

@@ -101,7 +101,7 @@ class ImageWriter:
 
     def open(self) -> None:
         """Begin to complete the images in use, and sync what an earlier agent process has not."""
-        self._start(self._load_the_rest())
+        self._start(self._complete_in_background())
         for record in self._table.records.values():
             if record.boot_id:
                 self._start(self._try_sync(record))
@@ -261,7 +261,7 @@ class ImageWriter:
             await self.write(record)
         self._on_change()
 
-    async def _load_the_rest(self) -> None:
+    async def _complete_in_background(self) -> None:
         """Complete the images that are in use, except data sets. Runs until cancelled."""
         #: The images that were wanted at the last look, and those that have a task.
         before, loading = set[str](), set[str]()

@@ -13,7 +13,7 @@ from prism_contract.errors import InvalidArgumentError, StartupError, WrongState
 from prism_contract.limits import KIB
 
 #: A store that is silent for this time has failed. Programs wait for reads, so they end earlier.
-_READ_SILENCE_S, _WRITE_SILENCE_S = 5.0, 30.0
+_READ_TIMEOUT_S, _WRITE_TIMEOUT_S = 5.0, 30.0
 _READ_ATTEMPTS, _WRITE_ATTEMPTS = 2, 4
 #: A read that is slower than this, after the time above, has failed too.
 _BYTES_PER_S_MIN: Final = 64 * KIB
@@ -85,10 +85,10 @@ class Bucket:
         self._prefix = f"{prefix}/" if prefix else ""
         self._errors = (exceptions.BotoCoreError, exceptions.ClientError, HTTPError, OSError)
 
-        def client(silence_s: float, attempts: int) -> Any:
+        def client(timeout_s: float, attempts: int) -> Any:
             settings = config.Config(
-                connect_timeout=_READ_SILENCE_S,
-                read_timeout=silence_s,
+                connect_timeout=_READ_TIMEOUT_S,
+                read_timeout=timeout_s,
                 retries={"mode": "standard", "total_max_attempts": attempts},
                 max_pool_connections=_CONNECTIONS_MAX,
                 # Many other servers do not know the newer checksums of AWS.
@@ -99,8 +99,8 @@ class Bucket:
 
         try:
             session = boto3.Session()
-            self._reader = client(_READ_SILENCE_S, _READ_ATTEMPTS)
-            self._writer = client(_WRITE_SILENCE_S, _WRITE_ATTEMPTS)
+            self._reader = client(_READ_TIMEOUT_S, _READ_ATTEMPTS)
+            self._writer = client(_WRITE_TIMEOUT_S, _WRITE_ATTEMPTS)
         except (exceptions.BotoCoreError, ValueError) as error:
             raise StartupError(f"--object-store: {error}") from None
 
@@ -115,7 +115,7 @@ class Bucket:
                     data += piece
                     if len(data) > size_max:
                         raise ObjectStoreError("it sends wrong data")
-                    if time.monotonic() - began_s > _READ_SILENCE_S + len(data) / _BYTES_PER_S_MIN:
+                    if time.monotonic() - began_s > _READ_TIMEOUT_S + len(data) / _BYTES_PER_S_MIN:
                         raise ObjectStoreError("it is too slow")
         return bytes(data)
 

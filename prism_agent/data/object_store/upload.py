@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 import zstandard
 
-from prism_agent.data.chunks.blob import Blob, Index, name_of
+from prism_agent.data.chunks.blob import Blob, Index, blake3_digest
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
 from prism_agent.data.object_store.folders import (
     PLACE,
@@ -65,7 +65,7 @@ def write_folder(
                     raise ObjectStoreError("the copy was cancelled")
                 if (name := blob.index.name(number)) not in places:
                     # Otherwise the catalogue would count a copy that nobody can use.
-                    if (data := blob.read(number)) is None or name_of(data) != name:
+                    if (data := blob.read(number)) is None or blake3_digest(data) != name:
                         raise ObjectStoreError("the data on the node is damaged")
                     places[name] = packs.add(data)
             packs.send(blob.id, _encode_table(blob, [folder, *needs], places))
@@ -94,7 +94,7 @@ def _find_stored(bucket: Bucket, blobs: Sequence[Blob], bases: Iterable[str]) ->
             for blob_id in read_record(bucket, base).blobs:
                 table = read_table(bucket, base, blob_id)
                 index = Index(table.index)
-                for number in range(index.count if name_of(table.index) == blob_id else 0):
+                for number in range(index.count if blake3_digest(table.index) == blob_id else 0):
                     if index.name(number) in wanted:
                         places.setdefault(index.name(number), table.place(number))
     needed_bytes = Counter[str]()

@@ -11,7 +11,7 @@ from prism_contract.limits import MIB
 MEMORY_BYTES_MAX: Final = 512 * MIB
 #: Only one save at a time may take more than this, which is enough for 100,000 files.
 _LARGE_BYTES: Final = 64 * MIB
-_LOOK_S: Final = 0.1
+_POLL_INTERVAL_S: Final = 0.1
 _large: Final = threading.Lock()
 
 
@@ -45,4 +45,4 @@ class Budget:
             )
         while self.used_bytes > _LARGE_BYTES and not self._is_large:
             self._on_wait()
-            self._is_large = _large.acquire(timeout=_LOOK_S)
+            self._is_large = _large.acquire(timeout=_POLL_INTERVAL_S)

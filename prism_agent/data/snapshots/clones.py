@@ -14,7 +14,7 @@ from typing import Final
 from prism_agent.data.chunks.blob import Blob
 from prism_agent.data.disks.disk import wait_until_released
 from prism_agent.data.disks.disk_copy import copy_disk
-from prism_agent.data.disks.freeze import noting_freeze
+from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.snapshot import (
     Snapshot,
@@ -118,7 +118,7 @@ def clone_disk(source: SourceDisk, target: Path, notes: Path) -> None:
         if source.guest is not None:
             if source.guest.share_disk(target):
                 return
-            stack.enter_context(noting_freeze(notes, source.path))
+            stack.enter_context(recording_freeze(notes, source.path))
             stack.enter_context(source.guest.freeze_disk())
         else:
             wait_until_released(source.path)

@@ -95,12 +95,12 @@ class SnapshotFetcher:
         """Return the layers of each sandbox."""
         return set(self._store.users().values()) if self._store.users else set()
 
-    async def load_the_rest(self) -> None:
+    async def complete_in_background(self) -> None:
         """Complete the snapshots whose layers sandboxes use. Runs until cancelled."""
 
         async def load(snapshot: Snapshot) -> None:
             try:
-                await self._store.load_rest(snapshot, can_wait=True)
+                await self._store.fetch_missing_chunks(snapshot, can_wait=True)
             except Exception as error:  # no answer of a source may end the agent
                 is_bug = not isinstance(error, PrismError)
                 logger.warning("a snapshot stays incomplete: %s", error, exc_info=is_bug)
@@ -175,7 +175,7 @@ class SnapshotFetcher:
             raise _described_wrongly(snapshot)
         await layers.prepare(snapshot.mounted)
         if snapshot.is_machine:
-            layers.begin_with_memory(snapshot.blobs[0])
+            layers.prefetch_memory(snapshot.blobs[0])
         # Another region sends only to a sandbox that waits, and a disk may be gone after a reboot.
         # The copy of a paused sandbox is removed as soon as that runs again.
         may_go = found.sender or snapshot.has_disk or snapshot.kind == _PAUSED

@@ -65,7 +65,7 @@ def kernel_fills_holes() -> bool:
     return tuple(map(int, re.findall(r"\d+", os.uname().release)[:2])) < _COPIES_HOLES_SINCE
 
 
-def beside_layers(tree: Tree) -> Tree:
+def files_needed_on_disk(tree: Tree) -> Tree:
     """Return the part of a tree that a disk must have although it lies on the tree's layers."""
     sparse = set[bytes]()
     for path in (it for it in tree if tree[it].hole_bytes) if kernel_fills_holes() else ():

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob, Index, name_of
+from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob, Index, blake3_digest
 from prism_agent.data.images.worker import erofs
 from prism_agent.data.images.worker import tree as nodes
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
@@ -273,4 +273,4 @@ def _cut(data: bytes | bytearray) -> list[bytes]:
 
 
 def _digest(chunk: bytes) -> bytes:
-    return bytes.fromhex(name_of(chunk))
+    return bytes.fromhex(blake3_digest(chunk))

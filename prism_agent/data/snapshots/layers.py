@@ -20,7 +20,7 @@ from prism_agent.data.disks.disk_copy import check_reserve, run_copy
 from prism_agent.data.images.layers import LayerFiles, StoredLayer
 from prism_agent.data.images.loading import fetch_all, fetch_first_reads
 from prism_agent.data.images.pull import OnProgress
-from prism_agent.data.snapshots.filling import beside_layers, fill, new_disk
+from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, new_disk
 from prism_agent.data.snapshots.machines import SavedBlob, fetch_memory, save_machine
 from prism_agent.data.snapshots.saving import Level, Saved, Saver, describe, read_level
 from prism_agent.data.snapshots.snapshot import SourceDisk
@@ -48,7 +48,7 @@ class SnapshotLayers:
     Args:
         directory: The directory; created if necessary.
         templates: As for `Disks`.
-        notes: As for `noting_freeze`.
+        notes: As for `recording_freeze`.
     """
 
     def __init__(self, directory: Path, templates: Path, notes: Path) -> None:
@@ -80,7 +80,7 @@ class SnapshotLayers:
         """Remove what an earlier agent process has left, and serve the chunk servers. Blocking."""
         self.chunks.recover()
         self._present = self.chunks.ids()
-        self.fetcher.need_room = self._need_room
+        self.fetcher.ensure_space = self._ensure_space
         self.fetcher.__enter__()
 
     async def close(self, *, is_needed: bool) -> None:
@@ -93,7 +93,7 @@ class SnapshotLayers:
         """Run a function that may wait for sources. It goes on if this is cancelled."""
         return await asyncio.get_running_loop().run_in_executor(self._loaders, work, *arguments)
 
-    def _need_room(self) -> None:
+    def _ensure_space(self) -> None:
         check_reserve(self.chunks.directory, self.chunks.used_bytes)
 
     # ── what is needed ──
@@ -204,7 +204,7 @@ class SnapshotLayers:
             if isinstance(result, BaseException):
                 raise result
 
-    def begin_with_memory(self, blob_id: str) -> None:
+    def prefetch_memory(self, blob_id: str) -> None:
         """Begin to do what `machines.fetch_memory` does, after `prepare`."""
         self._loaders.submit(fetch_memory, self.fetcher, blob_id)
 
@@ -337,7 +337,7 @@ class SnapshotLayers:
 
         with new_disk(self.disks, path, size_bytes) as disk:
             tree = self.tree(blobs)
-            fill(disk, tree if self.files.problem else beside_layers(tree), read)
+            fill(disk, tree if self.files.problem else files_needed_on_disk(tree), read)
 
     # ── save ──
 
@@ -405,7 +405,7 @@ class SnapshotLayers:
         save = partial(
             save_machine, self.chunks, source, earlier, self._notes, hold, check, with_memory
         )
-        blob = await run_copy(save, source.stop, is_of_machine=source.guest is not None)
+        blob = await run_copy(save, source.stop, waits_for_guest=source.guest is not None)
         self._whole.update(blob_id for blob_id, _ in blob.saved.layers)
         return blob
 

@@ -15,14 +15,14 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from prism_agent.data.chunks.blob import Blob, Index, name_of
+from prism_agent.data.chunks.blob import Blob, Index, blake3_digest
 from prism_agent.data.chunks.fetcher import Fetcher
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks import saved_machine
 from prism_agent.data.disks.block_map import BLOCK_BYTES, changed_blocks, map_of, prepare_map
 from prism_agent.data.disks.disk import GUEST_HEADER, wait_until_released
 from prism_agent.data.disks.disk_copy import check_reserve, share_blocks
-from prism_agent.data.disks.freeze import noting_freeze
+from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.disks.saved_machine import SavedMachine, blocks_with_data
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import SourceDisk
@@ -59,7 +59,7 @@ def save_machine(
         chunks: Stores the blob.
         source: Its disk, whose own blob must be complete.
         earlier: The complete blob of its last snapshot, or else `source.layers`.
-        notes: As for `noting_freeze`.
+        notes: As for `recording_freeze`.
         hold: Keeps the new blob.
         check: As for `Saver.save`, whose errors this raises.
         with_memory: Also save its memory, if its guest can, or if it is in the disk.
@@ -74,7 +74,7 @@ def save_machine(
             if guest is None:
                 wait_until_released(source.path)
             else:
-                frozen.enter_context(noting_freeze(notes, source.path))
+                frozen.enter_context(recording_freeze(notes, source.path))
                 frozen.enter_context(guest.freeze_disk())
             machine = saved_machine.read_header(file)
             draft.add_disk(machine.disk_bytes if machine else os.fstat(file).st_size, frozen.close)
@@ -125,7 +125,7 @@ class _Draft:
         if (data := data.ljust(BLOCK_BYTES, b"\0")) == _ZEROS:
             self._blocks.pop(position, None)
             return
-        name = self._blocks[position] = name_of(data)
+        name = self._blocks[position] = blake3_digest(data)
         if name not in self._having:
             self._new_bytes += BLOCK_BYTES
             self._check(self._new_bytes)
@@ -171,7 +171,7 @@ class _Draft:
         self.put(0, saved_machine.encode_header(machine) + self._first)
         end = _whole_blocks(machine.end if machine else self._disk_bytes)
         listed = _encode(self._blocks, machine.state_offset if machine else end, end)
-        names, blob_id = set(self._blocks.values()), name_of(listed)
+        names, blob_id = set(self._blocks.values()), blake3_digest(listed)
         for name in names:
             self.check_stop()
             if having := self._having[name]:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from prism_agent.data.chunks.blob import CHUNK_BYTES, Index, name_of
+from prism_agent.data.chunks.blob import CHUNK_BYTES, Index, blake3_digest
 from prism_agent.data.chunks.store import ID, ChunkStore
 from prism_contract.limits import HISTORY_PACKS_MAX, MIB, SNAPSHOT_LAYERS_MAX
 
@@ -127,12 +127,12 @@ class Packer:
                 ends.append(ends[-1] + size)
             content_bytes = ends[-1]
             for start in range(0, len(text), CHUNK_BYTES):
-                names.append(name_of(part := text[start : start + CHUNK_BYTES]))
+                names.append(blake3_digest(part := text[start : start + CHUNK_BYTES]))
                 chunks.put(directory, names[-1], part)
                 ends.append(ends[-1] + len(part))
             index = Index.encode(ends[1:], bytes.fromhex("".join(names)), content_bytes, 0, b"")
             chunks.put_index(directory, index)
-            hold(blob_id := name_of(index))
+            hold(blob_id := blake3_digest(index))
             chunks.keep(directory, blob_id)
         finally:
             chunks.remove(directory)

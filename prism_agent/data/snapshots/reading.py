@@ -65,7 +65,7 @@ _AHEAD_NS: Final = 10**9
 #: Where overlayfs keeps its copy of each file of a layer that has hard links, and was changed.
 _INDEXES: Final = frozenset(each.replace(b"upper", b"work/index") for each in UPPERS)
 _SAVED: Final = tuple(each + b"/" for each in (*UPPERS, MOUNTS))
-_OLD: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
+_READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 #: Errors that mean that a program has changed, removed or replaced a file.
 _CHANGED: Final = frozenset(
     {
@@ -86,7 +86,7 @@ _TIME_NS_MIN, _TIME_NS_MAX = -(2**63), 2**64 - 1
 
 
 @dataclass(slots=True)
-class _Read:
+class _ScannedDirectory:
     """A directory on the disk, as a round has read it.
 
     Attributes:
@@ -108,10 +108,10 @@ class _Read:
 
 
 #: What is known of a disk: its directories by their inodes, each after its parent.
-Known = dict[int, _Read]
+DirectoriesByInode = dict[int, _ScannedDirectory]
 
 
-class Round:
+class ScanPass:
     """Reads the changes on a disk once. Methods block.
 
     Args:
@@ -143,19 +143,19 @@ class Round:
         )
         self._budget, self._is_frozen = budget, is_frozen
         self._disk, self._salt, self._store, self._on_part = disk, salt, store, on_part
-        self._shift = owner_in_sandboxes(0)
+        self._uid_offset = owner_in_sandboxes(0)
         self._began_ns = 0
         #: The chunk that small pieces go into, and for each the list that waits for its `Piece`.
         self._pack = bytearray()
         self._packed: list[tuple[list[Piece], int, int, int]] = []
         #: The result of `_read_file` for each file, and the names that the file has.
         self._files: dict[
-            Status, tuple[Attributes, bytes, list[Piece], list[tuple[_Read, bytes]]]
+            Status, tuple[Attributes, bytes, list[Piece], list[tuple[_ScannedDirectory, bytes]]]
         ] = {}
         #: Whether it has seen the disk of one moment.
-        self.is_exact = False
+        self.is_consistent = False
 
-    def read(self, known: Known, scanner: Scanner) -> Known:
+    def read(self, known: DirectoriesByInode, scanner: Scanner) -> DirectoriesByInode:
         """Return what is known after reading the files that are not in `known`, or have changed.
 
         Raises:
@@ -164,12 +164,12 @@ class Round:
         self._began_ns = _next_tick()
         check(libc.syncfs(self._disk), "sync the sandbox's disk")
         _wait_for_device(self._disk)
-        listings, self.is_exact = scanner.scan(self._disk, self._began_ns, self._budget)
-        found: Known = {}
+        listings, self.is_consistent = scanner.scan(self._disk, self._began_ns, self._budget)
+        found: DirectoriesByInode = {}
         for listing in listings:
             read = known.get(listing.inode)
             if read is not None and read.listing is listing and read.is_whole:
-                self.is_exact &= listing.inode not in found
+                self.is_consistent &= listing.inode not in found
                 found[listing.inode] = read
                 continue
             if not ((listing.path + b"/").startswith(self._saved) or listing.path in self._indexes):
@@ -178,7 +178,7 @@ class Round:
                 read.listing = listing  # a directory above it may have a new name
             else:
                 read = self._read_directory(listing, read)
-            self.is_exact &= read.is_whole and listing.inode not in found
+            self.is_consistent &= read.is_whole and listing.inode not in found
             found[listing.inode] = read
         self._close_pack()
         for status, (attributes, target, pieces, names) in self._files.items():
@@ -193,8 +193,10 @@ class Round:
                 read.files[name] = file
         return found
 
-    def _read_directory(self, listing: Listing, earlier: _Read | None) -> _Read:
-        read, unread = _Read(listing), list[tuple[bytes, Status]]()
+    def _read_directory(
+        self, listing: Listing, earlier: _ScannedDirectory | None
+    ) -> _ScannedDirectory:
+        read, unread = _ScannedDirectory(listing), list[tuple[bytes, Status]]()
         before = {} if earlier is None else dict(earlier.listing.entries())
         for name, fields in listing.entries():
             if earlier is not None and before.get(name) == fields and name in earlier.files:
@@ -224,7 +226,9 @@ class Round:
                 os.close(directory)
         return read
 
-    def _try_file(self, read: _Read, directory: int, name: bytes, status: Status) -> bool:
+    def _try_file(
+        self, read: _ScannedDirectory, directory: int, name: bytes, status: Status
+    ) -> bool:
         try:
             is_indexed = read.listing.path in self._indexes
             if is_indexed and not self._note_original(read, directory, name):
@@ -238,7 +242,7 @@ class Round:
             return False
         return True
 
-    def _note_original(self, index: _Read, directory: int, name: bytes) -> bool:
+    def _note_original(self, index: _ScannedDirectory, directory: int, name: bytes) -> bool:
         """Note of which file an entry in an index is the copy. Return False if of the image's."""
         path = b"/proc/self/fd/%d/%s" % (directory, name)
         try:
@@ -260,7 +264,7 @@ class Round:
             self._check(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
             self._budget.charge(len(target))
             return (), target, pieces
-        source = os.open(name, _OLD, dir_fd=directory)
+        source = os.open(name, _READ_FLAGS, dir_fd=directory)
         try:
             if status.size and not self._is_frozen:
                 _wait_for_writers(source)
@@ -302,12 +306,12 @@ class Round:
             self._pack, self._packed = bytearray(), []
 
     def _check(self, scanned: Status, found: os.stat_result) -> None:
-        is_young = self._began_ns <= scanned.changed_ns <= time.time_ns() + _AHEAD_NS
-        if is_young or not scanned.describes(found):
+        changed_during_scan = self._began_ns <= scanned.changed_ns <= time.time_ns() + _AHEAD_NS
+        if changed_during_scan or not scanned.describes(found):
             raise OSError(errno.ESTALE, "it has changed")
 
     def _attributes(self, descriptor: int) -> Attributes:
-        found = read_attributes(descriptor, lambda number: number - self._shift, self._is_kept)
+        found = read_attributes(descriptor, lambda number: number - self._uid_offset, self._is_kept)
         for name, value in found.items():
             self._budget.charge(PART_BYTES + len(name) + len(value))
         return tuple(sorted(found.items()))
@@ -318,7 +322,7 @@ class Round:
             max(status.modified_s * 10**9 + status.modified_ns, _TIME_NS_MIN), _TIME_NS_MAX
         )
         # Without root, a few directories belong to the agent, which has no id in sandboxes.
-        uid, gid = max(0, status.uid - self._shift), max(0, status.gid - self._shift)
+        uid, gid = max(0, status.uid - self._uid_offset), max(0, status.gid - self._uid_offset)
         return status.mode, uid, gid, time_ns
 
 
@@ -362,7 +366,7 @@ def _unless_changed() -> Iterator[None]:
             raise
 
 
-def build_tree(known: Known, base: Tree, budget: Budget) -> Tree:
+def build_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
     """Return the files that overlayfs shows if a disk lies on the layers of a snapshot.
 
     Args:
@@ -432,7 +436,7 @@ def _origin_in_image(base: Tree, path: bytes | None) -> bytes | None:
     return None if names[0] in nearest.files else nearest.origin_of(b"/".join(names))
 
 
-def _merge(read: _Read, origin: bytes | None, lower: Directory | None) -> Directory:
+def _merge(read: _ScannedDirectory, origin: bytes | None, lower: Directory | None) -> Directory:
     files, directories = read.files, frozenset(read.directories)
     if lower is not None:
         kept = {name: it for name, it in lower.files.items() if name not in directories}

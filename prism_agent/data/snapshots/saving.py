@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from prism_agent.data.chunks.blob import INDEX, name_of
+from prism_agent.data.chunks.blob import INDEX, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import Disks, mount_again, wait_until_released
-from prism_agent.data.disks.freeze import noting_freeze
+from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
-from prism_agent.data.snapshots.reading import Known, Round, build_tree
+from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass, build_tree
 from prism_agent.data.snapshots.scan import Scanner
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.tree import (
@@ -30,11 +30,11 @@ from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 
 #: Rounds while the programs of the sandbox can write. The next one makes their writes wait.
-_ROUNDS: Final = 3
+_PASSES: Final = 3
 #: Another such round follows only if the last one has taken this long, and so was worth it.
-_LONG_ROUND_S: Final = 0.1
+_LONG_PASS_S: Final = 0.1
 #: Without root, nothing can make writes wait. So the rounds go on, until one finds a quiet moment.
-_QUIET_WAIT_S, _QUIET_ROUNDS = 5.0, 5
+_QUIET_WAIT_S, _QUIET_PASSES = 5.0, 5
 #: A new layer takes in the one below it, unless that has this many times more files and chunks, and
 #: more than a minimum. So a snapshot has few layers, and no file is listed again often.
 _GROWTH, _WEIGHT_MIN = 4, 64
@@ -111,7 +111,7 @@ class Saver:
         self._base: Tree = base[-1].tree if base else {}
         #: The layers of the last save. They have the chunks of all files in `_known`.
         self.levels = [*base]
-        self._known: Known = {}
+        self._known: DirectoriesByInode = {}
         self._scanner = Scanner()
         #: Some layers and their tree, with which the caller will compare a later save.
         self.compared: tuple[Sequence[str], Tree] = tuple(self.blobs), self._base
@@ -134,7 +134,7 @@ class Saver:
 
         Args:
             source: The disk.
-            notes: As for `noting_freeze`.
+            notes: As for `recording_freeze`.
             hold: Keeps a new blob.
             check: Called with the size of the new chunks, before each one. An error ends the call.
 
@@ -169,31 +169,31 @@ class Saver:
         draft: "_Draft",
         check_stop: Callable[[], None],
         budget: Budget,
-    ) -> Known:
+    ) -> DirectoriesByInode:
         """Read the disk until a round has seen it at one moment."""
         known, can_freeze = self._known, source.path.is_file()
 
-        def is_exact(*, is_frozen: bool = False) -> bool:
+        def is_consistent(*, is_frozen: bool = False) -> bool:
             nonlocal known
             check_stop()
-            this = Round(disk, self._key, draft.store, check_stop, budget, is_frozen=is_frozen)
+            this = ScanPass(disk, self._key, draft.store, check_stop, budget, is_frozen=is_frozen)
             known, budget.used_bytes = this.read(known, self._scanner), 0
-            return this.is_exact
+            return this.is_consistent
 
         with _opened(source) as disk:
-            for _ in range(_ROUNDS):
+            for _ in range(_PASSES):
                 began_s = time.monotonic()
-                if is_exact():
+                if is_consistent():
                     return known
-                if time.monotonic() - began_s < _LONG_ROUND_S:
+                if time.monotonic() - began_s < _LONG_PASS_S:
                     break
             if source.guest is not None and can_freeze:
-                with noting_freeze(notes, source.path), source.guest.freeze_disk():
-                    if is_exact(is_frozen=True):
+                with recording_freeze(notes, source.path), source.guest.freeze_disk():
+                    if is_consistent(is_frozen=True):
                         return known
             rounds, end_s = 0, time.monotonic() + _QUIET_WAIT_S
-            while (rounds := rounds + 1) <= _QUIET_ROUNDS or time.monotonic() < end_s:
-                if is_exact():
+            while (rounds := rounds + 1) <= _QUIET_PASSES or time.monotonic() < end_s:
+                if is_consistent():
                     return known
         raise WrongStateError(
             "the files of the sandbox keep changing, and an agent without root cannot make its "
@@ -214,7 +214,7 @@ class _Draft:
         self._size_bytes = 0
 
     def store(self, data: bytes) -> bytes:
-        name = name_of(data)
+        name = blake3_digest(data)
         if name not in self._names and not any(name in each.chunks for each in self._earlier):
             self._size_bytes += len(data)
             self._check(self._size_bytes)
@@ -235,7 +235,7 @@ class _Draft:
             having = next(each for each in self._earlier if name in each.chunks)
             self._chunks.share_chunk(having.blob, self.directory, name, sizes[name])
         self._chunks.put_index(self.directory, encoded.listed)
-        hold(blob_id := name_of(encoded.listed))
+        hold(blob_id := blake3_digest(encoded.listed))
         self._chunks.keep(self.directory, blob_id)
         sizes[f"{INDEX} {blob_id}"] = len(encoded.listed)
         return Level(blob_id, tree, sizes, _weight(changes), _data_bytes(changes))

@@ -105,7 +105,7 @@ class Scanner:
         #: As they were before those listings were made.
         self._tables: Tables = {}
         #: Inodes that could have changed once more without getting another time.
-        self._young: set[int] = set()
+        self._recently_changed: set[int] = set()
         #: The number of files when all were listed last.
         self._count = 0
 
@@ -125,7 +125,7 @@ class Scanner:
         listings, self._listings = self._listings, {}
         tables = read_tables(disk, max(_INODES_MIN, _INODES_PER_FILE * self._count))
         changed = changed_inodes(self._tables, tables or {})
-        stale = self._young.union(changed)
+        stale = self._recently_changed.union(changed)
         entries_max = max(_RELISTED_MIN, self._count // 4)
         if tables and listings and _update(disk, listings, stale, entries_max):
             budget.charge(sum(len(each.data) + len(each.path) for each in listings.values()))
@@ -136,7 +136,9 @@ class Scanner:
                 return found, is_whole
             listings = {each.path: each for each in found}
         self._listings, self._tables = listings, tables
-        self._young = {inode for inode, time_ns in changed.items() if time_ns >= began_ns}
+        self._recently_changed = {
+            inode for inode, time_ns in changed.items() if time_ns >= began_ns
+        }
         return listings.values(), True
 
 

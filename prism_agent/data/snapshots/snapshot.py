@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 
-from prism_agent.data.chunks.blob import name_of
+from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.disks.user import DiskUser
 from prism_contract import errors
 from prism_contract.image_names import SNAPSHOT
@@ -132,7 +132,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def layers_digest(blobs: Iterable[str]) -> str:
     """Return the `content_digest` of a snapshot that has only layers."""
-    return name_of(" ".join(blobs).encode())
+    return blake3_digest(" ".join(blobs).encode())
 
 
 def key_of(reference: str) -> str:

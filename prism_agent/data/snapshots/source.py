@@ -109,7 +109,7 @@ class ImagesAndSnapshots:
     async def complete(self, image: Image, on_progress: Callable[[PullProgress], None]) -> None:
         """Get all data of a result of `pull` that this node does not have yet."""
         if (snapshot := self._snapshots.find(key_of(image.reference))) is not None:
-            await self._snapshots.load_rest(snapshot, on_progress)
+            await self._snapshots.fetch_missing_chunks(snapshot, on_progress)
         if image.digest:  # not the image `host` of a snapshot
             await self._data.complete(image, on_progress)
 
@@ -131,7 +131,7 @@ class ImagesAndSnapshots:
                 await self._images.pull(snapshot.image_object, on_progress)
         found = self._find_snapshot(reference)
         if snapshot is not None and found is not None and _needs_all(found):
-            await self._snapshots.load_rest(snapshot, on_progress)
+            await self._snapshots.fetch_missing_chunks(snapshot, on_progress)
         if found is None:
             raise SnapshotNotFoundError(
                 f"snapshot {plain_name(name)}: it or its image was removed from this node"

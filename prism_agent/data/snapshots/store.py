@@ -64,7 +64,7 @@ class SnapshotStore:
     Args:
         directory: The directory, on the file system of the sandboxes. Created if necessary.
         layers: Their layers.
-        notes: As for `noting_freeze`.
+        notes: As for `recording_freeze`.
         on_change: Called on the event loop after a snapshot was added, completed or removed.
     """
 
@@ -284,7 +284,7 @@ class SnapshotStore:
             PrismError: The step has no files, or the history cannot be loaded.
             OSError: The history is damaged.
         """
-        await self.load_rest(history)
+        await self.fetch_missing_chunks(history)
         chunks = self.layers.chunks
 
         def find() -> Files:
@@ -361,7 +361,7 @@ class SnapshotStore:
             sync_directory(self._directory)
         self._snapshots[snapshot.name] = snapshot
 
-    async def load_rest(
+    async def fetch_missing_chunks(
         self, snapshot: Snapshot, report: OnProgress = lambda _: None, *, can_wait: bool = False
     ) -> None:
         """Get the chunks of a snapshot that are only on other nodes.

@@ -18,7 +18,7 @@ from typing import Final
 
 import msgspec
 
-from prism_agent.data.chunks.blob import Blob, Index, name_of
+from prism_agent.data.chunks.blob import Blob, Index, blake3_digest
 from prism_agent.data.chunks.disks import LANES, in_steps
 from prism_agent.data.chunks.fetcher import Fetcher, Source
 from prism_agent.data.disks.disk import BLOCK_BYTES, Disks, create_empty, wait_until_released
@@ -27,7 +27,7 @@ from prism_agent.data.disks.volumes import LOST_AND_FOUND
 from prism_agent.data.snapshots import layer
 from prism_agent.data.snapshots.budget import Budget
 from prism_agent.data.snapshots.filling import VOLUME, Placed, create_files, set_properties
-from prism_agent.data.snapshots.reading import Known, Round, build_tree
+from prism_agent.data.snapshots.reading import DirectoriesByInode, ScanPass, build_tree
 from prism_agent.data.snapshots.scan import Scanner
 from prism_agent.data.snapshots.tree import (
     UPPERS,
@@ -51,7 +51,7 @@ _MAGIC: Final = b"prism-f1"
 #: A part of a chunk: its offset in the chunk, its offset in the file of the disk, and its size.
 _PLACE: Final = struct.Struct("<IQI")
 #: Nothing writes to the disk, so the first round is exact, unless the clock was set back.
-_ROUNDS: Final = 3
+_PASSES: Final = 3
 #: The node's free space shows only what was synced, so the receiver syncs after this much.
 _SYNC_BYTES: Final = 256 * MIB
 
@@ -66,7 +66,7 @@ class FilesBlob(Blob):
     """
 
     def __init__(self, disk: Path, index: bytes, parts: Sequence[bytes]) -> None:
-        self.path, self.id, self.index = str(disk), name_of(index), Index(index)
+        self.path, self.id, self.index = str(disk), blake3_digest(index), Index(index)
         self._parts = parts
 
     @property
@@ -151,26 +151,28 @@ def index_files(
     return _blob(disk, index, manifest, places)
 
 
-def _read(top: int, check_stop: Callable[[], None], budget: Budget, *, is_volume: bool) -> Known:
-    for _ in range(_ROUNDS):
+def _read(
+    top: int, check_stop: Callable[[], None], budget: Budget, *, is_volume: bool
+) -> DirectoriesByInode:
+    for _ in range(_PASSES):
         budget.used_bytes = 0
-        this = Round(
-            top, "", lambda data: bytes.fromhex(name_of(data)), check_stop, budget,
+        this = ScanPass(
+            top, "", lambda data: bytes.fromhex(blake3_digest(data)), check_stop, budget,
             is_frozen=True, is_volume=is_volume, is_kept=is_of_programs,
         )  # fmt: skip
         known = this.read({}, Scanner(is_volume=is_volume))
-        if this.is_exact:
+        if this.is_consistent:
             budget.used_bytes = 0
             return known
     raise OSError(errno.EBUSY, "its files keep changing")
 
 
-def _files_in(known: Known) -> Iterator[Placed]:
+def _files_in(known: DirectoriesByInode) -> Iterator[Placed]:
     for read in known.values():
         yield from (Placed(read.listing.path, name, file) for name, file in read.files.items())
 
 
-def _volume_tree(known: Known, budget: Budget) -> Tree:
+def _volume_tree(known: DirectoriesByInode, budget: Budget) -> Tree:
     """Return the files of a volume, with the paths that they would have in a sandbox's root."""
     for read in known.values():
         path = read.listing.path
@@ -178,7 +180,7 @@ def _volume_tree(known: Known, budget: Budget) -> Tree:
     return build_tree(known, {}, budget)
 
 
-def _own_tree(known: Known, base: Tree, budget: Budget) -> Tree:
+def _own_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
     """Return the files that a disk must have to show the same on top of the same layers.
 
     If a sandbox writes to a file of a layer that has hard links, overlayfs shows the new file under

@@ -5,7 +5,12 @@ from array import array
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
-from prism_agent.data.images.changes import MOUNT_POINTS, OF_THE_SANDBOX, REMOVED, REPLACED
+from prism_agent.data.images.changes import (
+    MOUNT_POINTS,
+    OPAQUE_MARKER,
+    SANDBOX_SPECIFIC_PATHS,
+    WHITEOUT_PREFIX,
+)
 from prism_agent.data.snapshots.tree import join
 from prism_agent.data.views.view import Node, View
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
@@ -13,7 +18,7 @@ from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
 _SECOND_NS: Final = 10**9
 #: A file with more parts is written with zeros between the last of them. Readers have a limit.
-_AREAS_MAX: Final = 10_000
+_SPARSE_EXTENTS_MAX: Final = 10_000
 
 
 class _Writer:
@@ -59,7 +64,7 @@ def _joined(areas: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int
     """Return the areas of a sparse file as GNU tar expects them: the last ends with the file."""
     joined: list[tuple[int, int]] = []
     for offset, size in (*areas, (size_bytes, 0)):
-        if joined and (sum(joined[-1]) == offset or len(joined) == _AREAS_MAX):
+        if joined and (sum(joined[-1]) == offset or len(joined) == _SPARSE_EXTENTS_MAX):
             joined[-1] = joined[-1][0], offset + size - joined[-1][0]
         else:
             joined.append((offset, size))
@@ -76,7 +81,7 @@ def write_archive(view: View, files: Iterable[tuple[bytes, Node]]) -> Iterator[b
 
 def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
     """Yield what `read_changes` does, for a view without mounts or further overlays."""
-    writer, left_out = _Writer(view, is_layer=True), {*exclude, *OF_THE_SANDBOX}
+    writer, left_out = _Writer(view, is_layer=True), {*exclude, *SANDBOX_SPECIFIC_PATHS}
     #: Each directory, and whether the layer hides all that the image has at its path.
     waiting = [(view.root, False)]
     while waiting:
@@ -86,14 +91,14 @@ def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
             saved = view.saved(directory)
             if not is_replaced and saved is not None and saved.origin != directory.path:
                 is_replaced = True
-                yield encode(Entry(join(directory.path, REPLACED), Kind.FILE))
+                yield encode(Entry(join(directory.path, OPAQUE_MARKER), Kind.FILE))
         for name in sorted(view.names(directory) if is_replaced else view.saved_names(directory)):
             # A name with the prefix would remove another file.
-            if (path := join(directory.path, name)) in left_out or name.startswith(REMOVED):
+            if (path := join(directory.path, name)) in left_out or name.startswith(WHITEOUT_PREFIX):
                 continue
             if (found := view.find(directory, name)) is None:
                 if not is_replaced and view.find_in_image(directory, name) is not None:
-                    yield encode(Entry(join(directory.path, REMOVED + name), Kind.FILE))
+                    yield encode(Entry(join(directory.path, WHITEOUT_PREFIX + name), Kind.FILE))
             elif not found.is_directory:
                 yield from writer.write(path, found)
             elif path not in MOUNT_POINTS:

@@ -107,7 +107,7 @@ class Comparison:
             return new is not None and not (may_be_prepared and self._is_prepared(self.new, new))
         if new is None:
             return not (may_be_prepared and self._is_prepared(self.old, old))
-        if _facts(old) != _facts(new):
+        if _mode_and_owner(old) != _mode_and_owner(new):
             return True
         if old.place is not None and (old.place, old.key, new.key) == (new.place, None, None):
             return False
@@ -141,7 +141,7 @@ def _directory(node: Node | None) -> Node | None:
     return node if node is not None and node.is_directory else None
 
 
-def _facts(node: Node) -> tuple[int, int, int]:
+def _mode_and_owner(node: Node) -> tuple[int, int, int]:
     # The permissions of a link mean nothing, and overlayfs does not copy them.
     file = node.file
     return file.mode | 0o7777 * stat.S_ISLNK(file.mode), file.uid, file.gid

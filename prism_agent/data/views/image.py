@@ -44,7 +44,7 @@ class ImageFiles:
 
     def __init__(self) -> None:
         self._mounts: dict[Layer, int] = {}
-        self._shift = owner_in_sandboxes(0)
+        self._uid_offset = owner_in_sandboxes(0)
 
     def close(self) -> None:
         """Unmount the layers."""
@@ -91,7 +91,7 @@ class ImageFiles:
     def attributes(self, place: Place) -> Attributes:
         """Return the extended attributes of a regular file or a directory."""
         with self.open(place) as opened:
-            found = read_attributes(opened, lambda number: number - self._shift)
+            found = read_attributes(opened, lambda number: number - self._uid_offset)
         return tuple(sorted(found.items()))
 
     @contextlib.contextmanager
@@ -101,7 +101,7 @@ class ImageFiles:
         try:
             # The image `host` has files of the node. No sandbox can act as some of their owners.
             status = os.fstat(opened)
-            is_foreign = not 0 <= status.st_uid - self._shift < _IDS
+            is_foreign = not 0 <= status.st_uid - self._uid_offset < _IDS
             if is_foreign and isinstance(place.layers[0], Path) and not status.st_mode & 0o004:
                 raise OSError(errno.EACCES, os.strerror(errno.EACCES))
             yield opened
@@ -121,8 +121,8 @@ class ImageFiles:
         is_regular = stat.S_ISREG(mode)
         return File(
             mode,
-            max(0, status.st_uid - self._shift),
-            max(0, status.st_gid - self._shift),
+            max(0, status.st_uid - self._uid_offset),
+            max(0, status.st_gid - self._uid_offset),
             status.st_mtime_ns,
             size=status.st_size if is_regular else 0,
             target=os.readlink(b"", dir_fd=found) if stat.S_ISLNK(mode) else b"",

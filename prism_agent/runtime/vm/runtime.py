@@ -248,7 +248,7 @@ class VmRuntime(CgroupRuntime):
             )
             if saved:
                 resume = partial(self._resume, record, source, saved, settings)
-                await run_copy(resume, threading.Event(), is_of_machine=True)
+                await run_copy(resume, threading.Event(), waits_for_guest=True)
             bridge = Process(pid)
         except ProcessLookupError:
             raise self._ended_early(record) from None

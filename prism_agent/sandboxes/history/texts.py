@@ -9,7 +9,7 @@ from typing import Final
 from prism.history.v1 import history_pb2 as pb
 
 from prism_agent.data.disks.volumes import own_directory
-from prism_agent.data.images.changes import OF_THE_SANDBOX
+from prism_agent.data.images.changes import SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.snapshots.tree import MOUNTS, UPPERS, join
 from prism_agent.guest.supervisor.protocol import ProtocolError
 from prism_agent.sandboxes.execs.exec import Exec, truncate_argv
@@ -126,5 +126,5 @@ def shown_paths(
     for path in changed:
         first, second, rest = (*path.split(b"/", 2), b"", b"")[:3]
         top = places.get(first + b"/" + second)
-        if top is not None and rest and (shown := join(top, rest)) not in OF_THE_SANDBOX:
+        if top is not None and rest and (shown := join(top, rest)) not in SANDBOX_SPECIFIC_PATHS:
             yield "/" + shown.decode(errors="replace")

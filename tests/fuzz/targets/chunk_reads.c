@@ -3,14 +3,14 @@
  */
 #include "../../../prism_agent/data/chunks/reads/reads.c"
 
-enum { READ_BYTES = 12, CHECKED_S = 7 };
+enum { READ_BYTES = 12, VERIFIED_MTIME = 7 };
 
 int fuzz_open(const char *path, int flags, ...)
 {
     unsigned size;
     int chunk = memfd_create("chunk", 0);
     if (chunk < 0 || sscanf(path, "/%5x", &size) != 1 || ftruncate(chunk, size) != 0 ||
-        futimens(chunk, (struct timespec[]){{CHECKED_S, 0}, {CHECKED_S, 0}}) != 0)
+        futimens(chunk, (struct timespec[]){{VERIFIED_MTIME, 0}, {VERIFIED_MTIME, 0}}) != 0)
         abort();
     return chunk;
 }
@@ -31,7 +31,7 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         struct answer answer = {.data = buffer + BLOCK_BYTES, .pipe = {-1, -1}, .chunk = -1};
         struct fuse_out_header header;
         int device = memfd_create("device", 0);
-        blob->checked_s = CHECKED_S;
+        blob->checked_s = VERIFIED_MTIME;
         for (uint32_t number = 0; number < blob->header->chunks; number++)
             blob->is_allowed[number] = true;
         bool is_answered = answer_read(device, &answer, blob, 1, start, wanted);

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from prism_agent.data.chunks.blob import name_of
+from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.records import Layer
 from prism_agent.data.snapshots.packs import Files, Pack, PackedStep
@@ -95,14 +95,14 @@ class Index:
     disk_bytes = size
 
     def name(self, number: int) -> str:
-        return name_of(self.data)
+        return blake3_digest(self.data)
 
 
 class Blob:
     """Replaces `Blob`. The file with its chunk can be missing."""
 
     def __init__(self, path: MemoryPath, index: bytes) -> None:
-        self.path, self.index, self.id = path, Index(index), name_of(index)
+        self.path, self.index, self.id = path, Index(index), blake3_digest(index)
 
     def has(self, number: int) -> bool:
         return self.path.exists()
@@ -167,7 +167,7 @@ class Draft:
 def index_layer(draft: Draft, archive: Iterable[bytes], check: Callable[[int], None]) -> Layer:
     data = draft.data = b"".join(archive)
     check(len(data))
-    return Layer(digest_of(data), name_of(data), len(data), len(data))
+    return Layer(digest_of(data), blake3_digest(data), len(data), len(data))
 
 
 class Mounts:
@@ -211,9 +211,9 @@ class Saver:
         data = draft.data = b" " + source.path.read_bytes()
         check(len(data))
         block()
-        hold(name_of(data))
-        self._chunks.keep(draft, name_of(data))
-        self.blobs = [*dict.fromkeys((*self._base, name_of(data)))]
+        hold(blake3_digest(data))
+        self._chunks.keep(draft, blake3_digest(data))
+        self.blobs = [*dict.fromkeys((*self._base, blake3_digest(data)))]
         return Saved(tuple((each, 1) for each in self.blobs), len(data), len(data), earlier, False)
 
 
@@ -239,7 +239,7 @@ class Packer:
             layers[blob_id] = chunks.open(blob_id).path.read_bytes()
         draft.data = msgspec.msgpack.encode(([*earlier, *steps], layers))
         block()
-        hold(blob_id := name_of(draft.data))
+        hold(blob_id := blake3_digest(draft.data))
         chunks.keep(draft, blob_id)
         self.packs = (*self.packs[:1], Pack(blob_id, len(draft.data)))
 

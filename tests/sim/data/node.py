@@ -191,7 +191,7 @@ class Agent(Process):
             self.serves.set()
             self.start(histories.run())
             self.start(snapshots.keep_collecting())
-            self.start(self._fetcher.load_the_rest())
+            self.start(self._fetcher.complete_in_background())
             await store.delete_unused()
 
     def _images_in_use(self) -> set[str]:

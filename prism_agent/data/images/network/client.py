@@ -41,7 +41,7 @@ logger = logging.getLogger(__name__)
 _TIMEOUT_S: Final = 60.0
 #: Registries accept manifests of up to 4 MiB.
 MANIFEST_BYTES_MAX: Final = 4 * MIB
-_ANSWER_BYTES_MAX: Final = 1 * MIB
+_RESPONSE_BYTES_MAX: Final = 1 * MIB
 _MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _DOCKER: Final = "application/vnd.docker.distribution.manifest"
 _MANIFESTS: Final = f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
@@ -66,7 +66,7 @@ class RegistryClient:
         owner: The project whose credentials to use first, as in `OwnedName`.
         project_only: Whether to use no others.
         subject: Begins the messages of errors; empty: the name of the repository does.
-        timeout_s: Time without an answer after which the registry counts as unreachable.
+        timeout_s: Time without a response after which the registry counts as unreachable.
     """
 
     def __init__(
@@ -132,7 +132,7 @@ class RegistryClient:
         """
         digest = digest_of(data)
         if not self.has_blob(digest):
-            self._finish_upload(self._need("POST", "blobs/uploads/", b"")[1], digest, data)
+            self._finish_upload(self._call_required("POST", "blobs/uploads/", b"")[1], digest, data)
         return digest
 
     def upload(self, parts: Iterable[bytes]) -> Descriptor:
@@ -150,15 +150,15 @@ class RegistryClient:
                 size_bytes += len(part)
                 yield part
 
-        _, headers = self._need("POST", "blobs/uploads/", b"")
-        _, headers = self._need("PATCH", headers.get("Location", ""), counted(), _OCTETS)
+        _, headers = self._call_required("POST", "blobs/uploads/", b"")
+        _, headers = self._call_required("PATCH", headers.get("Location", ""), counted(), _OCTETS)
         self._finish_upload(headers, f"sha256:{digest.hexdigest()}", b"")
         return Descriptor(f"sha256:{digest.hexdigest()}", size_bytes)
 
     def _finish_upload(self, headers: Any, digest: str, data: bytes) -> None:
         location = headers.get("Location", "")
         location += f"{'&' if '?' in location else '?'}digest={urllib.parse.quote(digest)}"
-        self._need("PUT", location, data, _OCTETS)
+        self._call_required("PUT", location, data, _OCTETS)
 
     def stream_blob(
         self, blob: Descriptor, on_progress: Callable[[int], None] = lambda _: None
@@ -187,14 +187,14 @@ class RegistryClient:
 
     def _read_from(self, blob: Descriptor, start: int) -> Iterator[bytes]:
         headers = {"Range": f"bytes={start}-"} if start else {}
-        with self._open("GET", f"blobs/{blob.digest}", None, headers) as answer:
-            if answer is None:
+        with self._open("GET", f"blobs/{blob.digest}", None, headers) as response:
+            if response is None:
                 raise self._error(
                     "the registry lacks a layer: push the image again, with all its layers",
                     ImageUnusableError,
                 )
-            position = start if answer.status_code == 206 else 0
-            for data in answer.iter_raw():
+            position = start if response.status_code == 206 else 0
+            for data in response.iter_raw():
                 if part := data[max(0, start - position) : blob.size - position]:
                     yield part
                 position += len(data)
@@ -208,8 +208,8 @@ class RegistryClient:
         Raises:
             ImageError: The registry cannot be used.
         """
-        answer = self._call("GET", f"manifests/{tag}", size_max=MANIFEST_BYTES_MAX)
-        return None if answer is None else answer[0]
+        response = self._call("GET", f"manifests/{tag}", size_max=MANIFEST_BYTES_MAX)
+        return None if response is None else response[0]
 
     def read_blob(self, digest: str, size_max: int) -> bytes:
         """Return a blob, whose digest is checked.
@@ -217,7 +217,7 @@ class RegistryClient:
         Raises:
             ImageError: It is missing, too large or damaged, or the registry cannot be used.
         """
-        data, _ = self._need("GET", f"blobs/{digest}", size_max=size_max)
+        data, _ = self._call_required("GET", f"blobs/{digest}", size_max=size_max)
         if digest_of(data) != digest:
             raise self._error(f"it sent damaged data for {digest}", ImageUnusableError)
         return data
@@ -231,7 +231,7 @@ class RegistryClient:
         data = json.dumps({"schemaVersion": 2, "mediaType": _MANIFEST, **manifest}).encode()
         if len(data) > MANIFEST_BYTES_MAX:
             raise self._error(f"the manifest of {tag} is too large", ImageError)
-        self._need("PUT", f"manifests/{tag}", data, _MANIFEST)
+        self._call_required("PUT", f"manifests/{tag}", data, _MANIFEST)
         return digest_of(data)
 
     # ── HTTP ──
@@ -243,20 +243,20 @@ class RegistryClient:
 
         return Transport(self._connector, self._tls, self._timeout_s, self._note_socket)
 
-    def _need(
+    def _call_required(
         self,
         method: str,
         path: str,
         data: _Body = None,
         kind: str = "",
-        size_max: int = _ANSWER_BYTES_MAX,
+        size_max: int = _RESPONSE_BYTES_MAX,
     ) -> tuple[bytes, Any]:
-        """Return the answer to a request, which must not be "not found"."""
-        answer = self._call(method, path, data, kind, size_max)
-        if answer is None:
+        """Return the response to a request, which must not be "not found"."""
+        response = self._call(method, path, data, kind, size_max)
+        if response is None:
             what = path if path.startswith(("blobs/", "manifests/")) else "an upload"
             raise self._error(f"{what[:80]} is missing", ImageError)
-        return answer
+        return response
 
     def _call(
         self,
@@ -264,13 +264,13 @@ class RegistryClient:
         path: str,
         data: _Body = None,
         kind: str = "",
-        size_max: int = _ANSWER_BYTES_MAX,
+        size_max: int = _RESPONSE_BYTES_MAX,
     ) -> tuple[bytes, Any] | None:
-        """Send a request; return the body and the headers of the answer, or None for 404.
+        """Send a request; return the body and the headers of the response, or None for 404.
 
         Args:
             method: The method.
-            path: Path in the repository, or the address that an earlier answer has named.
+            path: Path in the repository, or the address that an earlier response has named.
             data: The body.
             kind: Content type of the body.
             size_max: Larger answers are refused.
@@ -279,19 +279,19 @@ class RegistryClient:
             ImageError: The registry refuses the request, or cannot be reached.
         """
         headers = {"Content-Type": kind} if kind else {}
-        with self._open(method, path, data, headers) as answer:
-            if answer is None:
+        with self._open(method, path, data, headers) as response:
+            if response is None:
                 return None
-            body = _read(answer, size_max + 1)
+            body = _read(response, size_max + 1)
             if len(body) > size_max:
                 raise self._error("its answer is too large", ImageUnusableError)
-            return body, answer.headers
+            return body, response.headers
 
     @contextlib.contextmanager
     def _open(
         self, method: str, path: str, data: _Body, headers: dict[str, str]
     ) -> Iterator["Response | None"]:
-        """Send a request, and return the answer; None for 404. It logs in if necessary."""
+        """Send a request, and return the response; None for 404. It logs in if necessary."""
         origin = f"{self._find_scheme()}://{self._host}/"
         try:
             address = urllib.parse.urljoin(f"{origin}v2/{self._repository}/", path)
@@ -301,14 +301,14 @@ class RegistryClient:
             for may_log_in in (not isinstance(data, Iterator), False):
                 if self._authorization and address.startswith(origin):
                     headers = {**headers, "Authorization": self._authorization}
-                with self._transport.open(method, address, headers, data) as answer:
-                    if answer.is_success or answer.status_code == 404:
-                        yield answer if answer.is_success else None
+                with self._transport.open(method, address, headers, data) as response:
+                    if response.is_success or response.status_code == 404:
+                        yield response if response.is_success else None
                         return
-                    challenge = answer.headers.get("WWW-Authenticate", "")
-                    is_challenge = answer.status_code == 401 and address.startswith(origin)
+                    challenge = response.headers.get("WWW-Authenticate", "")
+                    is_challenge = response.status_code == 401 and address.startswith(origin)
                     if not is_challenge or not may_log_in or not self._log_in(challenge):
-                        raise self._refused(answer)
+                        raise self._refused(response)
         except (OSError, ValueError) as error:
             raise self._unreachable(error) from None
 
@@ -354,10 +354,10 @@ class RegistryClient:
             form |= {"grant_type": "refresh_token", "refresh_token": login.password}
             method, address, body = "POST", realm, urllib.parse.urlencode(form).encode()
             headers = {"Content-Type": "application/x-www-form-urlencoded"}
-        with self._transport.open(method, address, headers, body) as answer:
-            if not answer.is_success:
-                raise self._refused(answer)
-            content = _read(answer, _ANSWER_BYTES_MAX)
+        with self._transport.open(method, address, headers, body) as response:
+            if not response.is_success:
+                raise self._refused(response)
+            content = _read(response, _RESPONSE_BYTES_MAX)
         try:
             found = json.loads(content)
             token = found.get("token") or found["access_token"]
@@ -366,29 +366,29 @@ class RegistryClient:
         self._authorization = f"Bearer {token}"
         return True
 
-    def _refused(self, answer: "Response") -> ImageError:
-        """Return the error for an answer with a status that is no success."""
-        if answer.status_code in (401, 403):
+    def _refused(self, response: "Response") -> ImageError:
+        """Return the error for a response with a status that is no success."""
+        if response.status_code in (401, 403):
             return self._error(
                 "the registry refuses access: check the name, and log in with `prismctl image "
                 "login`",
                 ImageDeniedError,
             )
-        if answer.status_code == 405:
+        if response.status_code == 405:
             return self._error(
                 "the registry does not allow this: change its settings", ImageDeniedError
             )
-        if answer.status_code == 429:
+        if response.status_code == 429:
             return RegistryError(
                 f"{self._subject}: the registry limits the number of pulls: wait, or log in with "
                 "`prismctl image login`",
                 reason="REGISTRY_BUSY",
             )
         # After a redirect, another server can have written the text. So users do not get it.
-        text = _read(answer, 200).decode(errors="replace")
+        text = _read(response, 200).decode(errors="replace")
         logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
-        message = f"{self._subject}: the registry answers with status {answer.status_code}"
-        if answer.status_code >= 500:
+        message = f"{self._subject}: the registry answers with status {response.status_code}"
+        if response.status_code >= 500:
             return RegistryError(f"{message}: try again", retry_after_s=_RETRY_S)
         return ImageError(message)
 
@@ -421,10 +421,10 @@ class RegistryClient:
         return kind(f"{self._subject}: {text}")
 
 
-def _read(answer: "Response", size_max: int) -> bytes:
-    """Return the body of an answer, up to a number of bytes."""
+def _read(response: "Response", size_max: int) -> bytes:
+    """Return the body of a response, up to a number of bytes."""
     body = bytearray()
-    for part in answer.iter_raw():
+    for part in response.iter_raw():
         body += part
         if len(body) >= size_max:
             break

@@ -12,7 +12,7 @@ from http.client import HTTP_PORT
 from ipaddress import ip_address
 from typing import Final
 
-from prism_agent.data.images.errors import closed_address
+from prism_agent.data.images.errors import address_denied_error
 from prism_agent.data.images.network.operator_proxy import find_proxy, open_tunnel
 from prism_agent.data.images.registries import (
     Registries,
@@ -109,7 +109,7 @@ class Connector:
         if not _HOST.fullmatch(host):
             raise socket.gaierror(socket.EAI_NONAME, "this is not the name of a server")
         if plain_http and not self.policy.allows_plain_http(host, port):
-            raise closed_address("registry", host, port, plain_http=True)
+            raise address_denied_error("registry", host, port, plain_http=True)
         proxy = None
         if not is_loopback(host) and not host.endswith(".localhost"):
             proxy = find_proxy(host, port, os.environ, plain_http=plain_http)
@@ -135,7 +135,7 @@ class Connector:
             if self.policy.allows(host, port, address, is_own=is_own_address(address)):
                 allowed.setdefault(address.version, []).append(str(address))
         if not allowed:
-            raise closed_address("registry", host, port)
+            raise address_denied_error("registry", host, port)
         # The first address of each family, then the second ones, and so on.
         rank = {each: found.index(each) for found in allowed.values() for each in found}
         return sorted(rank, key=rank.__getitem__)

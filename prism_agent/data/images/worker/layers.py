@@ -35,7 +35,7 @@ _DAMAGED: Final[Any] = (
 )  # fmt: skip
 
 
-class _Again(io.RawIOBase):
+class _PrefixedStream(io.RawIOBase):
     """A stream whose first bytes were read already."""
 
     def __init__(self, start: bytes, rest: Any) -> None:
@@ -71,7 +71,7 @@ def decompress(file: IO[bytes]) -> Iterator[bytes]:
         UnreadableError: It is damaged, or needs too much memory.
     """
     start = file.read(_START_BYTES)
-    source: Any = io.BufferedReader(_Again(start, file))
+    source: Any = io.BufferedReader(_PrefixedStream(start, file))
     if open_packed := _decompressor(start):
         source = open_packed(source)
     try:

@@ -1,6 +1,6 @@
 """Starts the worker for a task, and returns its result.
 
-`WorkerTurns` runs code that uses workers, for one project after the other. All functions block.
+`FairWorkerPool` runs code that uses workers, for one project after the other. All functions block.
 """
 
 import asyncio
@@ -81,7 +81,7 @@ def working_for(owner: str) -> Iterator[None]:
 
 
 def on_stop(end: Callable[[], None]) -> None:
-    """Call a function if the work of `WorkerTurns.run` in this thread is cancelled."""
+    """Call a function if the work of `FairWorkerPool.run` in this thread is cancelled."""
     if stop := stop_of_thread.get(None):
         stop.watch(end)
 
@@ -310,7 +310,7 @@ def _read_error(text: bytes) -> Exception:
     return InvalidArgumentError(message, field=str(problem["field"]), reason=str(problem["reason"]))
 
 
-class WorkerTurns:
+class FairWorkerPool:
     """Limits the workers, and those of each project. A worker can be busy for an hour.
 
     The code has threads of its own: if it waited in those of the agent, nothing else could run.

@@ -17,8 +17,8 @@ from prism_formats.archive.entry import BLOCK, Entry, Kind
 OPAQUE: Final = b"trusted.overlay.opaque"
 #: Holes are kept in units of this size.
 HOLE_BYTES: Final = 64 * 1024
-_REMOVED: Final = b".wh."
-_REPLACED: Final = b".wh..wh..opq"
+_WHITEOUT_PREFIX: Final = b".wh."
+_OPAQUE_MARKER: Final = b".wh..wh..opq"
 #: The limits of the kernel.
 _NAME_BYTES_MAX, _PATH_BYTES_MAX, _LINKS_MAX, _ID_MAX = 255, 4095, 40, 2**32 - 2
 _TYPES: Final = {Kind.FILE: stat.S_IFREG, Kind.SYMLINK: stat.S_IFLNK, Kind.DIRECTORY: stat.S_IFDIR}
@@ -95,13 +95,13 @@ class Tree:
             self._last = (above, self._directory(above, entry))
         directory = self._last[1]
         children = children_of(directory)
-        if name == _REPLACED:
+        if name == _OPAQUE_MARKER:
             directory.attributes = {**(directory.attributes or {}), OPAQUE: b"y"}
             return None
-        if name.startswith(_REMOVED * 2):
+        if name.startswith(_WHITEOUT_PREFIX * 2):
             return None  # of AUFS
-        if name.startswith(_REMOVED):
-            name = name.removeprefix(_REMOVED)
+        if name.startswith(_WHITEOUT_PREFIX):
+            name = name.removeprefix(_WHITEOUT_PREFIX)
             node = Node(stat.S_IFCHR, Entry(b"", Kind.OTHER, 0, entry.uid, entry.gid))
         elif (
             entry.kind is Kind.DIRECTORY and (old := children.get(name)) and stat.S_ISDIR(old.mode)

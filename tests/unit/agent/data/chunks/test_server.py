@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.data.chunks import server
-from prism_agent.data.chunks.blob import Blob, Index, name_of
+from prism_agent.data.chunks.blob import Blob, Index, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore
 
 _LOOKUP, _READ = 1, 15
@@ -24,9 +24,9 @@ _LOOKUP, _READ = 1, 15
 
 def add_blob(store: ChunkStore, byte: bytes, count: int = 1) -> Blob:
     """Add a blob with equal chunks of one byte, which are missing."""
-    ends, digests = array("Q", range(1, count + 1)), bytes.fromhex(name_of(byte)) * count
+    ends, digests = array("Q", range(1, count + 1)), bytes.fromhex(blake3_digest(byte)) * count
     index = Index.encode(ends, digests, count, count, struct.pack("<3Q", 0, 0, count))
-    return store.add_index(name_of(index), index)
+    return store.add_index(blake3_digest(index), index)
 
 
 @pytest.fixture
@@ -84,4 +84,4 @@ def test_a_large_index_takes_no_memory_of_the_process(tmp_path: Path) -> None:
         assert tracemalloc.get_traced_memory()[0] < 500_000
     finally:
         tracemalloc.stop()
-    assert blob.index.name(49_999) == name_of(b"a")
+    assert blob.index.name(49_999) == blake3_digest(b"a")

@@ -217,7 +217,7 @@ async def test_what_the_first_command_has_read_comes_first_on_the_next_node(
 async def test_read_fails_if_no_source_has_the_right_data_and_works_again_later(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, reason: str
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.chunks.fetcher._FAILED_S", 0.0)
+    monkeypatch.setattr("prism_agent.data.chunks.fetcher._FAIL_FAST_S", 0.0)
     async with run_node(tmp_path, other) as node:
         image, failures = await node.fetch(), {}
         node.store.fetcher.on_failure, other.fault = failures.__setitem__, fault
@@ -347,7 +347,7 @@ async def test_reads_make_room_and_fail_if_there_is_none(
 async def test_read_does_not_wait_for_ever_for_a_slow_registry(
     registry: Registry, other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.chunks.fetcher._STREAM_S", 0.05)
+    monkeypatch.setattr("prism_agent.data.chunks.fetcher._STREAM_TIMEOUT_S", 0.05)
     monkeypatch.setattr("prism_agent.data.images.remote._SILENCE_S", 600.0)
     registry.push(tmp_path / "layout", "lazy:1")
     async with (

@@ -17,7 +17,7 @@ import zstandard
 
 from prism_agent.data.images.archive import read_all
 from prism_agent.data.images.worker import process
-from prism_agent.data.images.worker.process import WorkerError, WorkerTurns, configure
+from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError, configure
 from prism_agent.linux import project_processes
 from prism_agent.sandboxes.memory_guard import MemoryGuard
 from prism_contract.errors import InvalidArgumentError
@@ -89,7 +89,7 @@ def test_tasks_work_after_the_parent_of_the_workers_has_ended() -> None:
 
 
 async def test_a_project_with_slow_archives_keeps_no_other_waiting(tmp_path: Path) -> None:
-    turns, slow = WorkerTurns(4), tmp_path / "slow"
+    turns, slow = FairWorkerPool(4), tmp_path / "slow"
     # Without content, so the worker returns nothing for much longer than this test takes.
     slow.write_bytes(gzip.compress(b"") * (64 * MIB // 20))
 
@@ -129,7 +129,7 @@ async def test_a_node_without_memory_kills_the_worker_that_has_taken_it(
     monkeypatch.setattr(psutil, "virtual_memory", lambda: Mock(total=100 * MIB, available=MIB))
     guard = MemoryGuard(Mock(footprints=list, handles={}), lambda: (0, 0), Mock())
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(WorkerTurns(2).run("greedy.7", read))
+        tasks.create_task(FairWorkerPool(2).run("greedy.7", read))
         await asyncio.to_thread(has_grown.wait, 30)
         guarding = tasks.create_task(guard.run())
         await wait_until(lambda: not any(it.memory_bytes() for it in project_processes.running()))

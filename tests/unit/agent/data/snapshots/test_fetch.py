@@ -36,7 +36,7 @@ async def test_a_snapshot_that_claims_to_be_empty_does_not_fill_the_node(
     try:
         await fetcher.fetch("ready", lambda _: None)
         with pytest.raises(SnapshotDiskFullError):
-            await store.load_rest(*store.all())
+            await store.fetch_missing_chunks(*store.all())
     finally:
         await store.layers.close(is_needed=False)
 

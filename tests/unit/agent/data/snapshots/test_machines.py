@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.data.chunks.blob import Index, name_of
+from prism_agent.data.chunks.blob import Index, blake3_digest
 from prism_agent.data.disks import rescue, saved_machine
 from prism_agent.data.disks.block_map import BLOCK_BYTES, map_of, prepare_map
 from prism_agent.data.disks.disk import GUEST_HEADER
@@ -116,7 +116,7 @@ async def test_snapshots_and_a_rescue_have_what_qemu_has_written_to_a_copy(node:
     assert node.read(await node.save(disk, base)) == expected
 
     blob = Path(node.store.layers.chunks.open(*base.blobs).path)
-    gathered = rescue.gather_base(disk, blob)
+    gathered = rescue.link_base_snapshot(disk, blob)
     node.store.layers.chunks.remove(str(blob))
     rescue.add_base(disk, gathered)
     assert disk.read_bytes() == expected
@@ -160,8 +160,8 @@ def test_a_blob_that_is_no_machine_within_the_limit_is_refused(
     node: Node, device_bytes: int, extents: tuple[int, ...]
 ) -> None:
     chunks, chunk = node.store.layers.chunks, FILES[:BLOCK_BYTES]
-    digest, listed = bytes.fromhex(name_of(chunk)), array("Q", extents).tobytes()
+    digest, listed = bytes.fromhex(blake3_digest(chunk)), array("Q", extents).tobytes()
     index = Index.encode(array("Q", [BLOCK_BYTES]), digest, 0, device_bytes, listed)
-    chunks.add_chunk(chunks.add_index(name_of(index), index), 0, chunk)
+    chunks.add_chunk(chunks.add_index(blake3_digest(index), index), 0, chunk)
     with pytest.raises(OSError, match="is damaged"):
-        node.copy(name_of(index))
+        node.copy(blake3_digest(index))

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from prism_agent.data.chunks.blob import Index, name_of
+from prism_agent.data.chunks.blob import Index, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore, Draft
 from prism_agent.data.snapshots.packs import Files, PackedStep, Packer, read_steps, unpack
 from tests.fuzz.targets.history_packs import CHUNK, store_pack
@@ -57,11 +57,11 @@ def test_a_thousand_steps_stay_in_few_packs_and_each_gets_its_layers_back(chunks
 
 
 def index_of(chunk: bytes, size: int) -> bytes:
-    return Index.encode(array("Q", [size]), bytes.fromhex(name_of(chunk)), size, 0, b"")
+    return Index.encode(array("Q", [size]), bytes.fromhex(blake3_digest(chunk)), size, 0, b"")
 
 
 def manifest(index: bytes, blob_id: str = "", size: int = 1, count: int = 1, holes: int = 0) -> Any:
-    blob_id = blob_id or name_of(index)
+    blob_id = blob_id or blake3_digest(index)
     return msgspec.msgpack.encode(
         [[[0, b"", [[[blob_id, size]] * count, False, holes]]], {blob_id: index}]
     )
