@@ -1,4 +1,4 @@
-"""What a node offers to sandboxes, and when it takes no more of them.
+"""Admission control: the capacity that a node offers, and when it refuses new sandboxes.
 
 Most sandboxes wait most of the time, and use far less than their limits. So a node accepts them as
 long as it has what is reserved for each. `docs/adr/0038-limits-and-reservations.md` describes what
@@ -105,13 +105,13 @@ def shortage(data_dir: Path, cgroups: Cgroups | None) -> str:
 
 
 def disk_shortage(data_dir: Path) -> str:
-    """Return that there is too little disk space for new sandboxes; empty: there is enough."""
+    """Return a message if there is too little disk space for new sandboxes; otherwise empty."""
     disk = psutil.disk_usage(str(data_dir))
     return _shortage("disk space", disk.free, min(disk.total // 20, _DISK_RESERVE_BYTES))
 
 
 def memory_shortage(cgroups: Cgroups | None) -> str:
-    """Return that there is too little memory for new sandboxes; empty: there is enough.
+    """Return a message if there is too little memory for new sandboxes; otherwise empty.
 
     Args:
         cgroups: The cgroups of the sandboxes. Their limit counts too: in a container, it is far

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 #: Pages of files, which the kernel frees when it needs memory. This also finds `inactive_file`.
 _CACHES: Final = re.compile(rb"active_file (\d+)")
 _OOM_KILLS: Final = re.compile(rb"oom_kill (\d+)")
-#: More than each of the files has.
+#: Read size. Each counter file is smaller.
 _FILE_BYTES: Final = 8192
 
 
@@ -17,11 +17,12 @@ class CounterFiles(NamedTuple):
     """The paths of the counters of a cgroup. Some may not exist.
 
     Attributes:
-        cpu: Has the CPU time: alone in nanoseconds, or first after a name in microseconds.
-        events: Has the field `oom_kill`.
-        stat: Has the kinds of its memory.
-        mark: Has the high-water mark of its memory.
-        current: Has the memory in use.
+        cpu: The file with the CPU time: alone in nanoseconds, or first after a name in
+            microseconds.
+        events: The file with the field `oom_kill`.
+        stat: The file with the breakdown of the memory.
+        mark: The file with the high-water mark of its memory.
+        current: The file with the memory in use.
     """
 
     cpu: str
@@ -34,9 +35,10 @@ class CounterFiles(NamedTuple):
 class CgroupCounters:
     """Reads the counters of a cgroup, from any thread. Their files stay open, which is faster.
 
-    A peak is the kernel's high-water mark, without the caches of files that the cgroup had both at
-    this reading and at the one before. Cgroup v2 can reset the mark only since Linux 6.12. Before
-    that, a peak counts if it is the highest so far (since Linux 5.19), or lasts until a reading.
+    A peak is the kernel's high-water mark, minus the page cache that the cgroup had both at this
+    reading and at the previous one. Cgroup v2 can reset the mark only since Linux 6.12. On older
+    kernels, a peak is seen only if it is the highest so far (since Linux 5.19), or lasts until a
+    reading.
 
     Args:
         files: Where the counters are.

@@ -63,7 +63,7 @@ def _prepare(parent: Path, node_id: str) -> Path:
     root.mkdir(parents=True, exist_ok=True)
     available = (parent / "cgroup.controllers").read_text(encoding="ascii").split()
     if not set(available) >= _NEEDED:
-        raise OSError(errno.ENOTSUP, "the agent's cgroup lacks the memory or pids controller")
+        raise OSError(errno.ENOTSUP, "prism-agent's cgroup lacks the memory or pids controller")
     for path in (parent, parent / "prism", root):
         control = path / "cgroup.subtree_control"
         enabled = control.read_text(encoding="ascii").split()

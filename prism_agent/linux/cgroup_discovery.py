@@ -33,7 +33,7 @@ def find_on_this_machine(node_id: str) -> tuple[Cgroups | None, str]:
 
 
 def find(mounts: CgroupMounts, node_id: str) -> tuple[Cgroups | None, str]:
-    """Do the same as `find_on_this_machine` for given mount points."""
+    """Return the cgroups for the given mount points; see `find_on_this_machine`."""
     has_v2 = False
     if mounts.v2 is not None:
         with contextlib.suppress(OSError):
@@ -46,8 +46,8 @@ def find(mounts: CgroupMounts, node_id: str) -> tuple[Cgroups | None, str]:
             return CgroupsV2(root), _missing_controllers("v2", available)
         except OSError as error:
             is_busy = error.errno == errno.EBUSY
-            reason = "other processes are in the agent's cgroup" if is_busy else error.strerror
-            return None, _unlimited(f"the agent cannot use cgroup v2 ({reason})")
+            reason = "other processes are in prism-agent's cgroup" if is_busy else error.strerror
+            return None, _unlimited(f"prism-agent cannot use cgroup v2 ({reason})")
     if "memory" not in mounts.v1:
         return None, _unlimited("there is no memory controller")
     groups = CgroupsV1(mounts.v1, node_id)
@@ -58,7 +58,7 @@ def find(mounts: CgroupMounts, node_id: str) -> tuple[Cgroups | None, str]:
         groups.limit_cpu(name, 100)
         groups.remove(name)
     except OSError as error:
-        return None, _unlimited(f"the agent cannot use cgroup v1 ({error.strerror})")
+        return None, _unlimited(f"prism-agent cannot use cgroup v1 ({error.strerror})")
     return groups, _missing_controllers("v1", mounts.v1)
 
 
@@ -70,5 +70,5 @@ def _missing_controllers(version: str, available: Iterable[str]) -> str:
 def _unlimited(reason: str) -> str:
     return (
         f"{reason}: memory and CPU of sandboxes are not limited, and processes only by rlimit; run "
-        "the agent as root, or in a delegated cgroup"
+        "prism-agent as root, or in a delegated cgroup"
     )

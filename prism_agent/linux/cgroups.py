@@ -25,12 +25,12 @@ CPU_PERIOD_US: Final = 100_000
 OVERHEAD_PROCESSES: Final = 2
 #: Processes that a sandbox can have in addition to its limit. A fork bomb cannot use them, because
 #: each exec has the limit also as its RLIMIT_NPROC (supervisor/src/limits.c). So the owner can
-#: still run commands to look and to clean up.
+#: still run commands to investigate and to clean up.
 RESERVED_PROCESSES: Final = 32
 _KILL_TIMEOUT_S: Final = 10.0
 #: Processes that are killed together. Each needs a file descriptor for a moment.
 _KILL_BATCH: Final = 128
-#: How often to look for remaining processes: first and later.
+#: Initial and maximum polling interval for remaining processes.
 _KILL_INTERVAL_S: Final = 0.001
 _KILL_INTERVAL_MAX_S: Final = 0.008
 #: A process in an uninterruptible disk wait freezes only after the wait.
@@ -116,11 +116,11 @@ class Cgroups(Protocol):
     def shared_memory(self) -> tuple[int, int]:
         """Return the limit of `limit_all` in bytes, and how much of it the sandboxes need now.
 
-        Caches of files do not count, because the kernel frees them when it needs memory.
+        The page cache does not count, because the kernel reclaims it when it needs memory.
         """
 
     def needed_memory(self, name: str) -> int:
-        """Return the memory of a cgroup in bytes, with swap, but without caches of files."""
+        """Return the memory of a cgroup in bytes, with swap, but without page cache."""
 
     def counters(self, name: str) -> CgroupCounters:
         """Return a reader for the counters of a cgroup. The caller closes it."""
@@ -131,7 +131,7 @@ class Cgroups(Protocol):
     def swap_out(self, name: str) -> None:
         """Move the memory of a cgroup to swap, as far as possible.
 
-        Its processes continue, and get back what they use.
+        The processes keep running, and the kernel swaps their pages back in on demand.
         """
 
     def cpu_ns(self, name: str) -> int | None:
@@ -239,7 +239,7 @@ def read_field(path: Path | str, field: str) -> int:
 
 
 def read_needed_memory(usage: Path, prefix: str = "") -> int:
-    """Return the memory of a cgroup without caches of files.
+    """Return the memory of a cgroup without page cache.
 
     Args:
         usage: The file with the memory in use.

@@ -86,7 +86,7 @@ class CgroupsV1(CgroupsBase):
         return read_number(parent / "memory.limit_in_bytes"), needed
 
     def needed_memory(self, name: str) -> int:
-        """Return the memory of a cgroup with swap, but without caches of files."""
+        """Return the memory of a cgroup with swap, but without page cache."""
         group = self._controllers["memory"] / name
         needed = read_needed_memory(group / "memory.usage_in_bytes", "total_")
         return needed + read_field(group / "memory.stat", "total_swap")

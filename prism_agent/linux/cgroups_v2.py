@@ -60,7 +60,7 @@ class CgroupsV2(CgroupsBase):
         return read_number(parent / "memory.max"), read_needed_memory(parent / "memory.current")
 
     def needed_memory(self, name: str) -> int:
-        """Return the memory of a cgroup with swap, but without caches of files."""
+        """Return the memory of a cgroup with swap, but without page cache."""
         group = self._root / name
         return read_needed_memory(group / "memory.current") + read_number(
             group / "memory.swap.current"
@@ -80,8 +80,8 @@ class CgroupsV2(CgroupsBase):
     def swap_out(self, name: str) -> None:
         """Move the memory of a cgroup to swap, as far as possible. Needs Linux 5.19.
 
-        Only this method lets it use swap. Otherwise a program that reaches its memory limit would
-        go on there.
+        Only this method lets the cgroup use swap. Otherwise a program that reaches its memory limit
+        would continue in swap.
         """
         group = self._root / name
         if not (group / "memory.reclaim").exists():

@@ -7,19 +7,19 @@ from collections.abc import Iterator
 from typing import Final
 
 _FS_IOC_FIEMAP: Final = 0xC020_660B
-#: struct fiemap: start, length, flags, extents found, and room for extents.
+#: struct fiemap: start, length, flags, extents found, and capacity for extents.
 _REQUEST: Final = struct.Struct("=QQIII4x")
 #: struct fiemap_extent: position in the file, position on the device, size, and flags.
 _EXTENT: Final = struct.Struct("=QQQ16xI12x")
 _LAST, _UNWRITTEN, _MERGED = 0x1, 0x800, 0x1000
-#: Extents in one call. Python passes up to 1 KiB without another buffer.
+#: Python passes up to 1 KiB to an ioctl without another buffer.
 _EXTENTS_PER_CALL: Final = 16
 
 
 def extents(file: int, start: int, size: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the pieces of a part of a synced file: offset in the part, offset on the device, size.
+    """Yield (offset in range, offset on device, size) for the extents in a synced file's range.
 
-    The rest of the part is zeros.
+    The rest of the range is zeros.
 
     Raises:
         OSError: The file system does not keep the data in plain blocks.

@@ -51,8 +51,8 @@ _OTHERS: Final = (
 )  # fmt: skip
 ALLOWED: Final = (*_TERMINALS, *_DESCRIPTORS, *_SOCKETS, *_FILES, *_OTHERS)
 
-#: The second byte of a request names its family. In these, a sandbox with devices gets no more than
-#: any other one.
+#: The second byte of a request names its family. In these families, a sandbox with devices may make
+#: only the same requests as any other sandbox.
 _CLOSED_FAMILIES: Final = (
     ord("T"), 0x89,  # terminals, sockets
     ord("f"), ord("v"), ord("X"), 0x15, 0x94,  # all file systems; ext4, XFS and Btrfs

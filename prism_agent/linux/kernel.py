@@ -1,4 +1,4 @@
-"""The system calls for files that `os` lacks. Like `system`, a thread can be given others."""
+"""File system calls that `os` lacks. As with `system`, a thread can redirect them."""
 
 import contextlib
 import ctypes
@@ -65,7 +65,7 @@ current: Final = _Current()
 
 @contextlib.contextmanager
 def calling(system: object, kernel: Kernel) -> Iterator[None]:
-    """Give this thread another `system` and another `current.kernel` during a block."""
+    """Redirect this thread's `system` and `current.kernel` during the block."""
     before, current.kernel = current.kernel, kernel
     try:
         with redirected(system):

@@ -31,8 +31,8 @@ _NO_DRIVER: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ENXIO})
 _device_names: dict[tuple[int, int], str] = {}
 #: Another program can take a free device first.
 _ATTEMPTS: Final = 64
-#: After each failure, the pause can be longer by this. Otherwise 20 agents on one machine hinder
-#: each other until they give up.
+#: Randomized backoff: the maximum delay grows by this much after each failure. Otherwise 20 agents
+#: on one machine collide until they run out of attempts.
 _PAUSE_S: Final = 0.0005
 
 
@@ -171,7 +171,7 @@ def open_device(path: Path) -> int | None:
 
 
 def note_new(path: Path) -> None:
-    """Note that no loop device uses a new file. Otherwise `find` would look at all devices."""
+    """Record that no loop device uses a new file. Otherwise `find` would scan all devices."""
     status = path.stat()
     _device_names[status.st_dev, status.st_ino] = ""
 

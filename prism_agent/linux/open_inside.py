@@ -1,4 +1,4 @@
-"""Opens files below a directory whose content is hostile, and never leaves that directory."""
+"""Opens files below a directory whose content is untrusted, and never leaves that directory."""
 
 import contextlib
 import errno
@@ -27,7 +27,7 @@ def open_below(directory: int, path: str | bytes, flags: int) -> int:
 
 
 def open_deep(directory: int, path: bytes, flags: int) -> int:
-    """Do what `open_below` does, also for a path that is too long for one system call."""
+    """Open a file as `open_below` does, even if the path is too long for one system call."""
     with contextlib.ExitStack() as opened:
         while len(path) > _PATH_BYTES_MAX:
             end = path.rindex(b"/", 0, _PATH_BYTES_MAX)

@@ -1,4 +1,4 @@
-"""The processes outside of sandboxes whose memory a project controls: proxies and workers.
+"""Memory accounting for helper processes outside of sandboxes: proxies and workers.
 
 Each works for one project, so the kernel measures what this project takes (docs/adr/0173).
 """
@@ -16,7 +16,7 @@ from typing import Final
 
 #: Time to wait for the end of a killed process. Only then its memory is free.
 _END_MS: Final = 1000
-#: The same as for programs in sandboxes.
+#: The OOM score adjustment, the same as for programs in sandboxes.
 _OOM_SCORE: Final = "500"
 
 #: Guards the set. The descriptor of a process is open as long as the process is in it.
@@ -25,7 +25,7 @@ _running: Final = set["ProjectProcess"]()
 
 
 class ProjectProcess:
-    """A process that works for a project. `charged` has the arguments. Methods block."""
+    """A helper process that works for a project. See `charged` for the arguments. Methods block."""
 
     def __init__(self, name: str, project: str, pidfd: int, extra_bytes: Callable[[], int]) -> None:
         self.name = name
@@ -36,7 +36,7 @@ class ProjectProcess:
         self._extra_bytes = extra_bytes
 
     def memory_bytes(self) -> int:
-        """Return the memory that its end would free; 0 if it has ended."""
+        """Return the memory that killing the process would free; 0 if it has ended."""
         with contextlib.suppress(OSError), self._opened() as pidfd:
             info = Path(f"/proc/self/fdinfo/{pidfd}").read_bytes()
             if pid := re.search(rb"^Pid:\s+(\d+)", info, re.MULTILINE):
@@ -75,7 +75,7 @@ def charged(
         name: What the process is, for the log.
         project: The project; empty: the default one.
         pidfd: A descriptor of the process, which must stay open during the block.
-        extra_bytes: Returns the memory that the agent needs for the process. For any thread.
+        extra_bytes: Returns the memory that the agent needs for the process. Thread-safe.
     """
     process = ProjectProcess(name, project, pidfd, extra_bytes)
     with _lock:
@@ -94,6 +94,6 @@ def running() -> list[ProjectProcess]:
 
 
 def raise_oom_score() -> None:
-    """Let the kernel kill this process and its children before the agent, if memory runs out."""
+    """Make the OOM killer choose this process and its children before the agent."""
     with contextlib.suppress(PermissionError):  # the score is higher already
         Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")

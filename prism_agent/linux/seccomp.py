@@ -302,7 +302,7 @@ class _Program(ctypes.Structure):
 
 
 def confine(memory_bytes: int, cpu_s: int) -> None:
-    """Confine this process, for good. It must have imported all modules that it needs.
+    """Confine this process permanently. It must have imported all modules that it needs.
 
     Args:
         memory_bytes: Limit for its address space. Past it, Python raises MemoryError.

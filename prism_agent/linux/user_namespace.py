@@ -40,12 +40,12 @@ def is_inside() -> bool:
 
 
 def has_root() -> bool:
-    """Return whether this process has the rights of the node's root."""
+    """Return whether this process has root privileges on the node."""
     return os.geteuid() == 0 and not is_inside()
 
 
 def problem() -> str:
-    """Return what the node lacks for such a namespace, and what to do; empty if it lacks nothing.
+    """Return why such a namespace cannot be created, and how to fix that; empty if it can.
 
     This is for a process that does not run as root.
     """
@@ -151,7 +151,7 @@ def find(pids: Iterable[int]) -> int | None:
 
 
 def owner_in_sandboxes(found: int) -> int:
-    """Return the id that a file of this agent needs to belong to a user or group in sandboxes.
+    """Map a user or group id in sandboxes to the id that the agent must give to files.
 
     An agent with root mounts the files in such a way that the ids in sandboxes are the same.
 
@@ -162,7 +162,7 @@ def owner_in_sandboxes(found: int) -> int:
 
 
 def enter(namespace: int) -> None:
-    """Become root of a namespace, for good. This process must have only one thread.
+    """Become root of a namespace, permanently. This process must have only one thread.
 
     Args:
         namespace: A descriptor of the namespace. This function closes it.
@@ -171,10 +171,10 @@ def enter(namespace: int) -> None:
         OSError: The process cannot enter it.
     """
     try:
-        check(libc.setns(namespace, _CLONE_NEWUSER), "enter the agent's user namespace")
+        check(libc.setns(namespace, _CLONE_NEWUSER), "enter prism-agent's user namespace")
     finally:
         os.close(namespace)
-    # To change mounts and hostnames of sandboxes, a process also needs rights over its own ones.
+    # To change mounts and hostnames of sandboxes, a process also needs privileges over its own.
     check(libc.unshare(_CLONE_NEWNS | _CLONE_NEWUTS), "create namespaces")
     # Unmounting on the host still works: it is passed on to this copy of the mounts.
     check(libc.mount(None, b"/", None, _MS_REC | _MS_SLAVE, None), "separate the mounts")

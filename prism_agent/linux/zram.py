@@ -56,7 +56,8 @@ def remove_swap(*, of_all: bool = False) -> None:
     """Remove the swap space that an agent has made. What is in it returns to memory.
 
     Args:
-        of_all: Also that of agents in other containers of the machine, whose sandboxes may use it.
+        of_all: Also remove the swap space of agents in other containers, whose sandboxes may use
+            it.
     """
     label = _LABEL if of_all else _own_label()
     for name in (name for name, _, _ in _areas() if _has_label(name, label)):
@@ -68,7 +69,7 @@ def remove_swap(*, of_all: bool = False) -> None:
 
 
 def free_bytes() -> int:
-    """Return how much fits into compressed swap space; 0 if the machine has other swap space too.
+    """Return the free compressed swap space; 0 if the machine has other swap space too.
 
     On a disk, the memory of sandboxes would be slow, and could be read after their end.
     """
@@ -108,7 +109,7 @@ def _has_label(name: str, label: str) -> bool:
         with open(f"/dev/{name}", "rb") as device:
             device.seek(_LABEL_OFFSET)
             return device.read(len(label)) == label.encode()
-    except OSError:  # this agent has no rights to it
+    except OSError:  # this agent has no permission to read it
         return False
 
 

@@ -2,5 +2,5 @@
 
 A *chunk* is up to 256 KiB of data, and its name is its BLAKE3 digest. A *blob* is a sequence of
 chunks, such as a layer of an image. Its *index* lists the chunks, and the digest of the index is
-the id of the blob. So who knows an id can check all data that others send (docs/adr/0137).
+the id of the blob. So a node that knows the id can verify all data from peers (docs/adr/0137).
 """

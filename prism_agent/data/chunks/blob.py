@@ -1,4 +1,4 @@
-"""A blob on this node: its index, and those of its chunks that are here."""
+"""A blob on this node: its index, and the chunks that are stored locally."""
 
 import bisect
 import contextlib
@@ -15,32 +15,34 @@ from typing import Final
 
 from blake3 import blake3
 
-#: Size of a chunk, at most. Smaller ones need more files and requests, and larger ones bring more
-#: data that nobody reads.
+#: Maximum size of a chunk. Smaller chunks need more files and requests, and larger chunks transfer
+#: more data that nobody reads.
 CHUNK_BYTES: Final = 256 * 1024
-#: Size of an index, at most: that of a layer with two million files and 250 GiB.
+#: Maximum size of an index: enough for a layer with two million files and 250 GiB.
 INDEX_BYTES_MAX: Final = 128 * 1024 * 1024
-#: Names of files in the directory of a blob. The others are its chunks.
+#: Names of files in the directory of a blob. All other files there are chunks.
 INDEX, FIRST_READS, FAILURE = "index", "first-reads", "failure"
-#: Chunks in the file `FIRST_READS`, at most.
+#: Maximum number of chunks listed in the file `FIRST_READS`.
 FIRST_READS_MAX: Final = 1024
 
-#: A larger index is mapped, so that the kernel can take its memory back. That needs an open file.
+#: A larger index is memory-mapped, so that the kernel can reclaim its memory. That needs an open
+#: file.
 _READ_BYTES_MAX: Final = 256 * 1024
 _MAGIC: Final = b"prism-b1"
 #: The magic, `content_bytes`, `device_bytes`, and the numbers of chunks and of extents.
 _HEADER: Final = struct.Struct("<8sQQII")
 _DIGEST_BYTES: Final = 32
-#: Extents in a part of the device that is as large as a chunk.
+#: Maximum number of extents in a chunk-sized range of the device.
 _EXTENTS_MAX: Final = 4096
-#: The modification time of the chunks that were written or checked since the machine has started.
-#: Others may have lost their data in a power failure. After one, the clock can be wrong too.
+#: A chunk that was written or verified since the last boot gets `VERIFIED_MTIME` as its mtime.
+#: Other chunks may have lost data in a power failure. The value comes from the boot ID, because the
+#: clock can be wrong after a power failure.
 _BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
 VERIFIED_MTIME: Final = int(_BOOT_ID[:8], 16) // 4 + 1
 
 
 def blake3_digest(data: bytes | memoryview) -> str:
-    """Return the name of a chunk, or the id of the blob with an index."""
+    """Return the BLAKE3 digest: the name of a chunk or, for an index, the id of its blob."""
     return blake3(data).hexdigest()
 
 
@@ -55,7 +57,7 @@ class Index:
         data: A result of `encode`.
 
     Raises:
-        ValueError: The data is no index.
+        ValueError: The data is not a valid index.
     """
 
     def __init__(self, data: bytes | memoryview) -> None:
@@ -96,7 +98,7 @@ class Index:
 
     def check(self) -> None:
         """Raise a ValueError if a chunk has a wrong size, or the extents are not in order."""
-        # A chunk with two sizes would count as damaged, and be fetched again, for ever.
+        # A chunk listed with two sizes would count as damaged, and be fetched again forever.
         sizes: dict[str, int] = {}
         for number in range(self.count):
             size = self.size(number)
@@ -104,7 +106,7 @@ class Index:
                 raise ValueError("the index has chunks of a wrong size")
         if self.content_bytes > self.size_bytes:
             raise ValueError("the index has too few chunks")
-        # One read must not meet so many extents that it delays all others.
+        # Limit the extents per read, so that one read cannot delay all other reads.
         ends = [*map(operator.add, self._on_device, self._sizes)]
         if any(map(operator.gt, ends, self._on_device[1:])) or 0 in self._sizes:
             raise ValueError("the index has extents that overlap, or are empty")
@@ -122,13 +124,13 @@ class Index:
         return self.size_bytes + len(self.data)
 
     def disk_bytes(self) -> int:
-        """Return the same as `stored_bytes`, but count equal chunks once, as the disk does."""
+        """Return `stored_bytes` with duplicate chunks counted once, as they are on the disk."""
         sizes = {(self.name(number), self.size(number)) for number in range(self.count)}
         return sum(size for _, size in sizes) + len(self.data)
 
     @property
     def content_chunks(self) -> int:
-        """Number of chunks with the content. The later ones describe the file system."""
+        """Number of chunks that hold content. The remaining chunks hold file system metadata."""
         return bisect.bisect_right(self._ends, self.content_bytes)
 
     def name(self, number: int) -> str:
@@ -140,10 +142,10 @@ class Index:
         return self._ends[number] - (self._ends[number - 1] if number else 0)
 
     def in_stream(self, start: int, size: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the chunks with a part of the stream: the number, an offset in it, and a size.
+        """Yield (chunk number, offset in chunk, size) for a byte range of the stream.
 
         Raises:
-            IndexError: The part is behind the end.
+            IndexError: The range extends past the end of the stream.
         """
         number, end = bisect.bisect_right(self._ends, start), start + size
         while start < end:
@@ -153,7 +155,7 @@ class Index:
             number, start = number + 1, start + taken
 
     def on_device(self, start: int, size: int) -> Iterator[tuple[int, int, int, int]]:
-        """Yield the same for a part of the device, each after its position in this part."""
+        """Yield (offset in range, chunk number, offset in chunk, size) for a device range."""
         end = start + size
         first = max(0, bisect.bisect_right(self._on_device, start) - 1)
         for extent in range(first, len(self._sizes)):
@@ -174,8 +176,8 @@ class Blob:
         path: The directory. Its name is the id of the blob.
 
     Raises:
-        OSError: Its index cannot be read.
-        ValueError: Its index is damaged.
+        OSError: The index cannot be read.
+        ValueError: The index is damaged.
     """
 
     def __init__(self, path: str) -> None:
@@ -193,11 +195,11 @@ class Blob:
         self.index = Index(data)
 
     def has(self, number: int) -> bool:
-        """Return whether a chunk is here."""
+        """Return whether a chunk is stored locally."""
         return os.access(f"{self.path}/{self.index.name(number)}", os.F_OK)
 
     def missing(self) -> list[int]:
-        """Return the numbers of the chunks that are not here. Of equal ones, only the first."""
+        """Return the numbers of the missing chunks. Duplicate chunks are listed once."""
         names, missing = set(os.listdir(self.path)), []
         for number in range(self.index.count):
             if (name := self.index.name(number)) not in names:
@@ -226,7 +228,7 @@ class Blob:
             os.close(descriptor)
 
     def first_reads(self) -> list[int]:
-        """Return the chunks that the first programs have read, in this order."""
+        """Return the chunks that the first users of the blob read, in order, for prefetching."""
         numbers = array("I")
         with contextlib.suppress(OSError), open(f"{self.path}/{FIRST_READS}", "rb") as file:
             data = file.read(numbers.itemsize * FIRST_READS_MAX)
@@ -235,9 +237,9 @@ class Blob:
 
 
 def note_failure(directory: str, reason: str) -> None:
-    """Write into the directory of a blob why a read fails now. Do this before it fails."""
+    """Record in a blob's directory why a read fails. Call this before failing the read."""
     with contextlib.suppress(OSError), open(f"{directory}/{FAILURE}", "wb", buffering=0) as file:
-        with contextlib.suppress(OSError):  # on a full disk, the time is enough
+        with contextlib.suppress(OSError):  # if the disk is full, updating the mtime is enough
             file.write(reason.encode())
         # The kernel's own time of a file can be some milliseconds late.
         os.utime(file.fileno(), ns=(time.time_ns(),) * 2)
@@ -253,15 +255,15 @@ def read_failure(directory: str) -> tuple[float, str]:
 
 
 def mark_verified(descriptor: int) -> None:
-    """Note that the file of a chunk has the right data, until the machine starts again."""
+    """Mark a chunk file as verified until the next boot."""
     os.utime(descriptor, (VERIFIED_MTIME, VERIFIED_MTIME))
 
 
 def open_chunk(path: str, size: int) -> int | None:
     """Return a descriptor of the file of a chunk; None if there is none, or it is damaged.
 
-    Files are not synced when they are written. So one from before the start of the machine is
-    compared with its name once. If it is damaged, it is removed.
+    Chunk files are not synced when they are written. So a file from before the last boot is
+    verified once against its digest. A damaged file is removed.
 
     Raises:
         OSError: It cannot be read.

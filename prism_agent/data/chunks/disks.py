@@ -1,4 +1,4 @@
-"""Turns the file of a disk into a blob, and back (docs/adr/0140).
+"""Converts a disk file to a blob, and a blob to a disk file (docs/adr/0140).
 
 A chunk is a part of the disk at a multiple of `CHUNK_BYTES`. Parts that are all zeros have none.
 
@@ -18,8 +18,8 @@ from typing import Final
 from prism_agent.data.chunks.blob import CHUNK_BYTES, Blob, Index, blake3_digest
 from prism_agent.data.chunks.fetcher import Fetcher, Source
 
-#: Requests at the same time, and the chunks in each. That is 32 MiB on their way, which fill a
-#: link of 2 Gbit/s between regions that are 100 ms apart.
+#: Concurrent requests, and chunks per request. That is 32 MiB in flight, which saturates a link of
+#: 2 Gbit/s between regions that are 100 ms apart.
 LANES, _STEP_CHUNKS = 4, 32
 #: Threads that compute an index. Each reads more than 1 GB a second.
 _INDEXERS: Final = 2
@@ -57,7 +57,7 @@ class DiskBlob(Blob):
         return True
 
     def first_reads(self) -> list[int]:
-        """Return nothing: a disk is fetched as a whole."""
+        """Return an empty list: a disk is always fetched completely, so nothing is prefetched."""
         return []
 
     def read(self, number: int) -> bytes:
@@ -113,7 +113,7 @@ def receive_disk(
         sources: Where the chunks are, the best first.
         stop: Ends the transfer when it is set.
         on_progress: Called in any thread with the size of the chunks that were written so far.
-            An error in it ends the transfer.
+            If it raises, the transfer ends.
 
     Raises:
         DataUnavailableError: No source has one of the chunks.
@@ -144,7 +144,7 @@ def receive_disk(
 def in_steps(
     count: int, work: Callable[[range], None], threads: int, stop: threading.Event
 ) -> None:
-    """Call a function in several threads for all numbers below `count`, until one call fails."""
+    """Call `work` in several threads on batches of `range(count)`. Stop at the first error."""
     starts, failed = iter(range(0, count, _STEP_CHUNKS)), threading.Event()
 
     def run() -> None:

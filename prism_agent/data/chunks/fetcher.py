@@ -1,7 +1,7 @@
-"""Gets the chunks that this node does not have.
+"""Fetches the chunks that this node does not have.
 
-All of it runs in threads, and nothing needs the agent's event loop: code on that loop, or in its
-threads, can itself read a file of a sandbox, and thus wait for a chunk.
+The fetcher runs only in threads, and never needs the agent's event loop. Otherwise it could
+deadlock: code on that loop, or in its threads, can read a sandbox's file and so wait for a chunk.
 """
 
 import contextlib
@@ -23,15 +23,15 @@ from prism_contract.errors import PrismError, WrongStateError
 
 logger = logging.getLogger(__name__)
 
-#: Requests for the reads of one blob at the same time, and the chunks in each. A blob whose
-#: sources are slow thus delays no other one.
+#: Concurrent requests ("lanes") per blob, and chunks per request. The limit is per blob, so a blob
+#: with slow sources does not delay other blobs.
 _LANES_MAX, _URGENT_CHUNKS = 4, 16
 #: Chunks in one request of `read_content`. Reads of programs must not wait long behind it.
 _BULK_CHUNKS: Final = 32
-#: After all sources of a blob have failed, reads fail at once for this time. The kernel repeats
-#: each read, and would double the wait.
+#: After all sources of a blob have failed, reads fail immediately for this long. The kernel retries
+#: each read, which would otherwise double the wait.
 _FAIL_FAST_S: Final = 2.0
-#: How long a thread waits for a sequential source, whose owner can make it slow forever.
+#: Timeout for a sequential source, because its owner could keep it slow forever.
 _STREAM_TIMEOUT_S: Final = 45.0
 
 
@@ -51,12 +51,12 @@ class Source(Protocol):
     #: For messages, such as "node n1"; and for metrics, such as "neighbour".
     name: str
     kind: str
-    #: Whether it can only send the whole blob from its beginning, whatever was asked for.
+    #: Whether the source can only stream the whole blob from the start, not single chunks.
     is_sequential: bool
 
     @property
     def has_failed(self) -> bool:
-        """Whether it has failed lately, so that others should be asked first."""
+        """Whether the source failed recently, so that other sources should be tried first."""
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
         """Return the index of a blob, and its first reads. Raises a SourceError."""
@@ -64,23 +64,23 @@ class Source(Protocol):
     def read(
         self, blob: Blob, numbers: Sequence[int]
     ) -> Generator[tuple[int, bytes, int], None, None]:
-        """Yield the chunks that it has: the number, the data, and the bytes on the network.
+        """Yield (number, data, bytes transferred) for each requested chunk that the source has.
 
         Raises:
-            SourceError: It has failed, or was silent for too long.
+            SourceError: The source failed or timed out.
         """
 
 
 @dataclass(slots=True)
 class _BlobFetch:
-    """What is being fetched of one blob."""
+    """The state of the fetches in progress for one blob."""
 
-    #: Chunks for which a thread asks the sources now.
+    #: Chunks that a thread is requesting from the sources now.
     claimed: set[int] = field(default_factory=set)
     #: Chunks for which the chunk server waits, and that no lane has taken yet.
     wanted: list[tuple[int, socket.socket]] = field(default_factory=list)
     lanes: int = 0
-    #: Gets one entry, the problem or "", when the transfer from a sequential source ends.
+    #: Receives one entry when the transfer from a sequential source ends: the error, or "".
     stream: list[str] | None = None
 
 
@@ -104,16 +104,16 @@ class Fetcher:
         self._is_closed = False
         #: Bytes on the network, by the kind of the source.
         self.received_bytes = Counter[str]()
-        #: Time in which programs have waited for chunks, and the reads that have failed.
+        #: Total time that programs have waited for chunks, and the number of failed reads.
         self.waited_s = 0.0
         self.failed_reads = 0
-        #: As in `last_failure`, because a full disk does not take the note.
+        #: The values for `last_failure`, also kept in memory because a full disk cannot store them.
         self._failed_reads: dict[str, tuple[float, str]] = {}
         #: Called in any thread with the id of a blob and the reason, before a read fails.
         self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
-        #: Called in any thread before sources are asked. Raises a PrismError if there is no room.
+        #: Called in any thread before a fetch. Raises a PrismError if there is not a disk space.
         self.ensure_space: Callable[[], None] = lambda: None
-        #: Called in any thread before a read of a program is served. May wait for the start.
+        #: Called in any thread before a program's read is served. May block during startup.
         self.wait_for_sources: Callable[[], None] = lambda: None
 
     def __enter__(self) -> Self:
@@ -133,7 +133,7 @@ class Fetcher:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stop. The reads that wait go on when the next agent process has started."""
+        """Stop. Pending reads resume when the next agent process has started."""
         with self._changed:
             self._is_closed = True
             for each in self._sockets:
@@ -162,16 +162,16 @@ class Fetcher:
         raise _unavailable(problems)
 
     def open_for_mount(self, blob_id: str) -> Blob:
-        """Do the same as `open`, and get the metadata of the blob's file system too.
+        """Open a blob as `open` does, and also fetch the metadata of its file system.
 
-        Then no program, and no thread of the agent, waits to list or to open a file.
+        After that, listing or opening a file never waits for the network.
         """
         blob = self.open(blob_id)
         self.fetch(blob, range(blob.index.content_chunks, blob.index.count))
         return blob
 
     def fetch(self, blob: Blob, numbers: Iterable[int]) -> None:
-        """Return when some chunks are on this node.
+        """Fetch the given chunks, unless they are stored locally.
 
         Raises:
             DataUnavailableError: No source has one of them.
@@ -197,15 +197,15 @@ class Fetcher:
             yield data
 
     def last_failure(self, blob_id: str) -> tuple[float, str]:
-        """Return when a program has last failed to read a blob, and why; 0: never.
+        """Return the time and the reason of the last failed read of a blob; time 0: none.
 
-        This includes reads that a chunk server has failed by itself. It does not block.
+        This includes reads that timed out or failed in a chunk server. This method does not block.
         """
         noted = read_failure(f"{self._store.directory}/blobs/{blob_id}")
         return max(noted, self._failed_reads.get(blob_id, noted))
 
     def try_again(self, blob_id: str) -> None:
-        """Let the next read of a blob ask its sources, also if they have just failed."""
+        """Let the next read of a blob retry its sources, even if they have just failed."""
         self._failures.pop(blob_id, None)
 
     def forget(self, blob_id: str) -> None:
@@ -216,7 +216,7 @@ class Fetcher:
     def counted(
         self, kind: str, parts: Generator[bytes, None, None]
     ) -> Generator[bytes, None, None]:
-        """Yield data that comes from a source in another way, and add it to `received_bytes`."""
+        """Yield data that was downloaded outside the fetcher, and count it in `received_bytes`."""
         with contextlib.closing(parts):
             for data in parts:
                 with self._changed:
@@ -226,7 +226,7 @@ class Fetcher:
     # ── blobs whose chunks do not enter the store ──
 
     def read_index(self, blob_id: str, sources: Iterable[Source]) -> bytes:
-        """Return the index of a blob, after it was compared with the id.
+        """Fetch the index of a blob, and verify it against the blob's id.
 
         Raises:
             DataUnavailableError: No source has it.
@@ -248,7 +248,7 @@ class Fetcher:
         sources: Iterable[Source],
         take: Callable[[int, bytes], None],
     ) -> None:
-        """Call `take` with the number and the data of some chunks, after each was checked.
+        """Fetch and verify chunks, and call `take` with the number and the data of each.
 
         Raises:
             DataUnavailableError: No source has one of them.
@@ -256,9 +256,8 @@ class Fetcher:
         left, problems = dict.fromkeys(numbers), []
 
         def keep(blob: Blob, number: int, data: bytes) -> None:
-            if len(data) != blob.index.size(number) or blake3_digest(data) != blob.index.name(
-                number
-            ):
+            index = blob.index
+            if len(data) != index.size(number) or blake3_digest(data) != index.name(number):
                 raise ValueError("the data has another digest")
             take(number, data)
             left.pop(number, None)
@@ -274,7 +273,7 @@ class Fetcher:
 
     @contextlib.contextmanager
     def _claiming(self, blob_id: str, numbers: list[int]) -> Iterator[list[int]]:
-        """Return the chunks that no other thread fetches. If there are none, wait for a change."""
+        """Claim the chunks that no other thread is fetching. If none is left, wait for a change."""
         with self._changed:
             work = self._work.setdefault(blob_id, _BlobFetch())
             own = [number for number in numbers if number not in work.claimed]
@@ -328,7 +327,7 @@ class Fetcher:
         numbers: Sequence[int],
         keep: Callable[[Blob, int, bytes], None] | None = None,
     ) -> str:
-        """Store what a source sends. Return its problem; empty if it had none."""
+        """Store the chunks that a source sends. Return the error text; empty on success."""
         try:
             with contextlib.closing(source.read(blob, numbers)) as chunks:
                 for number, data, received_bytes in chunks:
@@ -346,7 +345,10 @@ class Fetcher:
         return ""
 
     def _wait_for_stream(self, source: Source, blob: Blob, numbers: Sequence[int]) -> str:
-        """Do the same as `_receive`, but all threads share one transfer, which then goes on."""
+        """Wait for chunks from a sequential source. Return the error text; empty on success.
+
+        All threads share one transfer, which continues after this call returns.
+        """
 
         def receive(result: list[str]) -> None:
             problem = "the transfer has failed"
@@ -408,7 +410,7 @@ class Fetcher:
                     _start(self._run_lane, name.decode(), work)
 
     def _run_lane(self, blob_id: str, work: _BlobFetch) -> None:
-        """Fetch the chunks for which programs wait, until none does."""
+        """Fetch the chunks that programs are waiting for, until the queue is empty."""
         while True:
             with self._changed:
                 taken, work.wanted = work.wanted[:_URGENT_CHUNKS], work.wanted[_URGENT_CHUNKS:]
@@ -425,9 +427,9 @@ class Fetcher:
                 problem = error.message
             except OSError as error:
                 problem = f"the node cannot store the data: {error.strerror}"
-            except Exception:  # a source can send anything, and the lane must go on
+            except Exception:  # a source can send anything, and the lane must continue
                 logger.exception("cannot fetch data")
-                problem = "the log of the node's agent says why"
+                problem = "see the log of prism-agent on the node"
             if self._is_closed:
                 continue  # the next agent process is asked again
             with self._changed:

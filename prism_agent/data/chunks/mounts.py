@@ -7,9 +7,10 @@ no request. From Linux 6.15 on, a complete blob needs no loop device, whose thre
 have to wait for at each file. But a layer of large files keeps its direct I/O: that reads them
 twice as fast, and caches them only once.
 
-No mount is attached to a path. So there is nothing to clean up: when the agent and the last sandbox
-are gone, the kernel frees the mounts and the devices, and then the chunk server ends. An agent
-process starts a server of its own. Those of earlier ones go on for the sandboxes that use them.
+No mount is attached to a path, so there is nothing to clean up. When the agent and the last sandbox
+are gone, the kernel frees the mounts and the devices, and the chunk server exits. Each agent
+process starts its own server. Servers of earlier agent processes keep running while sandboxes use
+them.
 """
 
 import contextlib
@@ -33,19 +34,19 @@ from prism_agent.linux.user_namespace import has_root
 
 #: File systems that stay mounted for later sandboxes, which then share the kernel's cache of them.
 _KEPT_MAX: Final = 512
-#: How far the kernel reads ahead in a blob that lacks chunks. It reads this much around each page
-#: of a program, so more would multiply the data that a start needs.
+#: Read-ahead size for a blob with missing chunks. The kernel reads this much around each page of a
+#: program, so a larger value would multiply the data that a sandbox fetches at its start.
 _AHEAD_BYTES: Final = 128 * 1024
-#: The same for the large files of a data set. Otherwise each chunk would need a request of its own
-#: to the disk or to another node, and the next one would begin only after its answer. From 2 MiB
-#: on, the kernel takes huge pages. In a virtual machine, they can cost three times the CPU time.
+#: Read-ahead size for the large files of a data set. Without it, chunks would be requested one at a
+#: time from the disk or from a peer. From 2 MiB on, the kernel uses huge pages, which can cost
+#: three times the CPU time in a virtual machine.
 _DATA_SET_AHEAD_BYTES: Final = 1536 * 1024
-#: How far it reads ahead in the file of a complete blob, across the files in the blob. More is
-#: hardly faster, and would add to the first reads, which other nodes fetch in advance.
+#: Read-ahead size for the file of a complete blob, across the files in the blob. A larger value is
+#: hardly faster, and would add to the first reads, which other nodes prefetch.
 _ACROSS_FILES_BYTES: Final = 256 * 1024
 #: A blob has large files if they have this size on average.
 _LARGE_FILE_BYTES: Final = 4 * 1024 * 1024
-#: How long `close` waits for the end of a server that no sandbox needs.
+#: How long `close` waits for a server to exit if no sandbox needs the server.
 _SERVER_EXIT_TIMEOUT_S: Final = 2.0
 _READ_ONLY: Final = {"ro": None}
 
@@ -127,7 +128,7 @@ class _OpenBlob:
 def problem() -> str:
     """Return why this agent cannot mount blobs; empty if it can."""
     if not has_root():
-        return "the agent does not run as root"
+        return "prism-agent does not run as root"
     try:
         os.close(os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC))
     except OSError as error:
@@ -145,9 +146,9 @@ class BlobMounts:
     """Mounts blobs. Methods block, and can run in any thread.
 
     Args:
-        store: The blobs.
-        is_data_set: For the layers of images: returns whether a blob is a data set. None: they are
-            other blobs, whose large files, such as the memory of a machine, are not read in order.
+        store: The chunk store.
+        is_data_set: Returns whether an image layer is a data set. None: the store holds no image
+            layers, but blobs with random access, such as the memory of a virtual machine.
     """
 
     def __init__(self, store: ChunkStore, is_data_set: Callable[[str], bool] | None = None) -> None:
@@ -156,17 +157,17 @@ class BlobMounts:
         self._lock = threading.Lock()
         #: By the id of the blob; the most recently used last.
         self._mounted: dict[str, _OpenBlob] = {}
-        #: The mount of the server's files, and a pipe that ends with the server; -1: there is none.
+        #: The FUSE mount, and a pipe that closes when the server exits; -1: there is no server.
         self._files = self._liveness_pipe = -1
         #: Wall clock time at which the server was started.
         self._started_s = 0.0
-        #: For each server that was killed: from when to when it was used for mounts.
+        #: For each server that was killed: the interval in which it served new mounts.
         self._lost: list[tuple[float, float]] = []
 
     def is_lost(self, mounted_s: float) -> bool:
-        """Return whether the server of the mounts of some wall clock time was killed.
+        """Return whether the server that was running at wall clock time `mounted_s` was killed.
 
-        Such mounts never work again. This does not block.
+        The mounts of a killed server never work again. This method does not block.
         """
         if (
             mounted_s >= self._started_s
@@ -177,7 +178,7 @@ class BlobMounts:
         return any(begin_s <= mounted_s <= end_s for begin_s, end_s in self._lost)
 
     def open(self, blob_id: str) -> int:
-        """Return a descriptor of a new mount of a blob. The chunks after its content must be here.
+        """Return a descriptor of a new mount of a blob. Its metadata chunks must be local.
 
         Raises:
             OSError: It cannot be mounted.
@@ -221,12 +222,12 @@ class BlobMounts:
         return _OpenBlob(path, not blob.missing(), True, ahead_bytes)
 
     def has(self, blob_id: str) -> bool:
-        """Return whether a blob is mounted already."""
+        """Return whether a blob is already mounted."""
         found = self._mounted.get(blob_id)
         return found is not None and max(found.mount, found.device) >= 0
 
     def note_complete(self, blob_id: str) -> None:
-        """Let the kernel read further ahead in a blob, because all its chunks are here now."""
+        """Increase the read-ahead of a blob, because all its chunks are now stored locally."""
         with self._lock:
             if (mounted := self._mounted.get(blob_id)) is not None:
                 mounted.note_complete()
@@ -238,10 +239,10 @@ class BlobMounts:
                 mounted.close()
 
     def close(self, *, is_needed: bool) -> None:
-        """Give up all mounts.
+        """Release all mounts.
 
         Args:
-            is_needed: Whether sandboxes may still use some. Otherwise wait until the server ends.
+            is_needed: Whether sandboxes may still use mounts. If not, wait until the server exits.
         """
         with self._lock:
             self._close_all(0 if is_needed else _SERVER_EXIT_TIMEOUT_S)
@@ -289,7 +290,7 @@ class BlobMounts:
         self._files, self._liveness_pipe = files, alive
         # In a container, /sys can be read-only. The kernel then reads 128 KiB ahead.
         with contextlib.suppress(OSError):
-            # `fstat` waits for the server's first answer, after which the kernel keeps the value.
+            # `fstat` waits for FUSE_INIT, after which the kernel no longer resets read_ahead_kb.
             number = os.minor(os.fstat(files).st_dev)
             Path(f"/sys/class/bdi/0:{number}/read_ahead_kb").write_text(
                 str(_ACROSS_FILES_BYTES // 1024), encoding="ascii"

@@ -16,18 +16,18 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.channels import CHANNEL_OPTIONS
 from prism_contract.rpc.tls import PeerRole
 
-#: A source that sends no chunk in this time has failed. The leader may have to look for the data.
+#: Timeouts for requests to a peer and to the leader, which may first have to locate the data.
 _TIMEOUT_S, _LEADER_TIMEOUT_S = 5.0, 20.0
-#: For this time, a source that has failed is asked last.
+#: A source that has failed is tried last for this long.
 _FAILED_S: Final = 30.0
-#: Channels that are kept.
+#: Size of the channel cache.
 _CHANNELS_MAX: Final = 64
 #: No thread reads from a connection without a call, so the other node would wait for it to close.
 _OPTIONS: Final = (*CHANNEL_OPTIONS, ("grpc.client_idle_timeout_ms", 1000))
 
 
 class Channels:
-    """Connections to other nodes, for calls that block. For any thread."""
+    """A thread-safe cache of gRPC channels to other nodes, for blocking calls."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -66,7 +66,7 @@ class NodeSource:
         name: For messages.
         kind: For metrics: "neighbour" for an agent, and "leader" or "region" for the leader.
         channel: Returns the channel to it, or raises a SourceError.
-        request: Names the image for each request.
+        request: Fields to merge into each request, which identify the image.
     """
 
     is_sequential = False
@@ -88,7 +88,7 @@ class NodeSource:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a call has failed lately."""
+        """Whether a call has failed recently."""
         return time.monotonic() - self._failed_s < _FAILED_S
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
@@ -116,7 +116,7 @@ class NodeSource:
                     yield each.chunk, decompress(each.data, CHUNK_BYTES), len(each.data)
                 return
             except SourceError:
-                # A slow network is no failure, as long as something comes.
+                # Retry as long as each attempt makes progress: the network may just be slow.
                 if len(left) == count:
                     raise
 
@@ -128,7 +128,7 @@ class NodeSource:
             stub = image_pb2_grpc.ChunkServiceStub(self._channel())
             call = stub.ReadChunks(request, timeout=timeout_s or self._timeout_s)
         except ValueError:  # the channel is closed
-            raise SourceError("the agent stops") from None
+            raise SourceError("prism-agent is shutting down") from None
         try:
             yield from call
         except grpc.RpcError as error:

@@ -1,13 +1,13 @@
-"""The chunk server: shows each blob to the kernel as a file, through FUSE.
+"""The chunk server: exposes each blob to the kernel as a file, through FUSE.
 
     python -m prism_agent.data.chunks.server DESCRIPTOR_OF_DEV_FUSE DIRECTORY_OF_THE_STORE
 
-It outlives the agent, and ends when the kernel does not use any of its files any more. It reads
-only the disk. For a chunk that is missing, it asks the agent and waits.
+The server outlives the agent, and exits when the kernel no longer uses any of its files. It reads
+only the local disk. If a chunk is missing, the server requests it from the agent and waits.
 
-One process answers the kernel, and another one only replaces it if it ends or hangs. Requests are
-read into memory that both share, so the next process answers those that were in progress.
-Its threads wait for requests in `reads`, which returns only those that it cannot answer itself.
+One process serves the kernel, and a watchdog process restarts it if it exits or hangs. Requests are
+read into shared memory, so the restarted process completes those that were in progress. Server
+threads block in the native library `reads`, which returns only the requests that need Python.
 The protocol is that of <linux/fuse.h>, version 7.31.
 """
 
@@ -42,37 +42,38 @@ from prism_agent.linux.missing_calls import add_missing_calls
 
 #: The agent's socket, in the directory of the store.
 SOCKET: Final = "fetcher.socket"
-#: A message on it: the id of a blob and the number of a chunk. The answer says if it is here now.
+#: A message on that socket: blob id, chunk number and, in a response, whether the chunk is stored.
 MESSAGE: Final = struct.Struct("<64sI?")
-#: A read fails if a chunk has not come after this time: the agent is gone, or a source is slow.
+#: A read fails if its chunk has not arrived after this time: the agent is down, or a source is
+#: slow.
 WAIT_S: Final = 60.0
-#: After that, reads of the blob that would wait fail at once for this time. The kernel repeats each
-#: read, and would double the wait.
+#: After a timeout, reads of the blob that would wait fail immediately for this long. The kernel
+#: retries each read, which would otherwise double the wait.
 FAILED_S: Final = 2.0
 
 _TIMEOUT_REASON: Final = (
-    f"no data has come in {WAIT_S:.0f} s: the agent was away, or its sources are slow"
+    f"no data has come in {WAIT_S:.0f} s: prism-agent was down, or the sources are slow"
 )
-#: Reads of the disk at the same time.
+#: Concurrent disk reads.
 _THREADS: Final = 8
 _HUGE_BYTES: Final = 2 * 1024 * 1024
-#: Where the kernel divides CPU time among sessions, that of the server gets three times the share
-#: of another one: many programs wait for it.
+#: If the kernel schedules by session (autogroup), the server's session gets three times the CPU
+#: share of other sessions, because many programs wait for the server.
 _SESSION_NICENESS: Final = b"-5"
-#: The reads of this time, after the first read of a file's data, are noted in `FIRST_READS`.
+#: How long reads are recorded in `FIRST_READS`, after the first read of file data.
 _FIRST_READS_S: Final = 10.0
-#: Pause between two attempts to reach the agent, and between two signs of life.
+#: Interval between attempts to connect to the agent, and between heartbeats.
 _TICK_S: Final = 0.1
-#: The process is replaced if it gives no sign of life in this time.
+#: The server process is restarted if it writes no heartbeat in this time.
 _WATCHDOG_TIMEOUT_S: Final = 10
 #: Requests in progress. A blob that lacks chunks has a loop device, which sends up to 128.
 _SLOTS: Final = 32_768
 #: The kernel sends no more reads, of any blob, while this many are in progress.
 _READS_MAX: Final = _SLOTS // 2
-#: Those that may wait for chunks. A blob may have as many as it leaves free. So blobs whose owner
-#: makes their sources slow cannot stop the reads of others.
+#: Maximum number of reads that wait for chunks. One blob may have only as many waiting reads as
+#: there is free capacity left. So a blob with slow sources cannot block the reads of other blobs.
 _WAITING_MAX: Final = _READS_MAX * 3 // 4
-#: Enough for a header with a name of 64 characters. The first slot has the sign of life.
+#: Enough for a header with a name of 64 characters. The first slot holds the heartbeat timestamp.
 _SLOT_BYTES: Final = 128
 
 _LOOKUP, _FORGET, _GETATTR, _OPEN, _READ, _STATFS, _RELEASE = 1, 2, 3, 14, 15, 17, 18
@@ -94,16 +95,16 @@ _ID_BYTES: Final = 64
 
 
 class _OpenBlob:
-    """A blob that the kernel uses, and the notes of its first reads.
+    """A blob that the kernel uses, and the record of its first reads.
 
-    The library answers the reads of a chunk only if nothing is left to note about this chunk.
+    The native fast path serves a chunk only after the chunk's first read has been recorded.
     """
 
     def __init__(self, blob_id: str, file: int, library: ctypes.CDLL) -> None:
         self.blob = Blob(f"blobs/{blob_id}")
         self._path = f"{self.blob.path}/{FIRST_READS}"
         self._content_chunks = self.blob.index.content_chunks
-        #: None: nothing more is noted.
+        #: The chunks recorded so far; None: recording has ended.
         self._recorded: set[int] | None = set()
         self._end_s = 0.0
         self._allow = functools.partial(library.reads_allow, file)
@@ -130,7 +131,7 @@ class _OpenBlob:
 
 
 class _Server:
-    """Answers the requests of the kernel.
+    """Serves the FUSE requests of the kernel.
 
     Args:
         device: Descriptor of /dev/fuse.
@@ -153,13 +154,13 @@ class _Server:
         self._open_lock = threading.Lock()
         self._free = deque[int]()
         self._lock = threading.Lock()
-        #: For each missing chunk: when the wait for it ends, and the slots that wait.
+        #: For each missing chunk: the deadline, and the slots of the reads that wait for it.
         self._waiting: dict[tuple[bytes, int], tuple[float, list[int]]] = {}
         #: The number of these slots, by the id of the blob.
         self._waiting_reads = Counter[bytes]()
-        #: By the id of a blob: when a wait for it has last been too long.
+        #: By blob id: the time of the last timeout.
         self._last_timeout_s: dict[bytes, float] = {}
-        #: The missing chunks that the agent was not told yet.
+        #: The missing chunks that were not requested from the agent yet.
         self._to_request = deque[tuple[bytes, int]]()
         self._wake = os.eventfd(0, os.EFD_NONBLOCK)
 
@@ -199,7 +200,7 @@ class _Server:
                 self._handle(slot)
 
     def _handle(self, slot: int) -> None:
-        """Answer a request, unless it must wait for chunks."""
+        """Reply to a request, unless it must wait for chunks."""
         _, operation, _, file, _, offset, size = _REQUEST.unpack_from(self._slots, slot)
         try:
             if operation in (_FORGET, _BATCH_FORGET, _INTERRUPT):
@@ -218,7 +219,7 @@ class _Server:
             self._reply(slot, errno.ENOENT if operation == _LOOKUP else errno.EIO)
 
     def _handle_metadata_request(self, operation: int, file: int, slot: int) -> bytes:
-        """Return the answer to a request that is no read."""
+        """Return the response to any request other than a read."""
         if operation == _INIT:
             background, pages = _READS_MAX, reads.READ_BYTES_MAX // mmap.PAGESIZE
             # No limit for reading ahead: the agent sets it.
@@ -295,7 +296,7 @@ class _Server:
         return None
 
     def _wait(self, slot: int, missing: list[tuple[bytes, int]]) -> bool:
-        """Let a read wait for some chunks of a blob. Return False if too many do."""
+        """Queue a read until its missing chunks arrive. Return False if too many reads wait."""
         blob_id = missing[0][0]
         with self._lock:
             if self._waiting_reads[blob_id] >= _WAITING_MAX - self._waiting_reads.total():
@@ -320,7 +321,7 @@ class _Server:
 
     def _reply(self, slot: int, error: int, data: bytes | bytearray = b"") -> None:
         request = _REQUEST.unpack_from(self._slots, slot)[2]
-        # It fails if the kernel has given up, or an earlier process has answered.
+        # The write fails if the kernel has aborted the request, or an earlier process has replied.
         with contextlib.suppress(OSError):
             os.writev(self._device, [_REPLY.pack(_REPLY.size + len(data), -error, request), data])
         self._release(slot)
@@ -336,7 +337,7 @@ class _Server:
     # ── the agent ──
 
     def _request_chunks(self, agent: socket.socket) -> None:
-        """Ask for missing chunks until the connection ends."""
+        """Request missing chunks from the agent, until the connection closes."""
         with self._lock:
             self._to_request = deque(self._waiting)
         poll = select.poll()  # `select.select` fails for descriptors from 1024 on
@@ -365,7 +366,7 @@ class _Server:
                 self._reply(slot, errno.EIO)
 
     def _tick(self) -> None:
-        """Give a sign of life, and end the waits that are too long."""
+        """Write a heartbeat, and fail the reads that are past their deadline."""
         now_s = time.monotonic()
         struct.pack_into("<d", self._slots, 0, now_s)
         while True:
@@ -392,7 +393,7 @@ def _address(memory: memoryview) -> int:
 
 
 def _watch(pid: int, slots: mmap.mmap) -> int:
-    """Return the status of the process that serves, when it has ended. Kill it if it hangs."""
+    """Wait for the server process to exit, and return its status. Kill it if it hangs."""
     process = os.pidfd_open(pid)
     last, silent_s = b"", 0
     while not select.select([process], [], [], 1.0)[0]:
@@ -404,7 +405,7 @@ def _watch(pid: int, slots: mmap.mmap) -> int:
 
 
 def main() -> None:
-    """Leave the agent, and keep a process running that serves."""
+    """Daemonize, and supervise the server process."""
     add_missing_calls()
     device, first_pid = int(sys.argv[1]), os.getpid()
     os.chdir(sys.argv[2])

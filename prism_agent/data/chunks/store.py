@@ -36,7 +36,7 @@ from prism_daemon_base.files import write_all, write_atomically
 
 #: The id of a blob, and the name of a chunk.
 ID: Final = re.compile("[0-9a-f]{64}")
-#: Chunks that `evict` leaves to each blob: twice as many as its reads can wait for at a time.
+#: Chunks that `evict` keeps per blob: twice as many as the blob's reads can wait for at a time.
 LATEST_CHUNKS: Final = 128
 #: Indexes that stay in memory. That of a layer of 1 GiB has about 1 MiB.
 _OPEN_BLOBS_MAX: Final = 16
@@ -46,7 +46,7 @@ _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 class ChunkStore:
     """Stores blobs. Methods block, and can run in any thread.
 
-    The caller must not use a blob while or after it removes this blob.
+    The caller must not use a blob during or after its removal.
 
     Args:
         directory: The directory; created if necessary.
@@ -67,17 +67,17 @@ class ChunkStore:
 
     @property
     def used_bytes(self) -> int:
-        """Size of all chunks and indexes. Before `measure` has ended, it is too small."""
+        """Size of all chunks and indexes. The value is too small until `measure` has finished."""
         return max(0, self._used_bytes)
 
     def recover(self) -> None:
-        """Remove what an earlier agent process has left unfinished. Call this first."""
+        """Remove the temporary files of an earlier agent process. Call this first."""
         for name in os.listdir(self._tmp):
             self.remove(f"{self._tmp}/{name}")
         self._used_bytes = 0
 
     def measure(self) -> None:
-        """Count what earlier agent processes have stored, and remove chunks that no blob has."""
+        """Measure the data stored by earlier agent processes, and remove unreferenced chunks."""
         for blob_id in self.ids():
             with contextlib.suppress(FileNotFoundError):
                 status = os.stat(f"{self._blobs}/{blob_id}/{INDEX}")
@@ -111,7 +111,7 @@ class ChunkStore:
         raise FileNotFoundError(errno.ENOENT, f"the index of blob {blob_id[:12]} is missing")
 
     def add_index(self, blob_id: str, data: bytes, first_reads: Iterable[int] = ()) -> Blob:
-        """Begin a blob whose chunks come later.
+        """Create a blob from its index. The chunks are added later.
 
         Raises:
             ValueError: The data is not the index of this blob.
@@ -151,7 +151,7 @@ class ChunkStore:
             self._count(_index_bytes(directory))
 
     def link_chunk(self, blob: Blob, number: int) -> bool:
-        """Give a blob a chunk that another blob has; return False if none has it."""
+        """Link a chunk from the pool into a blob. Return False if the pool does not have it."""
         return self._link(blob.path, blob.index.name(number), blob.index.size(number))
 
     def put(self, directory: str, name: str, data: bytes) -> None:
@@ -178,7 +178,7 @@ class ChunkStore:
                 os.link(path, self._in_pool(name))
 
     def share_chunk(self, blob_id: str, directory: str, name: str, size: int) -> None:
-        """Give a draft a chunk of a blob. Raises an OSError if the blob does not have it."""
+        """Link a blob's chunk into a draft. Raises an OSError if the blob lacks the chunk."""
         path = f"{self._blobs}/{blob_id}/{name}"
         try:
             os.link(path, f"{directory}/{name}")
@@ -189,14 +189,14 @@ class ChunkStore:
                 self.put(directory, name, file.read())
 
     def remove_chunk(self, directory: str, name: str) -> None:
-        """Take a chunk from a draft."""
+        """Remove a chunk from a draft."""
         self._remove_chunk(f"{directory}/{name}", self._in_pool(name))
 
     def evict(self, blob_ids: Iterable[str], size_bytes: int) -> bool:
-        """Take the chunks that have come first from some blobs, until some space is free.
+        """Evict the oldest chunks of the given blobs, until `size_bytes` are freed.
 
         Each blob keeps its metadata, and its latest chunks, for which programs may be waiting.
-        A read that has opened a chunk still gets it. Returns whether any chunk was taken.
+        A read that has already opened a chunk is not affected. Returns whether a chunk was evicted.
         """
         found: list[tuple[int, str, str]] = []
         for blob_id in blob_ids:
@@ -211,7 +211,7 @@ class ChunkStore:
 
     @staticmethod
     def _content_chunks(blob: Blob) -> Iterator[tuple[int, str, str]]:
-        """Yield when each chunk with content has come, its name, and the blob's directory."""
+        """Yield (time stored, name, blob directory) for each local content chunk."""
         metadata = {*map(blob.index.name, range(blob.index.content_chunks, blob.index.count))}
         with os.scandir(blob.path) as entries:
             for entry in entries:
@@ -240,11 +240,11 @@ class ChunkStore:
             self._used_bytes += size_bytes
 
     def new_directory(self) -> str:
-        """Return an empty directory for `put`. Pass it to `keep` or `remove`."""
+        """Create an empty draft directory for `put`. Pass it to `keep` or `remove` later."""
         return tempfile.mkdtemp(dir=self._tmp)
 
     def keep(self, directory: str, blob_id: str) -> None:
-        """Make a blob of a directory with an index and all its chunks."""
+        """Turn a directory with an index and all its chunks into a blob."""
         target = f"{self._blobs}/{blob_id}"
         try:
             os.rename(directory, target)
@@ -260,14 +260,14 @@ class ChunkStore:
             self.remove(directory)
 
     def discard(self, blob_id: str) -> str:
-        """Take a blob away at once. Return the directory to `remove`, which takes longer."""
+        """Unlist a blob immediately. Pass the returned directory to `remove`, which is slower."""
         directory = f"{self._tmp}/{os.urandom(16).hex()}"  # a full disk takes no new directory
         os.rename(f"{self._blobs}/{blob_id}", directory)
         self._open.cache_clear()  # a mapped index would keep its disk space
         return directory
 
     def remove(self, directory: str) -> None:
-        """Remove a directory, and the chunks that only it has."""
+        """Remove a directory, and the chunks that no other blob references."""
         self._count(-_index_bytes(directory))
         with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
             for entry in entries:
@@ -279,7 +279,7 @@ class ChunkStore:
 
     def _remove_chunk(self, path: str, in_pool: str) -> int:
         """Remove a link to a chunk, and return the space that is free now."""
-        # Otherwise two threads could each leave the chunk to the other.
+        # Without the lock, two threads could each see the other's link, and leak the chunk.
         with self._lock:
             status = os.stat(path)
             os.unlink(path)
@@ -303,11 +303,11 @@ class IndexBuilder:
     """Computes the id of a blob from its chunks, and stores nothing."""
 
     def __init__(self) -> None:
-        #: Of its chunks, and after `finish` also of its index.
+        #: Size of the chunks; after `finish`, including the index.
         self.size_bytes = 0
-        #: What was stored of them. Equal chunks count once.
+        #: Bytes stored on the disk. Duplicate chunks count once.
         self.disk_bytes = 0
-        #: Where the content ends, once the chunks after it may come; None: all is content so far.
+        #: Where the content ends and the metadata begins; None: there is only content so far.
         self.content_bytes: int | None = None
         self._ends = array("Q")
         self._digests = bytearray()
@@ -334,7 +334,7 @@ class IndexBuilder:
         return blake3_digest(data)
 
     def _put(self, name: str, data: bytes) -> None:
-        """Take a chunk, or the index."""
+        """Store a chunk or the index. Subclasses override this."""
 
 
 class Draft(IndexBuilder):

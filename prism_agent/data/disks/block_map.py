@@ -1,4 +1,4 @@
-"""Which blocks a machine has written since it has started from a snapshot (docs/adr/0182).
+"""Tracks the blocks that a VM has written since it started from a snapshot (docs/adr/0182).
 
 The disk of such a machine has only these blocks, each in its usual place. QEMU reads the others
 from the snapshot. For QEMU, the map is a qcow2 image whose external data file is the disk:
@@ -21,16 +21,16 @@ from prism_agent.data.disks.disk_copy import data_ranges
 #: A block is a cluster of qcow2, and a chunk of a snapshot.
 BLOCK_BYTES: Final = CHUNK_BYTES
 _COUNT_TABLE, _COUNTS, _FIRST_LEVEL, _ENTRIES = (each * BLOCK_BYTES for each in range(1, 5))
-#: That of version 3, as in docs/interop/qcow2.txt of QEMU.
+#: The header of qcow2 version 3, as in docs/interop/qcow2.txt of QEMU.
 _HEADER: Final = struct.Struct(">4sI12xIQ4xIQQI12xQ16xII")
 _HAS_DATA_FILE, _COUNT_BITS_LOG = 4, 4
 _ENTRY: Final = struct.Struct(">Q")
-#: Flags of an entry: its block is in the disk; it has only zeros.
+#: Flags of an entry: the block is stored in the disk; the block is all zeros.
 _IS_OWN, _IS_ZERO = 1 << 63, 1
 
 
 def map_of(disk: Path) -> Path:
-    """Return the path of a disk's map. Only a disk that lies on a snapshot has one."""
+    """Return the path of a disk's block map. Only a disk backed by a snapshot has one."""
     return disk.with_name("block-map")
 
 
@@ -44,7 +44,7 @@ def map_bytes(disk_bytes: int) -> int:
 
 
 def prepare_map(file: int, disk_bytes: int) -> None:
-    """Make an open file the map of a disk with some size. Its entries stay."""
+    """Write the qcow2 structures of a block map into an open file, and keep its entries."""
     tables, size_bytes = _tables(disk_bytes), map_bytes(disk_bytes)
     header = _HEADER.pack(
         b"QFI\xfb", 3, BLOCK_BYTES.bit_length() - 1, disk_bytes, tables, _FIRST_LEVEL,
@@ -61,7 +61,7 @@ def prepare_map(file: int, disk_bytes: int) -> None:
 
 
 def changed_blocks(file: int, disk_bytes: int) -> Iterator[tuple[int, bool]]:
-    """Yield the position of each block that an open map has, and whether it has data."""
+    """Yield the position of each changed block in an open map, and whether it has data."""
     for begin, end in data_ranges(file, _ENTRIES, map_bytes(disk_bytes)):
         for start in range(begin, end, BLOCK_BYTES):
             entries = os.pread(file, min(BLOCK_BYTES, end - start) // 8 * 8, start)

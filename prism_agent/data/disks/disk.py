@@ -38,8 +38,8 @@ _LAYOUT: Final = 1
 _TEMPLATES_MAX: Final = 16
 #: Number of overlays that can have their writable directories on a disk.
 TREES_MAX: Final = 8
-#: Empty files on each disk. The launcher removes them if it needs inodes to start a sandbox whose
-#: files take all others. Like SPARE_FILES in supervisor/src/root.c.
+#: Number of empty files on each disk. If a sandbox has used up all inodes, the launcher removes
+#: these files so that the sandbox can start. Same as SPARE_FILES in supervisor/src/root.c.
 SPARE_FILES: Final = 4
 _MKFS: Final = (
     "mkfs.ext4", "-q", "-F", "-b", "4096", "-m", "0", "-O", "^resize_inode,^inline_data",
@@ -70,7 +70,7 @@ _DAMAGE: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMS
 _EXT4_IOC_SHUTDOWN, _NO_FLUSH = 0x8004_587D, 2
 _RELEASE_TIMEOUT_S: Final = 30.0
 _RELEASE_INTERVAL_S: Final = 0.005
-#: The same for a disk that is deleted. Its data is not written, so this takes some milliseconds.
+#: Release timeout for a deleted disk. Its data is not flushed, so release takes milliseconds.
 _DISCARD_TIMEOUT_S: Final = 0.5
 
 
@@ -79,7 +79,7 @@ class Disks:
 
     Args:
         templates: Directory for an empty disk of each size, from which new disks are copied.
-        for_guests: Whether new disks are for virtual machines. Those can only be created.
+        for_guests: Whether new disks are for virtual machines. The node never mounts such disks.
     """
 
     #: Held while a template is made. Several runtimes of an agent share the templates.
@@ -124,10 +124,10 @@ class Disks:
 
     @staticmethod
     def open_existing(path: Path, size_bytes: int) -> int:
-        """Do the same as `open`, but only if there is a disk.
+        """Mount an existing disk. Like `open`, this repairs or grows the disk if necessary.
 
         Raises:
-            OSError: FileNotFoundError: There is none. Others: as for `open`.
+            OSError: FileNotFoundError if the disk does not exist; otherwise as for `open`.
         """
         wait_until_released(path)
         try:
@@ -198,7 +198,7 @@ def is_guest_disk(path: Path) -> bool:
 
 
 def check_foreign(path: Path) -> None:
-    """Raise an OSError if this node could mount a disk whose blocks another node has sent."""
+    """Raise an OSError unless a disk received as blocks is a VM disk, which is never mounted."""
     if not is_guest_disk(path):
         text = "the source sends wrong data: only the disk of a virtual machine may come as blocks"
         raise OSError(errno.EMEDIUMTYPE, text)
@@ -319,7 +319,7 @@ def _check_superblock(path: Path) -> None:
 
 
 def _read_ahead(device: int) -> int:
-    """Let the kernel read what the start of a sandbox needs of its disk, and return the blocks.
+    """Prefetch the disk blocks that a sandbox reads at its start. Return the disk's block count.
 
     These are some thirty blocks in two places: at the beginning, and where the files begin. Without
     this, the start and the first command would wait for each of them. The disk must be mounted,
@@ -351,7 +351,7 @@ def mount_again(path: Path) -> int:
 
 
 def mounted_data_bytes(path: Path) -> int:
-    """Return the space of the files on a mounted disk. The errors are those of `mount_again`."""
+    """Return the space used by the files on a mounted disk. Raises like `mount_again`."""
     mount = mount_again(path)
     try:
         status = os.fstatvfs(mount)

@@ -21,16 +21,16 @@ from prism_contract.limits import GIB, MIB
 from prism_daemon_base.cancellation import join_thread
 
 _FICLONE: Final = 0x4004_9409
-#: After each part of this size, a copy can be stopped.
+#: A copy can be cancelled after each part of this size.
 _PART_BYTES: Final = 64 * MIB
-#: Space that a copy leaves free on the node's disk, at most, and as a part of the disk. Only copies
-#: of up to `_PART_BYTES`, such as those of empty disks, may use it. With less, the node would stop
-#: sandboxes of others (sandboxes/disk_pressure.py).
+#: A copy leaves this reserve free on the node's disk: the smaller of a size and a fraction of the
+#: disk. Only copies of up to `_PART_BYTES`, such as those of empty disks, may use the reserve. With
+#: less free space, the node would stop other sandboxes (sandboxes/disk_pressure.py).
 _RESERVE_BYTES: Final = 2 * GIB
 _RESERVE_PART: Final = 0.05
-#: Copies of data can take many seconds. So they have threads of their own, and no others wait.
+#: Copies can take many seconds. They have their own thread pool, so they do not delay other work.
 _threads: Final = ThreadPoolExecutor(2, "disk-copy")
-#: A copy of a machine also waits for its guest, which is hostile. So each one gets a thread.
+#: A copy of a VM also waits for its untrusted guest. So each such copy gets its own thread.
 _machine_threads: Final = ThreadPoolExecutor(4096, "machine-copy")
 _Result = TypeVar("_Result")
 
@@ -43,7 +43,7 @@ async def run_copy(
     Args:
         copy: The function. It should end soon after `stop` is set.
         stop: Set if the caller is cancelled. The function has ended when this call ends.
-        waits_for_guest: Whether it waits for a running machine.
+        waits_for_guest: Whether the copy waits for a running virtual machine.
     """
     threads = _machine_threads if waits_for_guest else _threads
     copying = asyncio.get_running_loop().run_in_executor(threads, copy)
@@ -56,7 +56,7 @@ def copy_disk(source: Path, target: Path, on_part: Callable[[], None]) -> None:
     Args:
         source: The disk.
         target: The new disk, which must not exist. After an error it is incomplete.
-        on_part: Called again and again during a long copy. An error in it ends the copy.
+        on_part: Called periodically during a long copy. If it raises, the copy ends.
 
     Raises:
         OSError: ENOSPC: The node's disk has too little space. Or another error.
@@ -91,7 +91,7 @@ def copy_file(source: int, target: Path, on_part: Callable[[], None] = lambda: N
     Args:
         source: Descriptor of the file.
         target: The new file, which must not exist. After an error it is incomplete.
-        on_part: Called while data is copied, before each 64 MiB. An error in it ends the copy.
+        on_part: Called while data is copied, before each 64 MiB. If it raises, the copy ends.
 
     Raises:
         OSError: ENOSPC: The node's disk has too little space. Or another error.
@@ -104,7 +104,7 @@ def copy_file(source: int, target: Path, on_part: Callable[[], None] = lambda: N
 
 
 def share_blocks(source: int, target: int) -> bool:
-    """Give an empty file the content of another one, if their file system can share blocks."""
+    """Clone a file into an empty file (reflink). Return False if that is not supported."""
     try:
         fcntl.ioctl(target, _FICLONE, source)
     except OSError:
@@ -118,10 +118,10 @@ def data_bytes(file: int) -> int:
 
 
 def check_space(directory: Path | int, size_bytes: int) -> None:
-    """Check that the node's disk has space for a copy, and still some for all sandboxes after it.
+    """Check that a copy fits on the node's disk without using the reserve.
 
     Raises:
-        OSError: ENOSPC: It has not.
+        OSError: ENOSPC: There is not enough space.
     """
     free = _free_bytes(directory)
     if size_bytes > max(free, _PART_BYTES):
@@ -133,13 +133,13 @@ def check_space(directory: Path | int, size_bytes: int) -> None:
 
 
 def check_reserve(directory: Path, done_bytes: int | None = None) -> None:
-    """Check during a copy that it leaves some space for all sandboxes.
+    """Check during a copy that the reserve of the node's disk is still free.
 
     `check_space` is not enough for a copy from another node, which can lie about its size.
     With `done_bytes`, a copy of up to 64 MiB may use the reserve.
 
     Raises:
-        OSError: ENOSPC: It does not.
+        OSError: ENOSPC: The reserve is in use.
     """
     if (done_bytes is None or done_bytes > _PART_BYTES) and _free_bytes(directory) < 0:
         text = "the node's disk has no space left for the copy: free some, or use another node"
@@ -159,7 +159,7 @@ def copy_data(old: int, new: int, on_part: Callable[[], None] = lambda: None) ->
     Args:
         old: Descriptor of the file.
         new: Descriptor of the empty file.
-        on_part: Called before each 64 MiB of data. An error in it ends the copy.
+        on_part: Called before each 64 MiB of data. If it raises, the copy ends.
 
     Raises:
         OSError: The content could not be copied.

@@ -112,7 +112,7 @@ def _guarded(root: int) -> Iterator[None]:
 
 
 def thaw(path: Path) -> None:
-    """Let a disk be written again that an earlier process left frozen. Does nothing otherwise."""
+    """Thaw a disk that an earlier process left frozen. Does nothing if it is not frozen."""
     with contextlib.suppress(OSError), _open_mounted(path) as root:
         fcntl.ioctl(root, _FITHAW, 0)
 
@@ -133,7 +133,7 @@ def _open_mounted(path: Path) -> Iterator[int]:
 
 @contextlib.contextmanager
 def recording_freeze(directory: Path, disk: Path) -> Iterator[None]:
-    """Note in a directory that the block may freeze a disk, for `thaw_disks`."""
+    """Write a marker file while the block may freeze a disk, for `thaw_disks` after a crash."""
     directory.mkdir(mode=0o700, exist_ok=True)
     note = directory / disk.parent.name
     note.write_bytes(os.fsencode(disk))
@@ -144,7 +144,7 @@ def recording_freeze(directory: Path, disk: Path) -> Iterator[None]:
 
 
 def thaw_disks(directory: Path) -> None:
-    """Let disks be written again that an earlier agent process left frozen.
+    """Thaw the disks that an earlier agent process left frozen.
 
     Call this before anything else uses the disks.
 

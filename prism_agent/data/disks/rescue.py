@@ -1,8 +1,8 @@
 """Keeps the disks that a control plane may have forgotten.
 
 An agent deletes the volumes and sandboxes that the leader does not list. But a control plane can
-lose the writes that created them, or that moved them to this node. So what is missing in the first
-lists after that is set aside for an operator.
+lose the writes that created them, or that moved them to this node. So after such a loss, disks that
+are missing from the leader's first lists are set aside for an operator.
 
 The disk of a virtual machine can lack the blocks of its snapshot. This adds them:
 
@@ -30,7 +30,7 @@ _DIRECTORY: Final = "rescued"
 
 
 def describe_rescued(directory: Path) -> list[str]:
-    """Return what `set_aside` has kept in a directory, in words."""
+    """Return a description of each disk that `set_aside` has kept in a directory."""
     with contextlib.suppress(OSError):
         # Operators work there, and a name that is not UTF-8 cannot be sent.
         names = filter(str.isprintable, os.listdir(directory / _DIRECTORY))
@@ -41,7 +41,7 @@ def describe_rescued(directory: Path) -> list[str]:
 def set_aside(directory: Path, key: str, path: Path) -> None:
     """Move the data of a volume or a sandbox to `rescued/ID.TIME`, where nothing removes it.
 
-    The data can be in use: the kernel goes on writing to it in its new place.
+    The data can be in use: the kernel continues to write to it at its new path.
 
     Args:
         directory: Where `rescued` is, on the same file system as the data.
@@ -76,7 +76,7 @@ def link_base_snapshot(disk: Path, blob: Path) -> Path:
 
 
 def add_base(disk: Path, base: Path) -> None:
-    """Give a disk all blocks that its machine has not written, from a result of `link_base_snapshot`."""
+    """Fill in the blocks that a VM has not written. `base` is from `link_base_snapshot`."""
     blob = Blob(str(next(each for each in base.iterdir() if each.is_dir())))
     machine = decode_header(_block(blob, 0)[: len(GUEST_HEADER)], blob.index.device_bytes)
     size_bytes = machine.disk_bytes if machine else blob.index.device_bytes

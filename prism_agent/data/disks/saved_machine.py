@@ -1,9 +1,9 @@
-"""A saved machine lies in the file of its disk, or in the blob of a snapshot (docs/adr/0164).
+"""The format of a saved VM, in its disk file or in the blob of a snapshot (docs/adr/0164).
 
     | header | the guest's disk | memory | state of the devices | running execs |
 
-The header says where the parts are. It is hostile input: QEMU can write it, and so can other nodes.
-All functions block.
+The header says where the parts are. It is untrusted input: QEMU can write it, and so can other
+nodes. All functions block.
 """
 
 import os
@@ -23,16 +23,16 @@ from prism_contract.limits import GIB, MIB
 STATE_BYTES_MAX: Final = 32 * MIB
 #: More than the rings of all execs that can run at once.
 _EXECS_BYTES_MAX: Final = 8 * GIB
-#: What a saved machine adds to its disk, apart from its memory, at most.
+#: Maximum size that a saved machine adds to its disk, apart from its memory.
 OVERHEAD_BYTES_MAX: Final = MIB + STATE_BYTES_MAX + _EXECS_BYTES_MAX
-#: Beside the disk of a copy that runs: its used `ticket_of`.
+#: File name of the used ticket (see `ticket_of`), next to the disk of a running copy.
 SHARED: Final = "memory"
 
 
 class SavedMachine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What the header says. The field names are part of the file format."""
+    """The header of a saved machine. The field names are part of the file format."""
 
-    #: What it needs of a node: `Runtime.machine` of the node on which it has booted.
+    #: The machine type that a node must support: `Runtime.machine` of the node where it booted.
     machine: Annotated[str, msgspec.Meta(max_length=200, pattern=r"\A[ -~]*\Z")]
     #: Where the guest's disk ends. This is the size of the file without the machine.
     disk_bytes: Annotated[int, msgspec.Meta(ge=len(GUEST_HEADER))]
@@ -41,9 +41,10 @@ class SavedMachine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     execs_bytes: Annotated[int, msgspec.Meta(ge=0, le=_EXECS_BYTES_MAX)] = 0
     processors: Annotated[int, msgspec.Meta(ge=1, le=255)] = 1
     has_network: bool = False
-    #: Digest of what its guest has mounted.
+    #: Digest of the guest's mounts.
     mounts: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    #: It has gone on, or is not complete yet. So it must not be started.
+    #: Whether the machine was already resumed, or is not completely saved. If so, it must not
+    #: start.
     is_used: bool = False
 
     @property
@@ -68,12 +69,12 @@ class SavedMachine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 def read_header(file: int) -> SavedMachine | None:
-    """Return what the header of an open disk says, also if that is used; None: nothing valid."""
+    """Return the header of an open disk, even if it is marked as used; None if it is invalid."""
     return decode_header(os.pread(file, len(GUEST_HEADER), 0), os.fstat(file).st_size)
 
 
 def decode_header(header: bytes, size_bytes: int) -> SavedMachine | None:
-    """Do the same for the header of a file with some size."""
+    """Decode the header of a file of `size_bytes`; None if the header is invalid."""
     if not header.startswith(GUEST_MAGIC):
         return None
     try:
@@ -105,7 +106,7 @@ def find_saved(disk: Path) -> SavedMachine | None:
 
 
 def mark_used(file: int, saved: SavedMachine) -> None:
-    """Note for good that the machine in an open disk must not be started."""
+    """Durably mark the machine in an open disk as used, so that it never starts again."""
     write_header(file, msgspec.structs.replace(saved, is_used=True))
     os.fdatasync(file)
 
@@ -136,11 +137,11 @@ def blocks_with_data(file: int, start: int, end: int) -> Iterator[int]:
 
 
 def ticket_of(disk: Path) -> Path:
-    """Return the file with which a new copy of a snapshot goes on with the snapshot's programs.
+    """Return the path of the ticket: the file from which a copy of a snapshot resumes, once.
 
-    It has the format of a saved machine, but no disk. In place of the memory, which all copies map
-    from the snapshot, it has a byte for each block: 1 if the snapshot has data there. It counts
-    only until the node boots again: after a crash, a ticket that was used up could be back.
+    A ticket has the format of a saved machine, but no disk. All copies map their memory from the
+    snapshot, so the ticket has only one byte per memory block: 1 if the snapshot has data there. A
+    ticket is valid only until the node reboots, because a crash could bring back a used ticket.
     """
     return disk.with_name(f"saved-{boot_id()}")
 

@@ -1,4 +1,4 @@
-"""Makes the disks of new sandboxes, for the snapshots that are more than layers."""
+"""Creates the disk of a new sandbox, for snapshots that need more than mounted layers."""
 
 import functools
 import threading
@@ -32,7 +32,7 @@ def check_disk_limit(snapshot: Image, spec: sandbox_pb2.SandboxSpec) -> None:
 
 
 async def copy_quickly(source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec) -> None:
-    """Do what `copy_for_sandbox` does, if it takes only a short time.
+    """Run `copy_for_sandbox`, but only if the copy is fast.
 
     Raises:
         SlowCopyError: It takes longer. Nothing is left of the copy.
@@ -56,7 +56,7 @@ async def copy_for_sandbox(
         source: The snapshot, which has a `disk` or `make_disk`.
         disk: The disk of the sandbox, which does not exist yet.
         spec: The spec of the sandbox.
-        on_part: Called again and again in another thread while data is copied. An error in it ends
+        on_part: Called periodically in another thread while data is copied. An error in it ends
             the copy.
 
     Raises:

@@ -1,4 +1,4 @@
-"""What a running sandbox must offer so that its disk can be saved. Each runtime implements it."""
+"""The interfaces that each runtime implements so that a running sandbox can be saved."""
 
 from collections.abc import Callable, Generator
 from contextlib import AbstractContextManager
@@ -13,7 +13,7 @@ class DiskUser(Protocol):
 
     @property
     def memory(self) -> "GuestMemory | None":
-        """Saves it with its programs; None if the runtime lacks `MEMORY`."""
+        """The interface for saving the guest's memory; None if the runtime lacks `MEMORY`."""
 
     def share_disk(self, target: Path) -> bool:
         """Copy its disk in an instant, to a new file; False if the node cannot. Blocking."""
@@ -33,13 +33,13 @@ class DiskUser(Protocol):
 
 
 class MachineCopy(Protocol):
-    """Takes a machine by blocks, at the positions of `disks/saved_machine.py`. All of it blocks."""
+    """Receives a VM block by block, in the layout of `disks/saved_machine.py`. Methods block."""
 
     def add_disk(self, size_bytes: int, release: Callable[[], None]) -> None:
-        """Add the sandbox's disk first. It must not change until this calls `release`."""
+        """Add the sandbox's disk; call this first. The disk must not change until `release`."""
 
     def keep(self, start: int, end: int) -> None:
-        """Add a part of the snapshot from which the machine has started."""
+        """Reuse a range of the snapshot from which the machine started."""
 
     def put(self, position: int, data: bytes) -> None:
         """Add or replace a block."""
@@ -52,7 +52,7 @@ class GuestMemory(Protocol):
     """Saves a guest with all that runs in it, in the file of a disk (`disks/saved_machine.py`).
 
     The caller holds the sandbox's disk lock. The guest may be frozen. The methods block, and call
-    `on_part` again and again: an error in it ends them. After an error the guest is as before.
+    `on_part` repeatedly: an error in it ends them. After an error the guest is as before.
     """
 
     @property
@@ -61,10 +61,10 @@ class GuestMemory(Protocol):
 
     @property
     def is_resumed(self) -> bool:
-        """Whether `Runtime.start` has made this guest of a saved one. Then its execs run."""
+        """Whether `Runtime.start` resumed this guest from a saved one, with its execs running."""
 
     def save_copy(self, copy: MachineCopy, on_part: Callable[[], None]) -> SavedMachine:
-        """Copy its disk and its memory of one moment, and return the header. Raises OSError."""
+        """Copy the disk and the memory consistently, and return the header. Raises OSError."""
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
         """Add its memory to its own disk, sync that, and end it. Raises OSError.

@@ -33,17 +33,17 @@ _DIRECTORY: Final = "volumes"
 FILL_LOCKS: Final = "fill-locks"
 #: The directory that each ext4 file system has. Databases refuse to use a directory with contents.
 LOST_AND_FOUND: Final = "lost+found"
-#: Time between two looks at which shared volumes are not mounted any more.
+#: Polling interval for shared volumes that are no longer mounted.
 _INTERVAL_S: Final = 0.5
-#: The same when the agent ends, and how long it waits then.
+#: The polling interval and the timeout while the agent shuts down.
 _LAST_INTERVAL_S: Final = 0.05
 _LAST_TIMEOUT_S: Final = 5.0
 
 
 def measure_volume(data: Path, volume_id: str) -> tuple[int, int]:
-    """Return the space that a volume takes on the node's disk, and what it will soon take more.
+    """Return the space that a volume uses on the node's disk, and the size of its pending writes.
 
-    The second part is new data that is still in memory. This does not wait for the volume's disk.
+    Pending writes are new data that is still in memory. This does not wait for the volume's disk.
 
     Args:
         data: The agent's data directory.
@@ -167,7 +167,7 @@ class Volumes:
         """Return the disk space that each volume takes, by id, also of all shared ones."""
         found = used_bytes_in(self._directory)
         if self.shared is not None:
-            with contextlib.suppress(OSError):  # the file server does not answer
+            with contextlib.suppress(OSError):  # the file server does not respond
                 found |= self.shared.used_bytes()
         return found
 
@@ -181,10 +181,10 @@ class Volumes:
         return []
 
     def take_unlisted(self, volume_ids: Collection[str]) -> list[str]:
-        """Take the volumes that are not in a list away at once. Return the names to `remove`.
+        """Rename the volumes that are not in `volume_ids`. Return the new names, for `remove`.
 
-        Their files get new names. So however late they are removed, that cannot hit a volume that
-        a move has brought back meanwhile.
+        Because of the new names, a late removal cannot delete a volume that a move has brought back
+        in the meantime.
         """
         taken = []
         for name in self.find_unlisted(volume_ids):
@@ -215,7 +215,7 @@ class Volumes:
 
 
 async def keep_releasing(volumes: SharedVolumes, *, until_done: bool = False) -> None:
-    """Release volumes until cancelled, or with `until_done` until there are no others."""
+    """Release unused volumes until cancelled or, with `until_done`, until none is left."""
     problem = ""
     while True:
         try:

@@ -33,7 +33,7 @@ def read_part(file: IO[bytes], position: int, size: int) -> Generator[bytes, Non
 
 
 def read_all(file: IO[bytes]) -> Generator[bytes, None, None]:
-    """Do what `read_part` does, for a whole file."""
+    """Yield a whole file in pieces of at most 1 MiB. Blocking."""
     return read_part(file, 0, os.fstat(file.fileno()).st_size)
 
 

@@ -1,10 +1,10 @@
-"""Keeps the images of a node within their disk space, and removes blobs that nothing needs.
+"""Keeps a node's images within their disk limit: eviction and garbage collection of blobs.
 
 It also evicts single chunks of data sets that are in use. The invariant (docs/adr/0214): a blob
 loses a chunk only if this node is not getting all of it, and if each image that has it
 
 - is incomplete here, so that this node has never reported it as a replica, and
-- has a replica elsewhere, according to the last answer of the leader.
+- has a replica elsewhere, according to the last response of the leader.
 """
 
 import asyncio
@@ -34,22 +34,22 @@ logger = logging.getLogger(__name__)
 
 #: Space that images leave free on the disk, at most: with less, the node would stop sandboxes.
 _RESERVE_BYTES: Final = 2 << 30
-#: The same as a part of the disk, also for the number of files.
+#: The reserve as a fraction of the disk. It applies to space and to inodes.
 _RESERVE_PART: Final = 0.05
-#: One eviction frees this part of the space for images, because it looks at all chunks.
+#: One eviction frees this fraction of the image space, because each eviction scans all chunks.
 _EVICTED_PART: Final = 1 / 32
-#: An eviction asks the leader for the replicas of a data set if the last answer is older than this.
+#: How long the leader's response about the replicas of a data set is cached.
 _REPLICA_KNOWN_S: Final = 10.0
-#: Before the id of a blob whose chunks are held too.
+#: Prefix of a key in `_held`: the blob's chunks are also protected from eviction.
 _CHUNKS_OF: Final = "chunks of "
-#: Before the id of a blob of which only a part must stay.
+#: Prefix of a key in the result of `needs`: only a part of the blob must stay.
 _PART_OF: Final = "part of "
-#: Owners that may have all space. Most clusters have only the default project.
+#: Owners whose share of the image space is unlimited. Most clusters have only the default project.
 _UNLIMITED: Final = ("", SHARED)
 
 
 class _Spare(msgspec.Struct):
-    """A layer that a project has pulled, and that no image has yet."""
+    """A layer that a project has pulled, but that is not part of an image yet."""
 
     owner: str
     layer: Layer
@@ -61,15 +61,15 @@ async def _unknown(_: ImageRecord) -> bool | None:
 
 
 class ImageCache:
-    """Decides what stays on the disk. Methods run on the event loop, unless they say otherwise.
+    """Decides which images stay on the disk. Methods run on the event loop, unless noted.
 
     Args:
-        directory: Directory for the notes about spare layers; created if necessary.
-        chunks: The blobs.
-        table: The images.
+        directory: Directory for the records of spare layers; created if necessary.
+        chunks: The chunk store.
+        table: The image records.
         limit_bytes: The disk space for images; None: half of the disk.
         in_use: Returns the digests of the images that must not be removed.
-        release: Gives up what else this node has of a blob. Blocking.
+        release: Releases the node's other resources for a blob, such as mounts. Blocking.
         unpacks: Returns whether this node unpacks layers.
     """
 
@@ -94,7 +94,7 @@ class ImageCache:
         self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 2
         #: Layers of pulls that run or were interrupted, by the owner and the digest.
         self._spare: dict[tuple[str, str], Layer] = {}
-        #: Blobs that transfers use now.
+        #: Reference counts of the blobs that transfers have pinned.
         self._held = Counter[str]()
         #: For each block of `arriving`, and of `scratch`: the owner, and the space that it takes.
         self._arriving: dict[object, tuple[str, dict[str, int]]] = {}
@@ -106,9 +106,9 @@ class ImageCache:
         self.uses: Callable[[], Iterable[tuple[str, str]]] = tuple
         #: Called with the digest of an image that was removed.
         self.on_remove: Callable[[str], None] = lambda _: None
-        #: Asks whether an image has a replica elsewhere; None: the leader has not answered.
+        #: Asks whether an image has a replica elsewhere; None: the leader has not responded.
         self.ask_for_replica: Callable[[ImageRecord], Awaitable[bool | None]] = _unknown
-        #: By the digest: when this was asked, and the last answer.
+        #: By image digest: the time of the last request to the leader, and the response.
         self._has_replica: dict[str, tuple[float, bool]] = {}
 
     async def recover(self) -> None:
@@ -122,11 +122,11 @@ class ImageCache:
             path.unlink()
         await self.collect(self._chunks.ids())
 
-    # ── what is needed ──
+    # ── pins ──
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[Callable[[str], None]]:
-        """Return a function that keeps a blob until the end of the block."""
+        """Return a function that pins a blob until the end of the block."""
         held: list[str] = []
 
         def hold(blob_id: str) -> None:
@@ -139,7 +139,7 @@ class ImageCache:
             self._held -= Counter(held)
 
     async def hold_chunks(self, hold: Callable[[str], None], blob_ids: Iterable[str]) -> None:
-        """Keep some blobs with a function of `holding`, and protect their chunks from eviction."""
+        """Pin blobs with a function from `holding`, and protect their chunks from eviction."""
         async with self.removing:  # an eviction may be in progress
             for blob_id in blob_ids:
                 hold(blob_id)
@@ -150,14 +150,14 @@ class ImageCache:
         return self._spare.get((owner, digest))
 
     def add_spare(self, owner: str, layer: Layer) -> None:
-        """Keep a layer for the next attempt, as long as there is room."""
+        """Keep a layer for the next attempt of the pull, as long as there is space."""
         self._spare[owner, layer.digest] = layer
         with contextlib.suppress(OSError):
             content = msgspec.json.encode(_Spare(owner, layer, boot_id()))
             write_atomically(self._spare_path(owner, layer.digest), content, durable=False)
 
     async def remove_spare(self, owner: str, digests: Iterable[str]) -> None:
-        """Give up spare layers."""
+        """Remove spare layers."""
         blobs = set()
         for digest in digests:
             if (layer := self._spare.pop((owner, digest), None)) is not None:
@@ -176,13 +176,13 @@ class ImageCache:
         await self.collect(record.blobs)
 
     def forget(self, record: ImageRecord) -> None:
-        """Remove the record of an image. Its blobs stay until `collect` gets them."""
+        """Remove the record of an image. Its blobs stay until `collect` removes them."""
         self._table.remove(record)
         self._has_replica.pop(record.digest, None)
         self.on_remove(record.digest)
 
     async def collect(self, blobs: set[str]) -> None:
-        """Remove those of some blobs that nothing needs."""
+        """Garbage-collect the given blobs, except those that are still referenced or pinned."""
         if blobs:
             async with self.removing:
                 await self._collect(blobs)
@@ -191,7 +191,7 @@ class ImageCache:
         blobs = blobs - self._held.keys() - {layer.blob for layer in self._spare.values()}
         for record in self._table.records.values():
             blobs.difference_update(layer.blob for layer in record.layers)
-        # In this turn of the loop, so that a transfer that begins later does not find them.
+        # Discard them before the next `await`, so that a later transfer does not find them.
         directories = {each: self._chunks.discard(each) for each in blobs & self._chunks.ids()}
 
         def remove() -> None:
@@ -202,10 +202,10 @@ class ImageCache:
         if directories:
             await asyncio.to_thread(remove)
 
-    # ── room ──
+    # ── disk space ──
 
     def shortage(self, name: str, more_bytes: int) -> ImageDiskFullError | None:
-        """Return why there is no room for more data; None if there is. For any thread."""
+        """Return the error if `more_bytes` do not fit; None if they fit. Thread-safe."""
         if self._chunks.used_bytes + more_bytes > self.limit_bytes:
             return self.too_large(name)
         disk = os.statvfs(self._directory)
@@ -220,11 +220,11 @@ class ImageCache:
         return None
 
     def space(self, size_bytes: int, disk_bytes: int) -> int:
-        """Return what a `Layer` with these sizes counts. Unpacked files share no data."""
+        """Return the space charged for a `Layer` with these sizes. Unpacked files share no data."""
         return size_bytes if self._unpacks() else disk_bytes
 
     def spaces(self, layers: Iterable[Layer]) -> dict[str, int]:
-        """Return the `space` of some layers, by the ids of their blobs."""
+        """Return the `space` of the given layers, by the ids of their blobs."""
         return {each.blob: self.space(each.size_bytes, each.disk_bytes) for each in layers}
 
     def needs(self, layers: Sequence[Layer], least_bytes: int) -> dict[str, int]:
@@ -242,7 +242,7 @@ class ImageCache:
 
     @contextlib.contextmanager
     def arriving(self, owner: str, spaces: dict[str, int]) -> Iterator[None]:
-        """Count the `spaces` of a transfer for its owner. Any thread may change them."""
+        """Charge a transfer's `spaces` to its owner in the block. Any thread may update them."""
         key = object()
         self._arriving[key] = owner, spaces
         try:
@@ -272,7 +272,7 @@ class ImageCache:
             self._scratch.pop(key, None)
 
     def _pinned(self) -> list[ImageRecord]:
-        """Return the images that must stay."""
+        """Return the images that must not be evicted: those in use, and saved ones."""
         in_use = self._in_use()
         return [it for it in self._table.records.values() if it.digest in in_use or is_saved(it)]
 
@@ -287,28 +287,28 @@ class ImageCache:
         return sum(spaces.values()) - max(0, here_bytes - self._chunks.used_bytes)
 
     def check_fits(self, name: str, spaces: Mapping[str, int]) -> None:
-        """Check that an image would fit beside those that must stay, if all had their `needs`.
+        """Check that an image fits together with the non-evictable data of all pinned images.
 
         Args:
             name: The image.
             spaces: The `spaces` of its layers.
 
         Raises:
-            ImageDiskFullError: It would not. Its sandboxes could start, but not read their files.
+            ImageDiskFullError: It does not fit. Its sandboxes could start, but not read files.
         """
         needed = dict(need for each in self._pinned() for need in self.needs_of(each).items())
         if self._total({**needed, **spaces}) > self.limit_bytes:
             raise self.too_large(name)
 
     def check_share(self, name: OwnedName, spaces: Mapping[str, int]) -> None:
-        """Check that a project may keep some more layers from being removed (docs/adr/0173).
+        """Check that pinning more layers keeps a project within its share (docs/adr/0173).
 
         Args:
             name: The image that is arriving, or that a sandbox is about to use.
             spaces: The `spaces` of its layers.
 
         Raises:
-            ImageDiskFullError: It would have more than `project_limit`.
+            ImageDiskFullError: The project would exceed `project_limit`.
         """
         if name.owner in _UNLIMITED:
             return
@@ -347,13 +347,13 @@ class ImageCache:
         )
 
     async def free_up_space(self, name: str, more_bytes: int) -> None:
-        """Remove what was used least recently, until there is room for more data.
+        """Evict the least recently used data, until `more_bytes` fit.
 
         Images that were committed, built or imported stay, because no registry has them. Chunks of
         data sets that are in use go last.
 
         Raises:
-            ImageDiskFullError: There is none, and nothing more can be removed.
+            ImageDiskFullError: There is not enough space, and nothing more can be evicted.
         """
         async with self.removing:
             while (error := self.shortage(name, more_bytes)) is not None:
@@ -382,7 +382,7 @@ class ImageCache:
         return True
 
     async def _evict_chunks(self) -> bool:
-        """Free some space as the invariant allows. Return False if no chunk can go."""
+        """Evict chunks of data sets that have a replica elsewhere. Return False if none can go."""
         on_demand = [each for each in self._table.records.values() if each.is_on_demand]
         answers = await asyncio.gather(*map(self._is_replicated, on_demand))
         safe = {each.digest for each, has in zip(on_demand, answers, strict=True) if has}
@@ -401,7 +401,8 @@ class ImageCache:
     async def _is_replicated(self, record: ImageRecord) -> bool:
         asked_s, has_replica = self._has_replica.get(record.digest, (float("-inf"), False))
         if not has_replica or time.monotonic() - asked_s > _REPLICA_KNOWN_S:
-            # During an election, the last answer counts. Otherwise reads would fail.
+            # If the leader is unreachable, as in an election, use the cached response so that reads
+            # work.
             if (answer := await self.ask_for_replica(record)) is not None:
                 has_replica = answer
             if record.digest in self._table.records:
@@ -410,7 +411,7 @@ class ImageCache:
 
 
 def is_saved(record: ImageRecord) -> bool:
-    """Return whether this node has a whole copy of an image that the cluster keeps."""
+    """Return whether this node has a complete replica of an image that the cluster keeps."""
     return record.is_complete and bool(_keeping_owners(record))
 
 

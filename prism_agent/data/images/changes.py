@@ -7,7 +7,7 @@ character devices, and replaced directories with attributes. The archive has fil
 A renamed directory of the image has only its old path in an attribute. An archive cannot say that,
 so it gets all files of the directory, which the node reads from the layers of the image.
 
-The system calls may be made in a virtual machine. Then each of their results is hostile.
+The system calls may be made in a virtual machine. Then each of their results is untrusted.
 """
 
 import contextlib
@@ -36,8 +36,8 @@ from prism_formats.archive.system import system
 _UPPER: Final = "0/upper"
 WHITEOUT_PREFIX: Final = b".wh."
 OPAQUE_MARKER: Final = b".wh..wh..opq"
-#: What the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker does. The
-#: next sandbox or container has other values.
+#: Files that the launcher writes for each sandbox (supervisor/src/launcher/create.c), as Docker
+#: does. They are left out of layers, because the next sandbox or container needs other contents.
 SANDBOX_SPECIFIC_PATHS: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/resolv.conf"})
 #: Other file systems are mounted there.
 MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
@@ -57,7 +57,7 @@ _NODE: Final = Kernel()
 
 
 class _Level(NamedTuple):
-    """An upper directory on the way to the current one."""
+    """An upper directory on the path from the root to the current directory."""
 
     #: As `find_origin` returns it.
     origin: bytes | None
@@ -84,7 +84,7 @@ class _Changes:
         #: The first name of each file that has several, and how many are still to come.
         self._linked: dict[tuple[Kernel, int, int], tuple[bytes, int]] = {}
         self._names_bytes = 0
-        #: What is being read, for errors.
+        #: The path that is being read, for error messages.
         self.path = b""
 
     def archive(self) -> Iterator[bytes]:
@@ -105,7 +105,7 @@ class _Changes:
         yield END
 
     def _enter(self, walk: DirectoryWalk, parent: _Level) -> Generator[bytes, None, _Level]:
-        """Go to the next directory, and yield it with all but the upper directories in it."""
+        """Enter the next directory, and yield it and its entries, except upper subdirectories."""
         name = parent.waiting.pop()
         self._count(name, -1)
         self.path = path = b"/".join([*walk.names, name])
@@ -125,7 +125,7 @@ class _Changes:
     def _from_image(
         self, origin: bytes, top: bytes, seen: set[bytes]
     ) -> Generator[bytes, None, None]:
-        """Yield all below the image's directory `origin` at the path `top`, except names `seen`."""
+        """Yield the image's tree at `origin` under the path `top`, except the names in `seen`."""
         waiting = [top]
         self._count(top, 1)
         while waiting:
@@ -146,7 +146,7 @@ class _Changes:
                 self._count(seen.pop(), -1)
 
     def _count(self, name: bytes, sign: int) -> None:
-        """Count a name that is kept, or with -1 one that is not kept any more."""
+        """Charge the memory of a name (`sign` 1), or release it (`sign` -1)."""
         self._names_bytes += sign * (len(name) + _BYTES_PER_NAME)
         if self._names_bytes > _NAMES_BYTES_MAX:
             raise OSError(errno.E2BIG, "there are too many directories or hard links")
@@ -165,7 +165,7 @@ class _Changes:
     def _files(
         self, directory: int, prefix: bytes, seen: set[bytes] | None
     ) -> Generator[bytes, None, list[bytes]]:
-        """Yield what is in a directory, except its directories, and return their names.
+        """Yield the entries of a directory except subdirectories, and return the subdirectories.
 
         If the directories of several layers are merged, `seen` collects their names. A name hides
         the same one in lower layers, so the archive needs no whiteout.
@@ -199,7 +199,7 @@ class _Changes:
             for found in entries:
                 name = os.fsencode(found.name)
                 self.path = path = prefix + name
-                # A name with the prefix would remove another file.
+                # A name with the whiteout prefix would be treated as a deletion.
                 if (
                     path in SANDBOX_SPECIFIC_PATHS
                     or path in self._exclude
@@ -250,7 +250,7 @@ def read_changes(
     Sockets and pipes are left out.
 
     Args:
-        disk: The top directory of the disk. All below it is hostile.
+        disk: The top directory of the disk. Its contents are untrusted.
         layers: The layers of its image, topmost first.
         exclude: Absolute paths in the sandbox whose changes are left out.
 

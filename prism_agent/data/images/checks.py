@@ -20,17 +20,17 @@ from prism_agent.data.images.records import ImageTable, Layer
 from prism_agent.data.images.storing import OpenLayer
 from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError, on_stop
 
-#: Checks at the same time. One project gets half of them, and each keeps a core busy.
+#: Maximum number of concurrent checks. One project gets half of them, and each keeps a core busy.
 _CHECKS_MAX: Final = 4
-#: Results that are remembered, the latest ones. Each takes about 400 bytes.
+#: Size of the cache of results. Each result takes about 400 bytes.
 _RESULTS_MAX: Final = 10_000
 
 
 class LayerChecks:
-    """Finds out whether the blob of a layer belongs to its digest, the `diff_id` of OCI.
+    """Verifies that the blob of a layer matches the layer's digest, the `diff_id` of OCI.
 
     Args:
-        table: The images. The layers of the complete ones need no further check.
+        table: The image records. The layers of the complete ones need no further check.
         fetcher: Reads the blobs.
         size_bytes_max: No layer on this node can be larger.
     """
@@ -40,7 +40,7 @@ class LayerChecks:
         self._fetcher = fetcher
         self._size_bytes_max = size_bytes_max
         self._workers = FairWorkerPool(_CHECKS_MAX)
-        #: By `Layer.claim`: whether it is true.
+        #: Cached results by `Layer.claim`: whether the blob matches the digest.
         self._results: dict[tuple[str, str], bool] = {}
         #: By the owner and the claim: held during a check, because images share layers.
         self._locks = WeakValueDictionary[tuple[str, ...], asyncio.Lock]()
@@ -55,12 +55,12 @@ class LayerChecks:
         """Check a layer.
 
         Args:
-            name: Its image. The work counts for the owner.
+            name: The image of the layer. The work is charged to its owner.
             layer: The layer.
             registry: Sends the archive; None: this node has all its chunks.
 
         Raises:
-            PrismError, OSError: The check has no result.
+            PrismError, OSError: The check could not be completed.
         """
         async with self._locks.setdefault((name.owner, *layer.claim), asyncio.Lock()):
             if (result := self._results.get(layer.claim)) is None:
@@ -91,7 +91,7 @@ class LayerChecks:
         try:
             return self._index(content).claim == layer.claim
         except WorkerError:
-            # A worker also fails if the node runs out of memory. That must not blame anybody.
+            # A worker also fails if the node runs out of memory. That must not count as a forgery.
             digest = hashlib.sha256()
             for data in content():
                 digest.update(data)

@@ -15,9 +15,9 @@ from prism_contract.image_names import parse_registry
 #: Parts of Docker's config.json that have an entry for each registry.
 _PARTS: Final = ("auths", "credHelpers")
 _HELPER_TIMEOUT_S: Final = 30.0
-#: What Docker's programs for credentials print if they have none.
+#: The output of a Docker credential helper that has no credentials for a registry.
 _NOT_FOUND: Final = b"credentials not found"
-#: The user name that such a program returns with a token that replaces a login.
+#: The user name that a credential helper returns with an identity token.
 IDENTITY_TOKEN: Final = "<token>"  # noqa: S105
 
 
@@ -78,7 +78,7 @@ class Credentials:
         }
 
     def keep_projects(self, owners: Iterable[str]) -> None:
-        """Forget the credentials of all projects except some."""
+        """Forget the credentials of all projects except the given ones."""
         kept = {"", *owners}
         self._logins = {owner: each for owner, each in self._logins.items() if owner in kept}
 
@@ -102,7 +102,7 @@ class Credentials:
             for key, helper in (content.get("credHelpers") or {}).items():
                 if _registry_of(key) == registry and (login := _ask_helper(helper, key)):
                     return login
-            # An entry can be for a part of a registry. The longest one counts.
+            # An entry can cover a path in a registry. The longest match wins.
             entries = {
                 _registry_of(key): each for key, each in (content.get("auths") or {}).items()
             }

@@ -30,7 +30,7 @@ from prism_agent.data.images.worker.process import on_stop
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import IMPORT_BASES_MAX, IMPORT_HEAD_BYTES
 
-#: A client that sends nothing for this time loses its worker. It can go on later.
+#: Idle timeout: a client that sends nothing for this long loses its worker. It can resume later.
 _SILENCE_S: Final = 300.0
 
 
@@ -83,7 +83,7 @@ async def receive(
             cache.add_spare(name.owner, msgspec.structs.replace(beginning, digest=key))
 
     async with store.begin(stored_as(name, first.lease, 0), first.size_bytes_max) as transfer:
-        # Now, and not after hours of sending.
+        # Check the quota now, not after hours of uploading.
         transfer.check_quota(first.data_set_bytes)
         if first.data_set_bytes > cache.limit_bytes:
             raise cache.too_large(str(name))
@@ -102,16 +102,16 @@ async def receive(
 
 
 def _spare_key(name: OwnedName) -> str:
-    """Return what stands for the digest of the spare layer of an interrupted import."""
+    """Return the key that replaces the digest for the spare layer of an interrupted import."""
     return f"import of {name}"
 
 
 def _hold_bases(
     store: ImageStore, transfer: Transfer, name: OwnedName, blob_ids: Iterable[str]
 ) -> None:
-    """Keep the bases of an import, and count them for the share of its project.
+    """Pin the bases of an import, and charge them to the project's share.
 
-    The project can remove their images meanwhile, and can make the import last for ever.
+    The project can remove their images meanwhile, and can make the import last forever.
 
     Raises:
         ImportBaseGoneError: The project may not read one, or this node lacks chunks of it.
@@ -124,7 +124,7 @@ def _hold_bases(
             transfer.spaces[blob_id] = own[blob_id]
         elif spare is not None and blob_id == spare.blob:
             transfer.spare_bytes = spare.disk_bytes
-        else:  # an id gives no right to the data of another project
+        else:  # an id grants no access to the data of another project
             raise ImportBaseGoneError(name)
         transfer.hold(blob_id)
 
@@ -132,7 +132,7 @@ def _hold_bases(
 def _in_thread(
     loop: asyncio.AbstractEventLoop, requests: AsyncIterator[ImportImageRequest]
 ) -> Iterator[ImportImageRequest]:
-    """Return the requests of a call for another thread. They end if the work is cancelled."""
+    """Return a blocking iterator over a call's requests. It ends if the work is cancelled."""
     stopped = concurrent.futures.Future[ImportImageRequest | None]()
     on_stop(lambda: stopped.set_result(None))
 
@@ -172,7 +172,7 @@ def _copy(copy: ImportCopy, bases: dict[str, Blob]) -> Iterator[bytes]:
     if blob is None or not 0 <= copy.offset <= copy.offset + copy.size_bytes <= (
         blob.index.content_bytes
     ):
-        raise InvalidArgumentError("copy: it is no part of one of the bases", field="copy")
+        raise InvalidArgumentError("copy: the range is not within a base", field="copy")
     return _read(blob, copy.offset, copy.size_bytes)
 
 

@@ -51,7 +51,7 @@ class ImageDiskFullError(ImageError, errors.DiskFullError):
 
 
 class ImageQuotaError(ImageError, errors.QuotaExceededError):
-    """The image is larger than what the quota of its project leaves."""
+    """The image is larger than its project's remaining quota."""
 
     reason = "QUOTA_EXCEEDED"
 
@@ -62,7 +62,7 @@ class ImportBrokenError(ImageError, errors.WrongStateError):
     reason = "IMPORT_BROKEN"
 
     def __init__(self, name: object) -> None:
-        super().__init__(f"image {name}: its data has stopped coming: run the import again")
+        super().__init__(f"image {name}: the upload was interrupted: run the import again")
 
 
 class ImportBaseGoneError(ImageError, errors.WrongStateError):

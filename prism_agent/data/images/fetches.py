@@ -1,4 +1,4 @@
-"""Lets all who need the same image or snapshot from another node share one transfer."""
+"""Deduplicates concurrent transfers of the same image or snapshot from other nodes."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable
@@ -10,7 +10,7 @@ from prism_contract.errors import CopyInProgressError, PrismError
 
 Result = TypeVar("Result")
 
-#: How often the leader is asked while another node gets the same from elsewhere.
+#: Polling interval for the leader, while another node fetches the same object from outside.
 _ASK_EVERY_S: Final = 0.25
 
 
@@ -18,7 +18,7 @@ _ASK_EVERY_S: Final = 0.25
 class _Fetch:
     """All callers that need one image or snapshot."""
 
-    #: Held by the caller that fetches it. If that one is cancelled, the next one goes on.
+    #: Held by the caller that runs the fetch. If that caller is cancelled, the next one takes over.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     listeners: list[OnProgress] = field(default_factory=list)
     #: Why the last attempt has failed.
@@ -37,7 +37,7 @@ class Fetches:
         self._near, self._far = asyncio.Lock(), asyncio.Lock()
 
     def turn(self, region: str = "") -> asyncio.Lock:
-        """Return the lock to hold while data arrives, because one transfer can use the network.
+        """Return the lock that serializes transfers, because one transfer can saturate the network.
 
         Args:
             region: The region that sends it; empty: this one. A slow link between regions does not
@@ -51,12 +51,13 @@ class Fetches:
         fetch: Callable[[OnProgress], Awaitable[Result]],
         on_progress: OnProgress,
     ) -> Result:
-        """Fetch something. Callers with the same key share the progress and a failure.
+        """Run a fetch. Concurrent callers with the same key share its progress and its failure.
 
         Args:
-            key: Stands for the image or snapshot.
-            fetch: Gets it, and returns at once if the node has it. It is called again as long as
-                the leader answers that another node gets it from a registry or a region.
+            key: Identifies the image or snapshot.
+            fetch: Fetches the object, and returns immediately if the node has it. It is retried
+                while the leader reports that another node is fetching the object from a registry or
+                a region.
             on_progress: Called when the progress changes, also that of the other node.
         """
         shared = self._fetches.setdefault(key, _Fetch())

@@ -23,7 +23,7 @@ from prism_daemon_base.exposure import SYSTEM_DIRECTORIES
 
 #: The node's record of installed packages, so that package managers work in the sandbox.
 _PACKAGES: Final = Path("/var/lib/dpkg")
-#: Id of the user `sandbox`, who has no rights over the system's files.
+#: Id of the user `sandbox`, who may not change the system's files.
 USER_ID: Final = 1000
 
 #: The node's system users below this id are the same on all machines of a distribution.
@@ -79,7 +79,7 @@ _DIRECTORIES: Final = {
     "var/tmp": 0o1777,
     "workspace": 0o755,
 }
-#: Begins the names of copies of the system directories.
+#: Name prefix of the copies of the system directories.
 _COPY: Final = "system-"
 #: A password in a URL.
 _PASSWORD: Final = re.compile(rb"://[^/\s]*@")

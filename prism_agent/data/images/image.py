@@ -63,7 +63,7 @@ class OwnedName(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ImageConfig:
-    """The part of an OCI image configuration that counts for a sandbox.
+    """The settings of an OCI image configuration that apply to a sandbox.
 
     Attributes:
         user: Default user: NAME, UID, NAME:GROUP or UID:GID; empty: root.
@@ -85,7 +85,7 @@ class ImageConfig:
 
 
 class MountedLayer(Protocol):
-    """A layer whose files are in no directory of the node."""
+    """A layer whose files are available only through a mount, not in a directory of the node."""
 
     @property
     def blob(self) -> str:
@@ -117,9 +117,9 @@ class Image:
         disk: The disk of a snapshot, of which each new sandbox gets a copy; None: an empty disk.
         content_digest: A digest of all its data; empty for `host`.
         size_bytes: Size of its layers.
-        saved: The layers of a snapshot that lie on it, topmost first.
-        make_disk: In place of `disk`: creates a disk at a path, with a size. It blocks, and calls
-            its last argument again and again.
+        saved: The snapshot layers on top of the image, topmost first.
+        make_disk: Alternative to `disk`: creates a disk, given its path, its size, and a callback
+            that it calls periodically to check for cancellation. Blocking.
         disk_bytes: The size that the disk of a sandbox must have at least.
         is_machine: Whether it is the snapshot of a virtual machine. Then `saved` is its one blob.
         is_data_set: Whether sandboxes can only mount it. It was not checked as a root file system.
@@ -164,7 +164,7 @@ class StoredImage:
 
 
 def check_kernel_directories(name: str, layers: Iterable[MountedLayer]) -> None:
-    """Check that an image has directories, or nothing, where a sandbox needs those of the kernel.
+    """Check that /dev, /proc and /sys are directories in an image, or do not exist.
 
     The launcher follows no links there. But a sandbox would not have what its image describes.
     Blocking.
@@ -174,7 +174,7 @@ def check_kernel_directories(name: str, layers: Iterable[MountedLayer]) -> None:
         layers: Its layers, topmost first.
 
     Raises:
-        ImageUnusableError: There is something else.
+        ImageUnusableError: One of them is another type of file.
     """
     topmost: dict[str, os.stat_result] = {}
     for layer in layers:

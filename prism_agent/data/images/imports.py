@@ -37,7 +37,7 @@ async def import_archive(
         path: The file, which can be compressed.
         reference: Reference for the image, with its owner; if it is empty except for the owner:
             the references in the archive.
-        size_bytes_max: What the quota of the project leaves for new images; 0: no limit.
+        size_bytes_max: The project's remaining quota for new images; 0: no limit.
         lease: Store them as the objects of this lease, and not under their names.
 
     Returns:
@@ -88,7 +88,7 @@ async def _import_image(
     data = b"".join(read_part(file, position, min(size, CONFIG_BYTES_MAX + 1)))
     config = parse_config(str(name), data)
     if len(config.layers) != len(image.layers):
-        raise damaged(name, "its manifest and its configuration have other layers")
+        raise damaged(name, "its manifest and its configuration list different layers")
     wanted = zip(config.layers, image.layers, strict=True)
     async with store.begin(name, size_bytes_max, config) as transfer:
         layers = await store.transfers.store_all(
@@ -118,7 +118,7 @@ async def import_rootfs(
                 stored = await store.save(transfer, config, [layer])
                 return replace(stored, references=(name.reference,))
     except WorkerError as error:
-        raise ImageUnusableError(f"root file system: it is no usable tar file: {error}") from None
+        raise ImageUnusableError(f"root file system: not a usable tar file: {error}") from None
 
 
 async def commit(
@@ -129,7 +129,7 @@ async def commit(
     Args:
         store: The images of this node.
         transfer: Has stored the layer.
-        base: The image below, which must be kept meanwhile.
+        base: The image below, which must stay pinned meanwhile.
         config: Its configuration, with changed settings.
         layer: The layer.
 

@@ -30,11 +30,11 @@ from prism_agent.storage.journal import boot_id
 from prism_contract.limits import MIB
 from prism_formats.archive.attributes import is_copied, write_attributes
 
-#: `check` is called each time that this much was written.
+#: `check` is called each time that this many more bytes were written.
 CHECK_BYTES: Final = 1 * MIB
-#: By this much, the metadata of a layer may be larger than its archive.
+#: The metadata of a layer may be larger than its archive by this much.
 _METADATA_BYTES_FREE: Final = 1 * MIB
-#: Of one file in the list of a layer: its attributes, and the parts that are no holes.
+#: Maximum size of one file's entry in a layer listing, with its attributes and data extents.
 _LISTED_BYTES_MAX: Final = 4 * MIB
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -44,8 +44,8 @@ def index_layer(
 ) -> Layer:
     """Store a layer while it arrives. Blocking.
 
-    A worker without rights reads it. This process only stores chunks under their digests, so even a
-    worker that was taken over cannot change other layers.
+    An unprivileged worker parses the layer. This process only stores chunks under their digests, so
+    even a compromised worker cannot change other layers.
 
     Args:
         draft: Gets the chunks and the index.
@@ -54,7 +54,7 @@ def index_layer(
             call.
 
     Raises:
-        WorkerError: It is no layer.
+        WorkerError: It is not a valid layer.
         OSError: It cannot be stored.
     """
     digest, checked_bytes = hashlib.sha256(), 0
@@ -94,12 +94,12 @@ def index_layer(
 class LayerFiles:
     """Gives sandboxes the files of layers. Methods block, and can run in any thread.
 
-    Layers are mounted, and their data is fetched when it is read. If the kernel or the agent's
-    rights do not allow that, they are fetched completely and unpacked.
+    Layers are mounted, and their data is fetched on demand. If the kernel or the agent's privileges
+    do not allow that, layers are fetched completely and unpacked.
 
     Args:
         directory: The directory for unpacked layers.
-        chunks: The blobs.
+        chunks: The chunk store.
         fetcher: Gets missing chunks.
         is_data_set: As for `BlobMounts`.
     """
@@ -111,7 +111,7 @@ class LayerFiles:
         fetcher: Fetcher,
         is_data_set: Callable[[str], bool] | None = None,
     ) -> None:
-        #: Why layers are unpacked; empty: they are not.
+        #: Why layers must be unpacked; empty: they are mounted.
         self.problem = mounts.problem()
         self._mounts = mounts.BlobMounts(chunks, is_data_set)
         self._fetcher = fetcher
@@ -127,7 +127,7 @@ class LayerFiles:
             remove_tree(path)
 
     def prepare(self) -> None:
-        """Do what `BlobMounts.prepare` does, if this node mounts layers."""
+        """Start the chunk server ahead of the first mount, if this node mounts layers."""
         if not self.problem:
             self._mounts.prepare()
 
@@ -151,7 +151,7 @@ class LayerFiles:
         """
         if not self.problem:
             if not self._mounts.has(blob_id):
-                # Before, because other mounts would wait meanwhile.
+                # Fetch the metadata before taking the lock, so that other mounts do not wait.
                 self._fetcher.open_for_mount(blob_id)
             return self._mounts.open(blob_id)
         path = self._directory / blob_id
@@ -174,18 +174,18 @@ class LayerFiles:
         return tuple(StoredLayer(each, self) for each in blobs)
 
     def note_complete(self, blob_ids: Iterable[str]) -> None:
-        """Do what `BlobMounts.note_complete` does."""
+        """Increase the read-ahead of layers, because all their chunks are now stored locally."""
         for blob_id in blob_ids:
             self._mounts.note_complete(blob_id)
 
     def failed_read(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
-        """Return why a read of some layers has failed; empty if none has. This does not block.
+        """Return why a read of the given layers has failed; empty if none has. This does not block.
 
-        Sandboxes share the kernel's cache of a layer, so nobody knows which one has read.
+        Sandboxes share the page cache of a layer, so a read cannot be attributed to one sandbox.
 
         Args:
             blobs: The layers.
-            mounted_s: Wall clock time at which a sandbox has got them.
+            mounted_s: Wall clock time at which the sandbox mounted the layers.
             since_s: Wall clock time before which failures do not count.
         """
         if self._mounts.is_lost(mounted_s):
@@ -194,17 +194,17 @@ class LayerFiles:
         return (reason or "the node has not got the data") if failed_s > since_s else ""
 
     def release(self, blob_id: str) -> None:
-        """Give up a layer that no image has any more."""
+        """Unmount a layer that no image references any more, and remove its unpacked files."""
         self._mounts.forget(blob_id)
         with self._unpacking.setdefault(blob_id, threading.Lock()):
-            # It gets another name first, so that a killed agent leaves no half of a layer.
+            # Rename first, so that a killed agent leaves no partly removed layer.
             with contextlib.suppress(FileNotFoundError):
                 path = self._directory / blob_id
                 remove_tree(path.rename(path.with_suffix(".new")), ignore_errors=True)
             del self._unpacking[blob_id]
 
     async def close(self, *, is_needed: bool) -> None:
-        """Do what `BlobMounts.close` does."""
+        """Release all mounts. Unless sandboxes need them, wait for the chunk server to exit."""
         await asyncio.to_thread(self._mounts.close, is_needed=is_needed)
 
 
@@ -216,11 +216,11 @@ class StoredLayer:
     files: LayerFiles
 
     def mount(self) -> int:
-        """Do what `LayerFiles.mount` does."""
+        """Return a descriptor of a new mount of the layer. See `LayerFiles.mount`."""
         return self.files.mount(self.blob)
 
     def open_device(self) -> int:
-        """Do what `LayerFiles.open_device` does."""
+        """Return a descriptor of the layer's read-only device. See `LayerFiles.open_device`."""
         return self.files.open_device(self.blob)
 
 

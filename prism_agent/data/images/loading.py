@@ -1,4 +1,4 @@
-"""Loads the layers that other nodes have indexed: first what a start needs, later the rest."""
+"""Loads layers lazily from other nodes: first the metadata for a start, later the data."""
 
 import asyncio
 import contextlib
@@ -21,22 +21,23 @@ from prism_agent.data.images.storing import Transfer
 from prism_contract.errors import PrismError
 from prism_daemon_base.fairness import SharedSlots
 
-#: Threads that wait for sources. Those of the agent must stay free.
+#: Threads that wait for sources. They are separate, so that the agent's default pool stays free.
 _THREADS_MAX: Final = 32
 _EARLY_THREADS_MAX: Final = 8
 #: How long a read waits until old images are removed. The event loop may itself wait for the read.
 _ROOM_S: Final = 10.0
 #: Chunks in one request. The reads of programs must not wait long behind it.
 _STEP_CHUNKS: Final = 32
-#: If such a request takes longer, the link of a node is full, perhaps because twenty nodes read
-#: from it. What can wait then pauses for a multiple of the excess. Otherwise the reads of programs
-#: would time out, and all nodes would turn to the registry.
+#: Back-pressure: if a request takes longer than `_STEP_S`, a node's link is saturated, perhaps
+#: because twenty nodes read from it. Background fetches then pause for a multiple of the excess
+#: time. Otherwise the reads of programs would time out, and all nodes would fall back to the
+#: registry.
 _STEP_S, _PAUSE_FACTOR, _PAUSE_MAX_S = 0.5, 10, 60.0
-#: Chunks in one request for those that programs are about to read.
+#: Chunks per request when the first reads are prefetched.
 _FIRST_STEP_CHUNKS: Final = 8
-#: Images with a layer for which the leader is asked. Thousands can have it.
+#: Maximum number of images through which a layer is looked up. Thousands can share a layer.
 _ASKED_IMAGES_MAX: Final = 4
-#: Space for the content of a data set that is loaded on demand, at least.
+#: Minimum space for the content of a data set that is loaded on demand.
 _READ_BYTES_MIN: Final = 2 * LATEST_CHUNKS * CHUNK_BYTES
 _Result = TypeVar("_Result")
 
@@ -48,7 +49,8 @@ class Offer(NamedTuple):
         blobs: The ids of the blobs of its layers, the lowest first.
         sources: Where they are, the best first.
         asked_as: As in `ImageRecord`.
-        is_far: Whether all of it must come at once, because its sources are far, or may go.
+        is_far: Whether the image must be fetched completely now, because its sources are in another
+            region or may disappear.
     """
 
     blobs: list[str]
@@ -61,9 +63,9 @@ class Loader:
     """Knows the sources of each layer, and fetches its chunks.
 
     Args:
-        chunks: The blobs.
-        table: The images.
-        cache: Makes room.
+        chunks: The chunk store.
+        table: The image records.
+        cache: Frees disk space.
         remote: Reads from registries.
     """
 
@@ -116,13 +118,13 @@ class Loader:
         return {self._opened.pop() for _ in range(len(self._opened))}
 
     async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
-        """Run a function that may wait for sources. It goes on if this is cancelled."""
+        """Run a function that may wait for sources, in a thread. Cancelling does not stop it."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, work, *arguments)
 
     def _sources(self, blob_id: str) -> Iterator[Source]:
         """Yield the sources of a layer: neighbours, the rest of the cluster, its registry.
 
-        Those that have failed lately come last. Otherwise each read would wait for them again.
+        Those that have failed recently come last. Otherwise each read would wait for them again.
         """
         offered_for, offered = self._offered.get(blob_id, [("", [])])[0]
         failed = [each for each in offered if each.has_failed]
@@ -148,7 +150,7 @@ class Loader:
             for client in self.registries(name):
                 yield RegistrySource(client, packed, name.owner)
         yield from failed
-        # Images that are on their way have no records yet, and one may have come just now.
+        # Images that are being transferred have no records yet, and one may have come just now.
         for _, sources in self._offered.get(blob_id, ()):
             if sources is not offered:
                 yield from sources
@@ -164,13 +166,13 @@ class Loader:
     ) -> list[Layer]:
         """Get the indexes and the file systems of an image's layers, without their data.
 
-        Then what the first command has read on another node is on its way.
+        This also starts to prefetch the chunks that the first command read on another node.
 
         Args:
             transfer: The transfer.
             config: The image.
             offer: Its layers.
-            packed: What its registry calls them; empty: it has none.
+            packed: The descriptors of the compressed layers in the registry; empty: no registry.
             on_demand: It is a data set that need not fit; the transfer gets its `least_bytes`.
 
         Raises:
@@ -211,7 +213,7 @@ class Loader:
         return layers
 
     def _open(self, blob_id: str, with_first_reads: bool) -> tuple[int, int, int]:
-        """Do the work of `take` for one layer. Return its two sizes, and its `least_bytes`."""
+        """Fetch one layer's metadata. Return its `size_bytes`, `disk_bytes` and `least_bytes`."""
         try:
             blob = self.fetcher.open_for_mount(blob_id)
         finally:
@@ -231,12 +233,12 @@ class Loader:
         *,
         can_wait: bool = False,
     ) -> None:
-        """Get all chunks of some layers, which must be kept meanwhile. Projects take turns.
+        """Fetch all chunks of the given pinned layers. Projects share the threads fairly.
 
         With `can_wait`, it leaves most of a slow link to the reads of programs.
 
         Raises:
-            ImageDiskFullError: There is no room for them.
+            ImageDiskFullError: There is not enough space for the layers.
             DataUnavailableError: No source has some of them.
             OSError: They cannot be stored.
         """
@@ -251,7 +253,7 @@ class Loader:
 
 
 def fetch_first_reads(fetcher: Fetcher, blob: Blob) -> None:
-    """Get the chunks that the first programs have read on another node. Blocking."""
+    """Prefetch the chunks that the first programs read on another node. Blocking."""
     numbers = blob.first_reads()
     with contextlib.suppress(PrismError, OSError):  # a program that needs them reports it
         for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
@@ -267,13 +269,13 @@ async def fetch_all(
     *,
     can_wait: bool,
 ) -> None:
-    """Get all chunks of some blobs, which must be kept meanwhile.
+    """Get all chunks of the given blobs, which must stay pinned meanwhile.
 
     Args:
-        fetcher: Gets them.
+        fetcher: Fetches the chunks.
         blob_ids: The blobs.
         run: Runs a function in a thread.
-        run_step: Does the same for a request with some bytes, when it is its turn.
+        run_step: Runs one fetch, given with its size in bytes, when the project has its turn.
         report: Called when the progress changes.
         can_wait: Leave most of a slow link to the reads of programs.
 

@@ -19,13 +19,13 @@ ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386", "ar
 #: The launcher gets a descriptor for each layer, and can get 253 in all. Docker allows 127 layers.
 LAYERS_MAX: Final = 200
 MEDIA: Final = "application/vnd.oci.image"
-#: The key in the configuration of a data set. A commit on top of such an image does not keep it.
+#: The key that marks a data set in a configuration. A commit on top of a data set drops it.
 _DATA_SET: Final = "prism.data-set"
 Digest = Annotated[str, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 
 
 class Descriptor(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
-    """Names a blob of a registry."""
+    """An OCI descriptor: identifies a blob in a registry."""
 
     digest: Digest
     size: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)]

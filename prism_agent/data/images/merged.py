@@ -22,7 +22,7 @@ class MergedLayers:
     def __init__(self, layers: Sequence[Path | MountedLayer]) -> None:
         self._layers = layers
         self._mounts: list[int] = []
-        #: The last path: each name, with the mounts in which the directory is visible.
+        #: Cache of the last path: each name, with the mounts in which that directory is visible.
         self._way: list[tuple[bytes, list[int]]] = []
 
     def directories(self, path: bytes) -> Iterator[int]:
@@ -50,7 +50,7 @@ class MergedLayers:
 
 
 def _visible_in(mounts: list[int], path: bytes) -> list[int]:
-    """Return the mounts in which a directory is visible, of those in which its parent is."""
+    """Return the mounts in which a directory is visible. Its parent is visible in `mounts`."""
     found = []
     for mount in mounts:
         try:
@@ -78,7 +78,8 @@ def is_opaque(directory: int) -> bool:
 def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | None:
     """Return the path in the image whose files an overlay shows in an upper directory.
 
-    If the directory or one above it was renamed, that is its first path. None: it shows none.
+    If the directory or an ancestor was renamed, this is the original path. None: the overlay shows
+    no files of the image there.
 
     Args:
         directory: Descriptor of the directory.
@@ -100,7 +101,7 @@ def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | Non
 
 @functools.cache
 def overlay_prefix() -> str:
-    """Return how the names of the attributes of overlayfs begin on this node."""
+    """Return the prefix of the overlayfs xattrs on this node."""
     # With root on the node, any program can set `user.overlay.*`, and the kernel ignores it.
     return "user.overlay." if is_inside() else "trusted.overlay."
 

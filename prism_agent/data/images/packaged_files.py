@@ -47,7 +47,7 @@ def _checksums(status: Path, ucf: Path) -> Iterator[tuple[Path, str]]:
 
 
 def _checksum(path: Path) -> str:
-    """Return the checksum of a file; "" if it is missing, no regular file, or not for everybody."""
+    """Return the checksum of a file; "" if it is missing, no regular file, or not foreverybody."""
     try:
         mode = path.lstat().st_mode
         if not stat.S_ISREG(mode) or not mode & stat.S_IROTH:

@@ -71,7 +71,7 @@ class Pull:
             self.finish(ImageError(f"image {self.name}: the pull was cancelled"))
 
     def finish(self, result: Image | Exception) -> None:
-        """Give the result to all who wait."""
+        """Deliver the result to all waiters."""
         if self._result.done():
             return
         if isinstance(result, Exception):
@@ -82,12 +82,12 @@ class Pull:
             self._result.set_result(result)
 
     def report(self, progress: PullProgress) -> None:
-        """Tell all who wait about progress."""
+        """Report progress to all waiters."""
         for listener in tuple(self._listeners):
             listener(progress)
 
     def counter(self, sizes: Mapping[str, int]) -> Callable[[str, int], None]:
-        """Return a function that takes a layer and how much of it has come, in any thread.
+        """Return a thread-safe callback that takes a layer and its bytes received so far.
 
         Args:
             sizes: The size of each layer.

@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 _LOOKUPS_MAX: Final = 16
 
 #: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes
-#: that have it, perhaps after one of them has pulled it; None: this node is to pull it.
+#: that have the image, perhaps after waiting for their pull; None: this node must pull it.
 AskCluster: TypeAlias = Callable[[OwnedName, str, OnProgress], Awaitable[Offer | None]]
 
 
@@ -86,10 +86,10 @@ class Puller:
             pull.finish(self._image(record, str(pull.name)))
         except PrismError as error:
             pull.finish(error)
-        except Exception:  # no answer of a registry may end the agent
+        except Exception:  # a bad registry response must not crash the agent
             logger.exception("a pull has failed")
             pull.finish(
-                ImageError(f"image {pull.name}: the log of the node's agent says why it failed")
+                ImageError(f"image {pull.name}: the pull failed: see the log of prism-agent")
             )
 
     async def _from_cluster(
@@ -104,7 +104,10 @@ class Puller:
             try:
                 return await self._writer.take(transfer, config, offer, pull.report, remote.layers)
             except (DataUnavailableError, ImageUnusableError) as error:
-                logger.info("other nodes fail", extra={"image": pull.name, "error": error.message})
+                logger.info(
+                    "cannot pull from other nodes: falling back to the registry",
+                    extra={"image": pull.name, "error": error.message},
+                )
         return []
 
     async def _from_registry(

@@ -1,4 +1,4 @@
-"""What this node knows about each of its images: a record, and the configuration beside it."""
+"""The metadata of this node's images: for each image, a record and a configuration file."""
 
 import contextlib
 import hashlib
@@ -19,7 +19,7 @@ from prism_daemon_base.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
-#: Time between two writes of the same image's last use. Thousands of sandboxes can start with it.
+#: Minimum interval between writes of an image's last use. Thousands of sandboxes can start with it.
 _WRITE_EVERY_S: Final = 60.0
 
 
@@ -30,7 +30,7 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
         digest: Digest of its archive, which is not compressed.
         blob: Id of the blob with the archive and its file system.
         size_bytes: Size of that blob with its index. Quotas count this.
-        disk_bytes: The same, but equal chunks count once. The space for images counts this.
+        disk_bytes: Size with duplicate chunks counted once. The image disk limit counts this.
         packed: The compressed archive in the registry from which it came; None: there is none.
     """
 
@@ -42,7 +42,7 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def claim(self) -> tuple[str, str]:
-        """The digest and the blob. The node that has indexed it says that they belong together."""
+        """The pair (digest, blob id), which the node that indexed the layer claims to match."""
         return self.digest, self.blob
 
 
@@ -51,14 +51,14 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         digest: Digest of its configuration.
-        layers: The lowest first.
+        layers: Its layers, the lowest first.
         names: The references of its objects, and its tags of registries, with their owners. The
             value says whether the node must keep the image for it, or may evict it.
         former_owners: The owners of the references that it has lost, the latest last.
         is_complete: Whether all its chunks have come, and this node has indexed or checked each
             layer. Until then, the layers are only what another node claims.
         asked_as: The reference, with its owner, for which this node may read it from other nodes.
-        pulled_as: The same for its registry; empty: it did not come from one.
+        pulled_as: The reference, with its owner, under which it was pulled; empty: no registry.
         boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
         least_bytes: For a data set that this node loads on demand: the space that it needs at
             least, for its index, its metadata and the chunks that are being read. Otherwise 0.
@@ -103,7 +103,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         return {split_owner(each)[0] for each in self.names} or {*self.former_owners[-1:]}
 
     def is_open_to(self, owner: str) -> bool:
-        """Return whether a project has, or had, a reference. Knowing the digest gives no right."""
+        """Return whether a project has, or had, a reference. The digest alone grants no access."""
         return not {owner, SHARED}.isdisjoint((*self.owners, *self.former_owners))
 
     def has(self, layer: Layer) -> bool:
@@ -117,7 +117,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
 
 
 def size_of(layers: Iterable[Layer]) -> int:
-    """Return the size of some layers. Equal ones count once."""
+    """Return the size of the given layers. Duplicates count once."""
     return sum({layer.blob: layer.size_bytes for layer in layers}.values())
 
 
@@ -136,10 +136,10 @@ class ImageTable:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         directory.mkdir(mode=0o700, exist_ok=True)
-        #: By the digest.
+        #: The records by image digest.
         self.records: dict[str, ImageRecord] = {}
         self._by_name: dict[str, ImageRecord] = {}
-        #: Wall clock time of the last use, and that which the record's file has.
+        #: By digest: the wall clock time of the last use, and the time last written to the file.
         self._used_s: dict[str, tuple[float, float]] = {}
 
     def load(self) -> None:
@@ -182,7 +182,7 @@ class ImageTable:
         self._used_s[record.digest] = (time.time(), time.time())
 
     def name(self, record: ImageRecord, reference: str, is_kept: bool) -> ImageRecord | None:
-        """Give an image a reference. Return another image that has lost it."""
+        """Point a reference at an image. Return the image that had the reference before, if any."""
         older = self._by_name.get(reference)
         if older is not None and older is not record:
             self.remove_names(older, [reference])
@@ -190,7 +190,7 @@ class ImageTable:
         return None if older is record else older
 
     def remove_names(self, record: ImageRecord, references: Iterable[str]) -> None:
-        """Take references from an image, which stays."""
+        """Remove references from an image. The image itself stays."""
         for reference in tuple(references):
             del record.names[reference], self._by_name[reference]
             owner = split_owner(reference)[0]
@@ -222,7 +222,7 @@ class ImageTable:
         return self._path(digest, "config").read_bytes()
 
     def last_use_s(self, digest: str) -> float:
-        """Return the wall clock time of the last use of an image; 0: it is gone. For any thread."""
+        """Return the wall clock time of the last use of an image; 0: it is gone. Thread-safe."""
         return self._used_s.get(digest, (0.0, 0.0))[0]
 
     def touch(self, digest: str) -> None:

@@ -53,7 +53,7 @@ class Remote:
 
     Args:
         credentials: The credentials for registries.
-        registries: How to reach them.
+        registries: The node's registry settings.
     """
 
     def __init__(self, credentials: Credentials, registries: Registries) -> None:
@@ -100,7 +100,7 @@ def _find(client: RegistryClient, name: OwnedName) -> RemoteImage:
         raise damaged(name, "its manifest has no configuration")
     config = parse_config(str(name), client.read_blob(manifest.config.digest, CONFIG_BYTES_MAX))
     if len(config.layers) != len(manifest.layers):
-        raise damaged(name, "its manifest and its configuration have other layers")
+        raise damaged(name, "its manifest and its configuration list different layers")
     return RemoteImage(client, config, manifest.layers)
 
 
@@ -143,7 +143,7 @@ class RegistrySource:
         self._packed = packed
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
-        """Raise a SourceError."""
+        """Raise a SourceError: a registry has no blob indexes."""
         raise SourceError("it has no indexes")
 
     def read(

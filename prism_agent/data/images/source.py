@@ -93,8 +93,8 @@ class NodeImages(HostImage):
 def names_to_report(store: ImageStore, snapshots: Callable[[], list[str]] = list) -> list[str]:
     """Return the short references, with owners, of the images that the leader learns of.
 
-    They are those of the latest snapshots and of the most recently used images, up to the limits
-    that the leader has too.
+    These are the latest snapshots and the most recently used images, up to the limits that the
+    leader also enforces.
 
     Args:
         store: The images.

@@ -31,9 +31,9 @@ from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
 
-#: Tasks of the worker that take a moment, at the same time.
+#: Maximum number of concurrent short worker tasks.
 _WORKERS_MAX = 4
-#: Time between two searches for images that nothing needs.
+#: Interval of the garbage collection of images.
 _UNUSED_INTERVAL_S = 1.0
 
 # The method `list` hides the type in the class.
@@ -44,7 +44,7 @@ _Layers = list[Layer]
 
 def problem() -> str:
     """Return why this process cannot use container images; empty if it can."""
-    return "" if os.geteuid() == 0 else "the agent does not run as root"
+    return "" if os.geteuid() == 0 else "prism-agent does not run as root"
 
 
 class ImageStore:
@@ -54,7 +54,7 @@ class ImageStore:
 
     Args:
         directory: Directory for the images; created if necessary.
-        settings: The settings.
+        settings: The registries, the credentials file and the disk limit.
         in_use: Returns the digests of the images that sandboxes use. They are never removed.
     """
 
@@ -88,7 +88,7 @@ class ImageStore:
             directory / "unpacked", self.chunks, self.fetcher, self._is_data_set
         )
         self.transfers = Transfers(self.chunks, self._table, self.cache)
-        #: For code that reads what users send, and takes only a moment.
+        #: For short tasks that parse user input.
         self.workers = FairWorkerPool(_WORKERS_MAX)
         self._writer = ImageWriter(
             self.chunks, self._table, self.cache, self.loader, self.files, in_use, self._start,
@@ -148,7 +148,7 @@ class ImageStore:
         return {*self._in_use(), *self._writer.kept, *(each.digest for each in pulled if each)}
 
     def _is_data_set(self, blob_id: str) -> bool:
-        """Return whether a blob is a data set. For any thread."""
+        """Return whether a blob is a data set. Thread-safe."""
         records = tuple(self._table.records.values())
         return any(each.is_data_set and blob_id in each.blobs for each in records)
 
@@ -185,7 +185,7 @@ class ImageStore:
         return self._use(self._search(name), name)
 
     def get(self, reference: str) -> StoredImage | None:
-        """Return what is known about the image of `find`. This does not count as a use of it."""
+        """Look up an image as `find` does, and return its details. This does not count as a use."""
         record = self._search(OwnedName.parse(reference))
         return self._describe(record, self._in_use()) if record else None
 
@@ -195,7 +195,7 @@ class ImageStore:
         Args:
             digest: Its digest.
             owner: Only return it if this project has, or had, a reference. None: the caller checks
-                the right in another way.
+                the permission in another way.
 
         Raises:
             ImageError: The image is damaged.
@@ -295,14 +295,14 @@ class ImageStore:
         )
 
     def check_use(self, image: Image, owner: str) -> None:
-        """Raise an ImageDiskFullError if a new sandbox would keep too much for its project."""
+        """Raise an ImageDiskFullError if using an image would exceed the project's share."""
         record = self._table.records.get(image.digest)
         if owner and record is not None and record.digest not in self._in_use():
             name = OwnedName(owner, image.reference)
             self.cache.check_share(name, self.cache.needs_of(record))
 
     def keep(self, image: Image) -> contextlib.AbstractContextManager[None]:
-        """Do not remove an image before the end of the block."""
+        """Pin an image until the end of the block."""
         return self._writer.keep(image.digest)
 
     # ── pull ──
@@ -323,7 +323,7 @@ class ImageStore:
         Args:
             reference: A reference as Docker reads it, with its owner.
             on_progress: Called when the progress changes.
-            size_bytes_max: What the quota of the project leaves for a new image; 0: no limit.
+            size_bytes_max: The project's remaining quota for a new image; 0: no limit.
 
         Raises:
             InvalidArgumentError: The reference is invalid.
@@ -346,7 +346,7 @@ class ImageStore:
     async def begin(
         self, name: OwnedName, size_bytes_max: int, config: Configuration | None = None
     ) -> AsyncIterator[Transfer]:
-        """Return a transfer, as `Transfers.begin` does. An image that the project has is free."""
+        """Begin a transfer. An image that the project already has does not count for the quota."""
         self.check_usable(name)
         if config is not None and self._table.find(name._replace(name=config.digest)):
             size_bytes_max = 0
@@ -403,14 +403,14 @@ class ImageStore:
         await self._writer.complete(self.record(image), image.reference, on_progress)
 
     async def persist(self, image: Image) -> None:
-        """Do what `complete` does, and make sure that the image survives a crash of the machine."""
+        """Complete an image, and sync it to the disk so that it survives a crash of the machine."""
         await self.complete(image)
         if (record := self.record(image)).boot_id:
             with storing(image.reference):
                 await self._writer.sync(record)
 
     def failed_read(self, digest: str, mounted_s: float, since_s: float | None) -> str:
-        """Do what `LayerFiles.failed_read` does for an image.
+        """Return why a read of an image's layers has failed; see `LayerFiles.failed_read`.
 
         Without `since_s`, failures count as long as this node lacks some of the image.
         """

@@ -31,12 +31,13 @@ from prism_daemon_base.cancellation import join_thread
 
 #: Returns the archive of a layer, which can be compressed. It is called in a thread.
 OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
-#: Layers that are read at the same time. One project has up to four: its registry can be slow
-#: forever.
+#: Maximum number of layers read concurrently. One project gets at most four, because its registry
+#: could be slow forever.
 _LAYERS_AT_ONCE: Final = 8
-#: Further layers that virtual machines send. They can be slow on purpose, and must not delay pulls.
+#: Separate limit for layers that VMs send. A guest can be slow on purpose, and must not delay
+#: pulls.
 _LAYERS_OF_GUESTS_AT_ONCE: Final = 4
-#: The same for the data sets that clients send, which can take hours.
+#: Separate limit for the data sets that clients send, which can take hours.
 _DATA_SETS_AT_ONCE: Final = 8
 #: The share of a project is checked each time that a layer grows by this part of all space.
 _SHARE_STEP: Final = 1 / 256
@@ -48,14 +49,14 @@ class Transfer:
 
     Attributes:
         name: The reference that the image gets.
-        size_bytes_max: What the quota of the project leaves for it; 0: no limit.
-        hold: Keeps a blob until the transfer ends.
-        spaces: What it takes of the space for images; see `ImageCache.arriving`.
+        size_bytes_max: The project's remaining quota for it; 0: no limit.
+        hold: Pins a blob until the transfer ends.
+        spaces: The image space that the transfer uses; see `ImageCache.arriving`.
         sizes: The size so far of each layer.
         indexed: The blobs that this node has made for it.
         is_cache: Whether the node may evict the image that it saves.
-        on_break: For a layer that a client sends: called if it does not arrive completely, with
-            its beginning as a blob, which is held.
+        on_break: For a layer that a client uploads: called if the upload is interrupted, with the
+            part received so far as a pinned blob.
         spare_bytes: The space of a spare layer from which its layer is copied. They share their
             chunks, so the larger of the two counts.
         is_complete: As in `ImageRecord`; so are the following.
@@ -75,11 +76,11 @@ class Transfer:
     least_bytes: int = 0
 
     def borrow(self, record: ImageRecord) -> None:
-        """Note that the image gets a layer of another one."""
+        """Record that the image gets a layer of another one."""
         self.is_complete &= record.is_complete
 
     def check_quota(self, size_bytes: int) -> None:
-        """Raise an ImageQuotaError if the project has no room for an image of this size."""
+        """Raise an ImageQuotaError if an image of this size exceeds the project's quota."""
         if 0 < self.size_bytes_max < size_bytes:
             raise ImageQuotaError(
                 f"image {self.name}: it needs {size_bytes / MIB:.0f} MiB or more, and the quota of "
@@ -94,9 +95,9 @@ class Transfers:
     same one (docs/adr/0062). So it cannot get, or notice, the layers of others by their digests.
 
     Args:
-        chunks: The blobs.
-        table: The images.
-        cache: Makes room.
+        chunks: The chunk store.
+        table: The image records.
+        cache: Frees disk space.
     """
 
     def __init__(self, chunks: ChunkStore, table: ImageTable, cache: ImageCache) -> None:
@@ -143,7 +144,7 @@ class Transfers:
             await self._cache.collect(blobs)
 
     def known(self, owner: str, digests: Sequence[str]) -> dict[str, tuple[ImageRecord, Layer]]:
-        """Return those of some layers that a project has on this node, each with its image.
+        """Return the given layers that a project already has on this node, each with its image.
 
         Only complete images count. Otherwise a forged layer could spread to other images.
         """
@@ -161,7 +162,7 @@ class Transfers:
 
         Args:
             transfer: The transfer.
-            layers: Of each one the digest, the archive, and what the registry calls it.
+            layers: For each layer: its digest, its archive, and its descriptor in the registry.
             on_known: Called with the digest of each layer that was not needed.
 
         Raises:
@@ -275,7 +276,7 @@ class Transfers:
                 await transfer.on_break(Layer("", blob_id, size_bytes, draft.disk_bytes))
 
     def ensure_space(self, loop: asyncio.AbstractEventLoop, name: str, size_bytes: int) -> None:
-        """Do what `ImageCache.free_up_space` does, from a thread."""
+        """Run `ImageCache.free_up_space` from another thread, and wait for it."""
         if self._cache.shortage(name, size_bytes) is not None:
             asyncio.run_coroutine_threadsafe(
                 self._cache.free_up_space(name, size_bytes), loop

@@ -1,4 +1,4 @@
-"""Gives new images their records, gets and checks the rest of their data, and syncs both."""
+"""Creates the records of new images, fetches and verifies their missing data, and syncs them."""
 
 import asyncio
 import contextlib
@@ -34,10 +34,10 @@ from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
 
-#: The rest of an image comes this long after its first part, so that it delays no first command.
-#: The same time is between two looks for such images.
+#: Delay before the rest of an image is fetched, so that the fetch does not slow down the first
+#: command. This is also the polling interval for incomplete images.
 _REST_AFTER_S: Final = 3.0
-#: Time until the next attempt, if the rest has not come.
+#: Retry delay after a failed background fetch.
 _REST_AGAIN_S: Final = 30.0
 
 
@@ -47,10 +47,10 @@ async def _ignore(_: object) -> None:
 
 @dataclass(slots=True)
 class ForgeryHooks:
-    """What the rest of the agent does about a forged image. Neither function may raise an error.
+    """Callbacks for a forged image. They must not raise errors.
 
     Attributes:
-        report: Tells the leader.
+        report: Reports the image to the leader.
         stop_users: Stops the sandboxes of the image with a digest.
     """
 
@@ -62,9 +62,9 @@ class ImageWriter:
     """Adds images to the table of an `ImageStore`, and completes them.
 
     Args:
-        chunks: The blobs.
-        table: The images.
-        cache: Removes blobs that nothing needs.
+        chunks: The chunk store.
+        table: The image records.
+        cache: Removes unreferenced blobs.
         loader: Fetches chunks.
         files: The files of layers.
         in_use: Returns the digests of the images that sandboxes use.
@@ -92,7 +92,7 @@ class ImageWriter:
         self._start = start
         self._checks = LayerChecks(table, loader.fetcher, cache.limit_bytes)
         self.forgeries = ForgeryHooks()
-        #: Digests of the images that are to be completed although nobody uses them.
+        #: Digests of suspected images: they are completed and verified even if nobody uses them.
         self._suspected: set[str] = set()
         self._on_change = on_change
         #: Digests of the images that are being completed, sent, or extended by a commit.
@@ -108,7 +108,7 @@ class ImageWriter:
 
     @contextlib.contextmanager
     def keep(self, digest: str) -> Iterator[None]:
-        """Do not remove an image before the end of the block."""
+        """Pin an image until the end of the block."""
         self.kept.append(digest)
         try:
             yield
@@ -125,7 +125,7 @@ class ImageWriter:
         report: OnProgress,
         packed: Collection[Descriptor] = (),
     ) -> list[Layer]:
-        """Get what a start needs of the layers that other nodes offer, and return these layers."""
+        """Fetch enough of the offered layers to start a sandbox, and return these layers."""
         record = self._table.records.get(config.digest)
         is_disputed = record is not None and [each.blob for each in record.layers] != offer.blobs
         if record and is_disputed and record.is_complete:
@@ -135,7 +135,8 @@ class ImageWriter:
         claims = zip(config.layers, offer.blobs, strict=False)
         if any(map(self._checks.is_known_as_forged, claims)):
             raise ImageForgedError(transfer.name)
-        # A node that confirms a shared image must not repeat what the first node has said.
+        # A node that confirms a shared image must verify it, not just repeat the first node's
+        # claim.
         is_witness = transfer.name.owner == SHARED and not is_object(transfer.name.name)
         checks_first = is_disputed or is_witness
         is_whole = checks_first or offer.is_far or bool(self._files.problem)
@@ -167,7 +168,7 @@ class ImageWriter:
         is_kept: bool,
         pulled_as: str = "",
     ) -> ImageRecord:
-        """Check an image whose layers are here, and give it its reference."""
+        """Check an image whose layers are stored locally, and give it its reference."""
         name = transfer.name
         for layer in layers:
             transfer.hold(layer.blob)
@@ -241,12 +242,12 @@ class ImageWriter:
     async def complete(
         self, record: ImageRecord, reference: str, report: OnProgress, *, can_wait: bool = False
     ) -> None:
-        """Do what `ImageStore.complete` describes. The reference is for errors."""
+        """Fetch and verify all missing data of an image. `reference` is for error messages."""
         if record.is_complete:
             return
         name = OwnedName(split_owner(record.asked_as or record.pulled_as)[0], reference)
         with self.keep(record.digest), storing(reference), contextlib.ExitStack() as stack:
-            if record.is_on_demand:  # so far, it has not needed room for all its data
+            if record.is_on_demand:  # so far, it has not needed space for all its data
                 spaces = self._cache.spaces(record.layers)
                 self._cache.check_fits(reference, spaces)
                 self._cache.check_share(name, spaces)
@@ -280,7 +281,7 @@ class ImageWriter:
         try:
             if self._table.records.get(record.digest) is record:
                 await self.complete(record, record.digest, lambda _: None, can_wait=True)
-        except Exception as error:  # no answer of a source may end the agent
+        except Exception as error:  # a bad source response must not crash the agent
             is_bug = not isinstance(error, PrismError)
             logger.warning("an image stays incomplete: %s", error, exc_info=is_bug)
             if isinstance(error, DataUnavailableError) and record.pulled_as:
@@ -306,7 +307,7 @@ class ImageWriter:
         layers: list[Layer],
         registry: RegistryClient | None = None,
     ) -> None:
-        """Check some layers of an image, as `LayerChecks.is_genuine` does.
+        """Check the given layers of an image, as `LayerChecks.is_genuine` does.
 
         Raises:
             ImageForgedError: One is forged. All images that have it are discarded.
@@ -318,14 +319,18 @@ class ImageWriter:
                 raise ImageForgedError(name)
 
     async def _check_with_registry(self, record: ImageRecord) -> None:
-        """Check an image that lacks chunks. Otherwise a node could hold one back to stay hidden."""
+        """Verify an incomplete image against its registry.
+
+        Otherwise a malicious node could withhold one chunk, and its forgery would never be
+        detected.
+        """
         name = OwnedName.parse(record.pulled_as)
         try:
             for client in self._loader.registries(name):
                 with contextlib.suppress(PrismError, OSError):  # it is checked again later
                     if self._table.records.get(record.digest) is record:
                         await self._check(name, record, record.layers, client)
-        except Exception:  # no answer of a registry may end the agent
+        except Exception:  # a bad registry response must not crash the agent
             logger.exception("cannot check an image")
 
     async def _discard(self, forged: list[ImageRecord]) -> None:

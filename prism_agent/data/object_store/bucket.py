@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from prism_contract.errors import InvalidArgumentError, StartupError, WrongStateError
 from prism_contract.limits import KIB
 
-#: A store that is silent for this time has failed. Programs wait for reads, so they end earlier.
+#: Timeouts. Reads have a shorter timeout, because programs wait for them.
 _READ_TIMEOUT_S, _WRITE_TIMEOUT_S = 5.0, 30.0
 _READ_ATTEMPTS, _WRITE_ATTEMPTS = 2, 4
 #: A read that is slower than this, after the time above, has failed too.
@@ -120,7 +120,7 @@ class Bucket:
         return bytes(data)
 
     def write(self, key: str, data: bytes) -> None:
-        """Store an object. The store refuses it if it is damaged on its way."""
+        """Store an object. The store refuses it if it is damaged in transit."""
         digest = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
         with self._calling():
             self._writer.put_object(

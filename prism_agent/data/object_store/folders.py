@@ -1,4 +1,4 @@
-"""What an object store has of one snapshot or image, and how a node reads it.
+"""The layout of one snapshot or image in the object store, and how a node reads it.
 
     FOLDER/0, FOLDER/1, …   packs: chunks as frames of zstd, one after the other
     FOLDER/BLOB             for each blob: its index, and the place of each chunk
@@ -31,9 +31,9 @@ _RECORD_BYTES_MAX: Final = 16 * MIB
 _TABLE_BYTES_MAX: Final = 2 * INDEX_BYTES_MAX
 #: zstd makes random data slightly larger.
 _FRAME_BYTES_MAX: Final = CHUNK_BYTES + 4096
-#: Data of one request, at most.
+#: Maximum size of one request.
 _READ_BYTES_MAX: Final = 8 * MIB
-#: For this time, a store that has failed is asked last.
+#: A store that has failed is tried last for this long.
 _FAILED_S: Final = 30.0
 
 
@@ -126,7 +126,7 @@ class StoreSource:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a call has failed lately."""
+        """Whether a call has failed recently."""
         return time.monotonic() - self._failed_s < _FAILED_S
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
@@ -141,12 +141,12 @@ class StoreSource:
     def read(
         self, blob: Blob, numbers: Sequence[int]
     ) -> Generator[tuple[int, bytes, int], None, None]:
-        """Yield some chunks."""
+        """Yield the given chunks."""
         for number, frame in self.read_frames(blob.id, numbers):
             yield number, decompress(frame, CHUNK_BYTES), len(frame)
 
     def read_frames(self, blob_id: str, numbers: Sequence[int]) -> Iterator[tuple[int, bytes]]:
-        """Yield the number and the compressed data of some chunks. Raises a SourceError."""
+        """Yield the number and the compressed data of the given chunks. Raises a SourceError."""
         if blob_id not in self._tables:
             self.read_index(blob_id)
         table = self._tables[blob_id]

@@ -25,7 +25,7 @@ from prism_contract.limits import MIB, STORED_NEEDS_MAX
 
 #: Stores charge for each request, and each takes some tens of milliseconds.
 _PACK_BYTES: Final = 8 * MIB
-#: Requests at the same time.
+#: Maximum number of concurrent requests.
 _REQUESTS_MAX: Final = 4
 _LEVEL: Final = 1
 
@@ -43,7 +43,7 @@ def write_folder(
     Args:
         bucket: The store.
         folder: A name that nobody has used before.
-        record: Describes it.
+        record: Describes the image or snapshot.
         blobs: The blobs of the record, with all their chunks.
         bases: Folders whose chunks need not be sent again.
         stop: Ends the work when it is set.
@@ -64,7 +64,7 @@ def write_folder(
                 if stop.is_set():
                     raise ObjectStoreError("the copy was cancelled")
                 if (name := blob.index.name(number)) not in places:
-                    # Otherwise the catalogue would count a copy that nobody can use.
+                    # Otherwise the catalogue would count a replica that nobody can use.
                     if (data := blob.read(number)) is None or blake3_digest(data) != name:
                         raise ObjectStoreError("the data on the node is damaged")
                     places[name] = packs.add(data)
@@ -83,8 +83,8 @@ def remove_folder(bucket: Bucket, folder: str) -> None:
 def _find_stored(bucket: Bucket, blobs: Sequence[Blob], bases: Iterable[str]) -> dict[str, Place]:
     """Return by their names the chunks that stay where they are.
 
-    A folder is only removed as a whole. So it is used again only if at least half of it is needed.
-    Then the store never keeps more than twice the size of a copy for this copy.
+    A folder is only removed as a whole. So it is reused only if at least half of it is needed. Then
+    a replica never keeps more than twice its own size in the store.
     """
     wanted = {blob.index.name(number) for blob in blobs for number in range(blob.index.count)}
     places: dict[str, Place] = {}

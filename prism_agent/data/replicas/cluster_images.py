@@ -36,20 +36,20 @@ from prism_daemon_base.objects import is_object, replaced_mount
 
 logger = logging.getLogger(__name__)
 
-#: Attempts of a transfer whose connection breaks, and the time between them.
+#: Maximum attempts of a transfer whose connection breaks, and the retry delay.
 _ATTEMPTS: Final = 4
 _RETRY_S: Final = 1.0
-#: The leader may have to wait for a node that hangs, and then for a region that does not answer.
+#: The leader may have to wait for a node that hangs, and then for a region that does not respond.
 _FIND_TIMEOUT_S: Final = 30.0
-#: Reads of programs wait for the answer to `_has_replica`.
+#: Timeout of `_has_replica`. It is short, because reads of programs wait for the response.
 _REPLICA_TIMEOUT_S: Final = 3.0
 _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 _NOT_FOUND: Final = "IMAGE_NOT_FOUND"
-#: With these answers of its registry, an image can still be on another node.
+#: After these errors of the registry, the image may still be found on another node.
 _NOT_IN_REGISTRY: Final = frozenset(
     {_NOT_FOUND, "IMAGE_DENIED", "REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGISTRY_CLOSED"}
 )
-#: With these answers of the leader, another region has the image, but this node may not get it.
+#: These errors of the leader mean that another region has the image, but this node may not get it.
 _REFUSED: Final = frozenset({"REGION_NOT_ALLOWED", "QUOTA_EXCEEDED"})
 
 
@@ -127,7 +127,7 @@ class ClusterImages:
             raise
 
     async def wait_for_pin(self, name: str, digest: str, on_progress: OnProgress) -> None:
-        """Let the leader make an object of a name that sandboxes mount. Runs until cancelled.
+        """Ask the leader to pin the object behind a mounted name. Runs until cancelled.
 
         Args:
             name: The name of an image or a snapshot, with its owner.
@@ -163,7 +163,7 @@ class ClusterImages:
     async def _ask_for_pin(
         self, request: image_pb2.FindImageRequest, *, may_miss: bool = False
     ) -> str:
-        """Ask until this is cancelled. With `may_miss`, return a hint if it means no object."""
+        """Retry until cancelled. With `may_miss`, return a hint if the name is not found."""
         attempts_left = _ATTEMPTS
         while True:
             try:
@@ -210,7 +210,7 @@ class ClusterImages:
 
         Raises:
             ImageError: The image cannot be stored.
-            PrismError: No node has it, or the connection breaks again and again.
+            PrismError: No node has it, or the connection breaks repeatedly.
         """
         request.node_id = self._node_id
 
@@ -237,7 +237,7 @@ class ClusterImages:
         try:
             return await self._store.adopt(name, found.config, offer, is_kept, on_progress)
         except DataUnavailableError as error:
-            # What the leader has answered says whether it helps to try again.
+            # The leader's error determines whether a retry can help.
             if leader.error is not None:
                 raise from_rpc_error(leader.error) from None
             raise ImageError(f"image {name}: {error.message}") from None
@@ -245,7 +245,7 @@ class ClusterImages:
     async def _ask_before_pull(
         self, name: OwnedName, digest: str, on_progress: Callable[[PullProgress], None]
     ) -> Offer | None:
-        """Do what `AskCluster` describes."""
+        """Return other nodes that have an image; None: pull it here. See `AskCluster`."""
         request = image_pb2.FindImageRequest(
             image=name.reference, digest=digest, node_id=self._node_id, before_pull=True
         )
@@ -264,7 +264,7 @@ class ClusterImages:
         """Return what the leader says about a snapshot, and the sources of its data.
 
         Raises:
-            PrismError: The leader does not find it, or does not answer.
+            PrismError: The leader does not find it, or does not respond.
         """
         request = image_pb2.FindImageRequest(image=reference, node_id=self._node_id)
         found = await self._ask_leader(request)
@@ -272,7 +272,7 @@ class ClusterImages:
         return found, [*near, self._leader(reference, "", "region" if found.sender else "leader")]
 
     def through_leader(self, reference: str) -> Source:
-        """Return the source that asks whichever node has a snapshot."""
+        """Return a source that reads a snapshot through the leader, from any node that has it."""
         return self._leader(reference, "")
 
     async def _ask_leader(self, request: image_pb2.FindImageRequest) -> image_pb2.FindImageResponse:
@@ -292,7 +292,7 @@ class ClusterImages:
             raise from_rpc_error(error) from None
 
     async def _has_replica(self, record: ImageRecord) -> bool | None:
-        """Do what `ImageCache.ask_for_replica` describes."""
+        """Return whether another replica of an image exists; None if the leader is unreachable."""
         # Each of its objects has the same data, but a sandbox may pin only one of them.
         has_answered = False
         try:
@@ -355,7 +355,7 @@ class ClusterImages:
         return sources
 
     def _leader(self, reference: str, digest: str, kind: str = "leader") -> NodeSource:
-        """Return the source that asks whichever node has an image."""
+        """Return a source that reads an image through the leader, from any node that has it."""
         request = image_pb2.ReadChunksRequest(image=reference, digest=digest, node_id=self._node_id)
         return NodeSource("the leader", kind, self._channel_to_leader, request)
 

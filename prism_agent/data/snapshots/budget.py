@@ -1,4 +1,4 @@
-"""Limits the agent's memory for the files of one snapshot, which a sandbox chooses."""
+"""Limits the agent's memory for one snapshot's file list, whose size a sandbox controls."""
 
 import errno
 import threading
@@ -16,10 +16,10 @@ _large: Final = threading.Lock()
 
 
 class Budget:
-    """Counts memory before it is taken. Use it in a `with` block, in one thread.
+    """Accounts for memory before it is allocated. Use it in a `with` block, in one thread.
 
     Args:
-        on_wait: Called again and again while another large save runs. An error ends the wait.
+        on_wait: Called periodically while another large save runs. If it raises, the wait ends.
     """
 
     def __init__(self, on_wait: Callable[[], None]) -> None:
@@ -35,7 +35,7 @@ class Budget:
             _large.release()
 
     def charge(self, size_bytes: int) -> None:
-        """Count more memory. Blocking. Raises an OSError if that is too much."""
+        """Charge more memory. Blocking. Raises an OSError if the limit is exceeded."""
         self.used_bytes += size_bytes
         if self.used_bytes > MEMORY_BYTES_MAX:
             raise OSError(

@@ -69,7 +69,7 @@ class CloneIndexes:
         return FilesBlob.decode(directory / DISK, (directory / INDEX).read_bytes())
 
     async def index(self, snapshot: Snapshot) -> Blob:
-        """Return the disk of a snapshot as a blob. If this is cancelled, the work goes on.
+        """Return a snapshot's disk as a blob. Indexing continues if this call is cancelled.
 
         The first call reads the whole disk. So a snapshot that stays on its node costs nothing.
 
@@ -93,7 +93,7 @@ class CloneIndexes:
             raise explain(snapshot.name, error) from None
 
     def _index_clone(self, snapshot: Snapshot, stop: threading.Event) -> FilesBlob:
-        """Do the work of `index`."""
+        """Read a cloned disk, and write its index. Blocking."""
         disk = self._directory / snapshot.id / DISK
         # A mount replays the journal. So it needs another clone, because forks copy this one.
         (mounted := disk.with_suffix(".new")).unlink(missing_ok=True)

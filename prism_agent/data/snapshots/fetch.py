@@ -35,13 +35,13 @@ logger = logging.getLogger(__name__)
 
 #: Takes a reference. Returns what the leader says about it, and the sources, the best first.
 Locate: TypeAlias = Callable[[str], Awaitable[tuple[image_pb2.FindImageResponse, Sequence[Source]]]]
-#: Attempts of a transfer whose sources fail, and the time between them.
+#: Maximum attempts of a transfer whose sources fail, and the retry delay.
 _ATTEMPTS: Final = 4
 _RETRY_S: Final = 1.0
-#: The rest of a snapshot comes this long after its first part, so that it delays no first command.
-#: If it does not come, the next attempt follows after the second time.
+#: Delay before the rest of a snapshot is fetched, so that the fetch does not slow down the first
+#: command; and the retry delay after a failure.
 _REST_AFTER_S, _REST_AGAIN_S = 3.0, 30.0
-#: Snapshots with a layer whose sources are asked for it. Hundreds can have it.
+#: Maximum number of snapshots through which a layer is looked up. Hundreds can share a layer.
 _ASKED_MAX: Final = 4
 _PAUSED: Final = snapshot_pb2.SNAPSHOT_KIND_PAUSED
 _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
@@ -50,8 +50,8 @@ _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 class SnapshotFetcher:
     """Gets the snapshots that this node does not have.
 
-    A sandbox starts when the metadata of the layers is here. Their data comes when it is read, and
-    the rest after a few seconds. The clone of a disk comes completely.
+    A sandbox starts when the metadata of the layers is stored locally. Their data comes when it is
+    read, and the rest after a few seconds. The clone of a disk comes completely.
 
     Args:
         store: Stores them.
@@ -73,7 +73,7 @@ class SnapshotFetcher:
         self._fetches = Fetches()
 
     def _sources(self, blob_id: str) -> Iterator[Source]:
-        """Yield the sources of a layer. Those that have failed lately come last."""
+        """Yield the sources of a layer. Those that have failed recently come last."""
         offers: dict[str, tuple[Sequence[str], Sequence[Source]]]
         lacking = [each for each in self._store.all() if each.is_partial]
         offers = {each.name: (each.blobs, ()) for each in lacking}
@@ -101,7 +101,7 @@ class SnapshotFetcher:
         async def load(snapshot: Snapshot) -> None:
             try:
                 await self._store.fetch_missing_chunks(snapshot, can_wait=True)
-            except Exception as error:  # no answer of a source may end the agent
+            except Exception as error:  # a bad source response must not crash the agent
                 is_bug = not isinstance(error, PrismError)
                 logger.warning("a snapshot stays incomplete: %s", error, exc_info=is_bug)
                 await asyncio.sleep(_REST_AGAIN_S)
@@ -126,7 +126,7 @@ class SnapshotFetcher:
         """Get a snapshot, unless this node has it.
 
         Raises:
-            SnapshotError: It cannot be stored, or its sources fail again and again.
+            SnapshotError: It cannot be stored, or its sources fail repeatedly.
             PrismError: The leader does not find it.
         """
         await self._fetches.run(name, partial(self._fetch_with_retries, name), on_progress)
@@ -176,8 +176,9 @@ class SnapshotFetcher:
         await layers.prepare(snapshot.mounted)
         if snapshot.is_machine:
             layers.prefetch_memory(snapshot.blobs[0])
-        # Another region sends only to a sandbox that waits, and a disk may be gone after a reboot.
-        # The copy of a paused sandbox is removed as soon as that runs again.
+        # Fetch everything now if the sources may disappear: another region sends only to a waiting
+        # sandbox, a disk may be gone after a reboot, and a paused sandbox's snapshot is removed
+        # when it resumes.
         may_go = found.sender or snapshot.has_disk or snapshot.kind == _PAUSED
         if snapshot.layers and (may_go or layers.has_all(snapshot.blobs)):
             async with self._fetches.turn(found.sender):

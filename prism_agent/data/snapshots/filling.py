@@ -1,4 +1,4 @@
-"""Makes a new disk with files of a snapshot, where a sandbox cannot get them from layers."""
+"""Creates a disk with the files of a snapshot that a sandbox cannot get from mounted layers."""
 
 import contextlib
 import errno
@@ -66,7 +66,7 @@ def kernel_fills_holes() -> bool:
 
 
 def files_needed_on_disk(tree: Tree) -> Tree:
-    """Return the part of a tree that a disk must have although it lies on the tree's layers."""
+    """Return the part of a tree that must be on the disk even if the tree's layers are mounted."""
     sparse = set[bytes]()
     for path in (it for it in tree if tree[it].hole_bytes) if kernel_fills_holes() else ():
         while not (is_root(path) or path in sparse):
@@ -93,7 +93,7 @@ def fill(disk: int, tree: Tree, read: Callable[[Piece], bytes]) -> None:
     Args:
         disk: The result of `new_disk`.
         tree: The files.
-        read: Returns the data of a piece. An error in it ends the call.
+        read: Returns the data of a piece. If it raises, the call ends.
 
     Raises:
         OSError: They cannot be written.
@@ -107,7 +107,7 @@ def create_files(
     read: Callable[[Piece], bytes] | None = None,
     on_part: Callable[[], None] = lambda: None,
 ) -> list[Placed]:
-    """Do the first half of `fill`, and return each file once. Without `read`, they get no data."""
+    """Create the files of `fill`, and return each once. Without `read`, no data is written."""
     linked, placed = dict[int, Placed](), list[Placed]()
     for path in tree:
         above, _, name = path.rpartition(b"/")
@@ -135,7 +135,10 @@ def create_files(
 
 
 def set_properties(disk: int, placed: Iterable[Placed]) -> None:
-    """Do the second half of `fill`: new files and data would change times, and inherit ACLs."""
+    """Set owners, modes, attributes and times.
+
+    Call this last: writes would change the times, and new files would inherit ACLs.
+    """
     shift = owner_in_sandboxes(0)
     for path, files in itertools.groupby(placed, lambda each: each.path):
         with _opened(disk, path) as directory:
@@ -150,7 +153,7 @@ def _set_origin(directory: int, origin: bytes | None) -> None:
     elif has_root():
         os.setxattr(directory, overlay_prefix() + "redirect", b"/" + origin)
     else:
-        text = "a directory of its image was renamed, which only an agent with root can show"
+        text = "a directory of its image was renamed, which needs prism-agent to run as root"
         raise OSError(errno.ENOTSUP, text)
 
 

@@ -37,7 +37,7 @@ def read_tables(disk: int, inodes_max: int) -> Tables | None:
     """Return the change times of all inodes that were ever used on the file system of a descriptor.
 
     Returns:
-        None if that is no disk of a sandbox, or if they are more than `inodes_max`.
+        None if that is not a disk of a sandbox, or if they are more than `inodes_max`.
     """
     number = os.fstat(disk).st_dev
     try:

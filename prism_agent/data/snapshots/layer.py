@@ -6,7 +6,7 @@ The *manifest* is the layer's list of `Change`. Agents read it; the kernel reads
 the metadata. The file system has the paths of a disk, and `N/links` if overlay N has hard links.
 
 A manifest takes up to forty times its size when it is decoded. So it consists of *frames*, each a
-size and a short list, and the reader counts its memory after each. A directory can go on in the
+size and a short list, and the reader counts its memory after each. A directory can continue in the
 next frame, and so can the pieces of a file.
 """
 
@@ -38,9 +38,9 @@ from prism_agent.data.snapshots.tree import (
 from prism_formats.archive.entry import Entry, Kind
 
 _SIZE: Final = struct.Struct("<Q")
-#: That of a million files.
+#: Enough for a million files.
 MANIFEST_BYTES_MAX: Final = 160 * 1024 * 1024
-#: That of a directory with the longest path and origin, and one file.
+#: Enough for a directory with the longest path and origin, and one file.
 _FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
 _REDIRECT: Final = b"trusted.overlay.redirect"
 _PLAIN: Final = File(stat.S_IFDIR | 0o755)
@@ -109,7 +109,7 @@ def encode(changes: Sequence[Change], tree: Tree) -> Encoded:
 def encode_files(changes: Sequence[Change]) -> tuple[bytes, list[bytes]]:
     """Return the index of a layer that has no metadata, and the chunks of its manifest.
 
-    Only these count as its content. Raises a ValueError like `encode`.
+    Only the manifest's chunks count as content. Raises a ValueError like `encode`.
     """
     first = _manifest(changes)
     return _index(first, _data(changes), [], sum(map(len, first)), 0, b""), first
@@ -123,7 +123,7 @@ def _manifest(changes: Sequence[Change]) -> list[bytes]:
 
 
 def _frames(changes: Sequence[Change]) -> Iterator[bytes]:
-    """Encode some changes. Halve them until the parts are small enough."""
+    """Encode the given changes. Halve them until the parts are small enough."""
     if len(frame := msgspec.msgpack.encode(changes)) <= _FRAME_BYTES_MAX:
         yield from [frame] if changes else ()
         return
@@ -203,7 +203,7 @@ def read_manifest(blob: Blob, size_bytes_max: int = MANIFEST_BYTES_MAX) -> list[
     """Return the changes of a layer whose manifest is on this node. Blocking.
 
     Raises:
-        ValueError: It is no layer, has too many files, or a chunk is missing.
+        ValueError: It is not a valid layer, has too many files, or a chunk is missing.
     """
     read_chunk = functools.lru_cache(1)(blob.read)
 
@@ -240,7 +240,7 @@ def _read_frames(read: Callable[[int, int], bytes]) -> Iterator[list[Change]]:
 
 
 def _join(frames: Iterator[list[Change]]) -> list[Change]:
-    """Put the directories and files together that `_frames` has divided."""
+    """Reassemble the directories and files that `_frames` has split."""
     changes, pieces = list[Change](), dict[tuple[int, bytes], list[Piece]]()
     for frame in frames:
         if changes and changes[-1].path == frame[0].path:

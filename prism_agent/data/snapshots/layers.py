@@ -33,9 +33,9 @@ from prism_daemon_base.fairness import SharedSlots
 _LOADERS_MAX, _SAVES_MAX = 32, 8
 #: Layers whose trees stay in memory for the next forks and diffs.
 _LEVELS_MAX: Final = 32
-#: Memory for these trees, and as much for all savers. The least recently used are given up.
+#: Memory limit for the cached trees, and the same for all savers. Eviction is LRU.
 _REMEMBERED_BYTES: Final = 256 * 1024 * 1024
-#: After this time without a save, the layers that only a saver has are removed.
+#: After this time without a save, the layers that only a saver references are removed.
 _IDLE_S: Final = 600.0
 _Result = TypeVar("_Result")
 
@@ -47,14 +47,14 @@ class SnapshotLayers:
 
     Args:
         directory: The directory; created if necessary.
-        templates: As for `Disks`.
-        notes: As for `recording_freeze`.
+        templates: The directory for the templates of `Disks`.
+        notes: The directory for the markers of `recording_freeze`.
     """
 
     def __init__(self, directory: Path, templates: Path, notes: Path) -> None:
         directory.mkdir(mode=0o700, exist_ok=True)
         self.chunks = ChunkStore(directory / "chunks")
-        #: Returns the sources of a blob. For any thread.
+        #: Returns the sources of a blob. Thread-safe.
         self.find_sources: Callable[[str], Iterable[Source]] = lambda _: ()
         self.fetcher = Fetcher(self.chunks, self._sources)
         #: For each block of `offered`: the blobs, and their sources.
@@ -65,10 +65,10 @@ class SnapshotLayers:
         self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
         self._load_turns = SharedSlots(_LOADERS_MAX // 2)
         self._save_turns = SharedSlots(_SAVES_MAX)
-        #: Guards `_held` and `_present`, so that a thread can hold a blob before it adds it.
+        #: Guards `_held` and `_present`, so that a thread can pin a blob before it adds the blob.
         self._lock = threading.Lock()
         self._held = Counter[str]()
-        #: The blobs that may be in the store, and those of them that have all their chunks.
+        #: The blobs that may be in the store, and the blobs that are known to be complete.
         self._present: set[str] = set()
         self._whole: set[str] = set()
         #: By `SourceDisk.key`, with the monotonic time of its last use; the latest last.
@@ -84,23 +84,23 @@ class SnapshotLayers:
         self.fetcher.__enter__()
 
     async def close(self, *, is_needed: bool) -> None:
-        """Stop all transfers. `is_needed`: whether sandboxes go on using layers."""
+        """Stop all transfers. `is_needed`: whether sandboxes continue to use layers."""
         self._loaders.shutdown(wait=False, cancel_futures=True)
         await asyncio.to_thread(self.fetcher.__exit__)
         await self.files.close(is_needed=is_needed)
 
     async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
-        """Run a function that may wait for sources. It goes on if this is cancelled."""
+        """Run a function that may wait for sources, in a thread. Cancelling does not stop it."""
         return await asyncio.get_running_loop().run_in_executor(self._loaders, work, *arguments)
 
     def _ensure_space(self) -> None:
         check_reserve(self.chunks.directory, self.chunks.used_bytes)
 
-    # ── what is needed ──
+    # ── pins ──
 
     @contextlib.contextmanager
     def holding(self, blobs: Iterable[str] = ()) -> Iterator[Callable[[str], None]]:
-        """Keep some blobs during the block. Return a function with which any thread adds more."""
+        """Pin blobs during the block. Return a thread-safe function that pins more blobs."""
         held: list[str] = []
 
         def hold(blob_id: str) -> None:
@@ -123,12 +123,12 @@ class SnapshotLayers:
         return not self._present
 
     def give_up(self, blobs: Sequence[str]) -> None:
-        """Do not keep the layers of a removed snapshot for the next one of the same sandbox."""
+        """Stop keeping a removed snapshot's layers as the base of the sandbox's next snapshot."""
         for key in [key for key, (saver, _) in self._savers.items() if saver.blobs == [*blobs]]:
             del self._savers[key]
 
     async def collect(self, needed: Collection[str], disks: Collection[str]) -> None:
-        """Remove the blobs that nothing needs.
+        """Garbage-collect the blobs that are neither referenced nor pinned.
 
         Args:
             needed: The blobs of all snapshots and sandboxes.
@@ -166,7 +166,7 @@ class SnapshotLayers:
 
     @contextlib.contextmanager
     def offered(self, blobs: Sequence[str], sources: Sequence[Source]) -> Iterator[None]:
-        """Ask some sources first for some blobs, during the block."""
+        """Ask some sources first for the given blobs, during the block."""
         self._offers.append(offer := (blobs, sources))
         try:
             yield
@@ -179,7 +179,7 @@ class SnapshotLayers:
         yield from self.find_sources(blob_id)
 
     async def prepare(self, blobs: Sequence[str]) -> None:
-        """Get what a start needs of some held layers. What it then reads first is on its way.
+        """Fetch the metadata of pinned layers, and start to prefetch their first reads.
 
         Raises:
             DataUnavailableError: The sources do not send it.
@@ -205,11 +205,11 @@ class SnapshotLayers:
                 raise result
 
     def prefetch_memory(self, blob_id: str) -> None:
-        """Begin to do what `machines.fetch_memory` does, after `prepare`."""
+        """Start to prefetch the memory of a VM snapshot. Call this after `prepare`."""
         self._loaders.submit(fetch_memory, self.fetcher, blob_id)
 
     def has_all(self, blobs: Iterable[str]) -> bool:
-        """Return whether all chunks of some layers are known to be here."""
+        """Return whether all chunks of the given layers are known to be here."""
         return self._whole.issuperset(blobs)
 
     async def complete(
@@ -220,7 +220,7 @@ class SnapshotLayers:
         *,
         can_wait: bool = False,
     ) -> None:
-        """Get all chunks of some layers. The other arguments and the errors: see `fetch_all`."""
+        """Fetch all chunks of the given layers. See `fetch_all` for the arguments and errors."""
 
         async def fetch(work: Callable[[], None], _size_bytes: int) -> None:
             async with self._load_turns.turn(owner):
@@ -238,7 +238,7 @@ class SnapshotLayers:
         await asyncio.to_thread(sync_path, self.chunks.directory)
 
     def new_bytes(self, blobs: Iterable[str], counted: set[str]) -> int:
-        """Return the size of the chunks of some layers that were not counted yet. Blocking.
+        """Return the size of the chunks of the given layers that were not counted yet. Blocking.
 
         Args:
             blobs: The layers. Those that are gone count nothing.
@@ -256,20 +256,20 @@ class SnapshotLayers:
         return size_bytes
 
     def stack(self, blobs: Sequence[str]) -> tuple[StoredLayer, ...]:
-        """Return some layers as an overlay needs them, the topmost first."""
+        """Return the given layers as an overlay needs them, the topmost first."""
         return tuple(StoredLayer(each, self.files) for each in reversed(blobs))
 
     def failed_read(self, blobs: Sequence[str], mounted_s: float, since_s: float | None) -> str:
-        """Do what `ImageStore.failed_read` does, for the layers of a sandbox."""
+        """Return why a read of a sandbox's layers has failed; see `ImageStore.failed_read`."""
         if since_s is None:
             missing = [each for each in blobs if each not in self._whole]
             return self.files.failed_read(missing, mounted_s, mounted_s) if blobs else ""
         return self.files.failed_read(blobs, mounted_s, since_s) if blobs else ""
 
-    # ── read; all layers must be held and complete ──
+    # ── read; all layers must be pinned and complete ──
 
     def tree(self, blobs: Sequence[str]) -> Tree:
-        """Return the files of some layers, the lowest first. Blocking. Raises an OSError."""
+        """Return the files of the given layers, the lowest first. Blocking. Raises an OSError."""
         return self._level(tuple(blobs)).tree if blobs else {}
 
     def _level(self, blobs: tuple[str, ...]) -> Level:
@@ -290,14 +290,14 @@ class SnapshotLayers:
         return level
 
     def describe(self, blobs: Sequence[str]) -> Saved:
-        """Return what a save would that finds exactly some layers. Errors: as `tree`."""
+        """Return the `Saved` that describes existing layers. Raises the errors of `tree`."""
         levels = [self._level(tuple(blobs[: end + 1])) for end in range(len(blobs))]
         return describe(levels, levels) if levels else Saved((), 0, 0, (), False)
 
     def changed_paths(self, key: str, old: Sequence[str], new: Sequence[str]) -> Iterator[bytes]:
         """Return `changed_files` for two lists of layers of a disk. Errors: as `tree`.
 
-        The disk's saver keeps the later tree for the next call, because a busy node forgets it.
+        The disk's saver caches the new tree for the next call, because a busy node would evict it.
         """
         if old == new:
             return iter(())
@@ -397,7 +397,7 @@ class SnapshotLayers:
         *,
         with_memory: bool,
     ) -> SavedBlob:
-        """Do what `machines.save_machine` does. `hold` is from `holding`."""
+        """Store a VM as a blob; see `machines.save_machine`. `hold` is from `holding`."""
         for blob_id in (*source.layers, *earlier):
             hold(blob_id)
         self._loaders.submit(self.files.prepare)

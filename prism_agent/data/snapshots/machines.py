@@ -30,9 +30,9 @@ from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.limits import DISK_BYTES_MAX, MIB
 
 _ZEROS: Final = bytes(BLOCK_BYTES)
-#: What a start writes of a saved machine before it makes way for other starts.
+#: How much of a saved machine a start may write before it yields to other starts.
 _QUICK_BYTES: Final = 64 * MIB
-#: Chunks of the memory that a node gets before the guest reads them, and those in one request.
+#: Number of memory chunks to prefetch for a guest, and chunks per request.
 _AHEAD_CHUNKS, _STEP_CHUNKS = 1024, 32
 
 
@@ -59,8 +59,8 @@ def save_machine(
         chunks: Stores the blob.
         source: Its disk, whose own blob must be complete.
         earlier: The complete blob of its last snapshot, or else `source.layers`.
-        notes: As for `recording_freeze`.
-        hold: Keeps the new blob.
+        notes: The directory for the markers of `recording_freeze`.
+        hold: Pins the new blob.
         check: As for `Saver.save`, whose errors this raises.
         with_memory: Also save its memory, if its guest can, or if it is in the disk.
     """
@@ -201,7 +201,7 @@ def _encode(blocks: dict[int, str], state_offset: int, device_bytes: int) -> byt
 
 
 def fetch_memory(fetcher: Fetcher, blob_id: str) -> None:
-    """Get the beginning of a machine's memory. A guest would wait for one block after the other."""
+    """Prefetch the start of a VM's memory. Otherwise the guest would fault on each block."""
     with contextlib.suppress(PrismError, OSError):  # a machine that needs it reports that
         if (machine := _describe(blob := fetcher.open(blob_id))[1]) is not None:
             parts = _parts(blob, machine.memory_offset, machine.state_offset)
@@ -216,7 +216,7 @@ def make_disk(
     """Create the disk of a machine that lies on a blob, its map, and its `ticket_of`.
 
     Raises:
-        OSError: They cannot be written, or the blob is no machine that fits into the size.
+        OSError: They cannot be written, or the blob is not a machine that fits into the size.
         DataUnavailableError: The sources do not send what follows the blob's content.
     """
     blob = fetcher.open_for_mount(blob_id)
@@ -263,7 +263,7 @@ def _first_block(blob: Blob) -> bytes:
 
 
 def _parts(blob: Blob, start: int, end: int) -> Iterator[tuple[int, int, int, int]]:
-    """Do what `Index.on_device` does, for the index of a node that may be hostile."""
+    """Yield the parts from `Index.on_device`, with checks for an untrusted index."""
     try:
         for count, part in enumerate(blob.index.on_device(start, end - start)):
             if count >= blob.index.count:  # its extents repeat chunks

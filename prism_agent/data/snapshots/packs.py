@@ -3,8 +3,8 @@
     | chunks of the layers | manifest |
 
 The manifest has the steps and the index of each layer, from which a node can make the layer again.
-As in git, packs keep a thousand steps in a few files. A new pack takes in those that are not much
-larger. That copies no data, because blobs share their chunks.
+As in git, packs keep a thousand steps in a few files. A new pack is merged with earlier packs that
+are not much larger. That copies no data, because blobs share their chunks.
 """
 
 import errno
@@ -82,7 +82,7 @@ class Packer:
             self._known.update(name for name, _ in _data_of(chunks.open(pack.blob).index))
 
     def add(self, steps: Sequence[PackedStep], hold: Callable[[str], None]) -> None:
-        """Store steps, whose layers are whole and held, and `hold` their pack. Nothing is synced.
+        """Store steps, and pin their pack. Their layers must be complete and pinned. No sync.
 
         Raises:
             OSError: They cannot be stored. Then nothing has changed.
@@ -148,7 +148,7 @@ def read_steps(chunks: ChunkStore, packs: Sequence[str], first: int) -> Iterator
 def unpack(
     chunks: ChunkStore, packs: Sequence[str], files: Files, hold: Callable[[str], None]
 ) -> None:
-    """Make the layers of a step from packs that are whole, and hold them. Blocking.
+    """Rebuild the layers of a step from complete packs, and pin them. Blocking.
 
     Raises:
         OSError: The packs lack some of them, or they cannot be stored.

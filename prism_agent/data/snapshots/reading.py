@@ -1,15 +1,15 @@
-"""Reads what has changed on the disk of a sandbox since it was read last (docs/adr/0181).
+"""Reads the changes on a sandbox's disk since the previous scan pass (docs/adr/0181).
 
-A file is unchanged if `stat` says the same as before. That includes the time of its last change,
-which no program can set. Three kinds of writes would not change this time:
+A file is unchanged if `stat` returns the same values as before. These include the ctime, which no
+program can set. Three kinds of writes would not change the ctime:
 
-- One that has begun already. So a round waits for its end.
-- A second write within one tick of the kernel's clock. So a round waits for the next tick, and
-  trusts no file with a later time.
-- A write to a mapped page that is dirty already. So a round first writes all dirty pages to the
-  disk. The kernel then protects them again, and notes the time of the next write.
+- A write in progress. So a pass waits until the write finishes.
+- A second write within one tick of the kernel's clock. So a pass waits for the next tick, and
+  trusts no file with a later ctime.
+- A write to a mapped page that is already dirty. So a pass first flushes all dirty pages. The
+  kernel then write-protects them again, and updates the ctime at the next write.
 
-If no file has a time after the beginning of a round, the round has seen the disk of that moment.
+If no file has a ctime after the start of a pass, the pass is a consistent point-in-time view.
 """
 
 import contextlib
@@ -54,7 +54,7 @@ from prism_formats.archive.attributes import is_copied, read_attributes
 #: with the file, and no sandbox sees it.
 LINK_ATTRIBUTE: Final = b"trusted.prism.link"
 _NO_ATTRIBUTE: Final = "trusted.prism.none"
-#: A loop device that is never idle for this time has still finished its earlier writes.
+#: Maximum wait for a loop device to become idle. After it, earlier writes are assumed complete.
 _DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
 #: Smaller pieces share a chunk with their neighbours.
 _OWN_CHUNK_BYTES: Final = 64 * 1024
@@ -87,14 +87,16 @@ _TIME_NS_MIN, _TIME_NS_MAX = -(2**63), 2**64 - 1
 
 @dataclass(slots=True)
 class _ScannedDirectory:
-    """A directory on the disk, as a round has read it.
+    """A directory on the disk, as a scan pass has read it.
 
     Attributes:
-        files: Those that were read while they did not change.
-        is_whole: Whether that is true for all of them, and for the directory.
-        redirect: As overlayfs notes the old path of a renamed directory; None: it is opaque.
+        files: The files that did not change while they were read.
+        is_whole: Whether the directory and all its files were unchanged while they were read.
+        redirect: The overlayfs redirect xattr: the old path of a renamed directory. None: the
+            directory is opaque.
         replaces: Only in an index: by the name of a file, the `File.link` of its original.
-        merged: Its name, the `_lower_path` of its parent and its own, and the result of `_merge`.
+        merged: Cache for `build_tree`: (name, parent's lower path, own lower path, merged
+            directory).
     """
 
     listing: Listing
@@ -107,21 +109,21 @@ class _ScannedDirectory:
     merged: tuple[bytes, bytes | None, bytes | None, Directory] | None = None
 
 
-#: What is known of a disk: its directories by their inodes, each after its parent.
+#: The scanned directories of a disk by inode, each after its parent.
 DirectoriesByInode = dict[int, _ScannedDirectory]
 
 
 class ScanPass:
-    """Reads the changes on a disk once. Methods block.
+    """One pass over a disk that reads the changed files. Methods block.
 
     Args:
-        disk: Descriptor of the top directory of the disk. All below it is hostile.
+        disk: Descriptor of the top directory of the disk. Its contents are untrusted.
         salt: Makes the numbers of hard links different from those of other disks.
         store: Stores a chunk, and returns its digest.
-        on_part: Called again and again. An error in it ends the round.
-        budget: Counts what the round reads.
+        on_part: Called for each directory and chunk. It raises an error to cancel the pass.
+        budget: Is charged for the memory of the results.
         is_frozen: Whether the disk is frozen.
-        is_volume: Whether it is a volume, on which no path has a meaning.
+        is_volume: Whether the disk is a volume, which has no special overlayfs paths.
         is_kept: Chooses extended attributes by their names.
     """
 
@@ -145,18 +147,18 @@ class ScanPass:
         self._disk, self._salt, self._store, self._on_part = disk, salt, store, on_part
         self._uid_offset = owner_in_sandboxes(0)
         self._began_ns = 0
-        #: The chunk that small pieces go into, and for each the list that waits for its `Piece`.
+        #: A buffer that packs small pieces into one chunk, and the destination list of each piece.
         self._pack = bytearray()
         self._packed: list[tuple[list[Piece], int, int, int]] = []
         #: The result of `_read_file` for each file, and the names that the file has.
         self._files: dict[
             Status, tuple[Attributes, bytes, list[Piece], list[tuple[_ScannedDirectory, bytes]]]
         ] = {}
-        #: Whether it has seen the disk of one moment.
+        #: Whether the pass was a consistent point-in-time view of the disk.
         self.is_consistent = False
 
     def read(self, known: DirectoriesByInode, scanner: Scanner) -> DirectoriesByInode:
-        """Return what is known after reading the files that are not in `known`, or have changed.
+        """Read the new and the changed files, and return the updated map of directories.
 
         Raises:
             OSError: The disk cannot be read, or a chunk cannot be stored.
@@ -243,7 +245,7 @@ class ScanPass:
         return True
 
     def _note_original(self, index: _ScannedDirectory, directory: int, name: bytes) -> bool:
-        """Note of which file an entry in an index is the copy. Return False if of the image's."""
+        """Record the original of an index entry. Return False if the original is in the image."""
         path = b"/proc/self/fd/%d/%s" % (directory, name)
         try:
             value = os.getxattr(path, LINK_ATTRIBUTE, follow_symlinks=False)
@@ -268,7 +270,7 @@ class ScanPass:
         try:
             if status.size and not self._is_frozen:
                 _wait_for_writers(source)
-            # A file that changes now is read too: a later round then only stores what differs.
+            # A file that is changing is read too: a later pass then stores only the differences.
             if status.size and os.lseek(source, 0, os.SEEK_HOLE) >= status.size:
                 self._read_range(source, 0, status.size, pieces)
             elif status.size:
@@ -281,7 +283,7 @@ class ScanPass:
         return attributes, b"", pieces
 
     def _read_range(self, source: int, offset: int, end: int, pieces: list[Piece]) -> None:
-        """Store a part of a file. Chunks end at fixed places, so a write changes only its own."""
+        """Store a range of a file. Chunk boundaries are fixed, so a write changes few chunks."""
         while offset < end:
             size = min(end - offset, CHUNK_BYTES - offset % CHUNK_BYTES)
             if len(data := os.pread(source, size, offset)) != size:
@@ -327,7 +329,7 @@ class ScanPass:
 
 
 def _next_tick() -> int:
-    """Return a time that is later than that of all changes so far, and not later than any other."""
+    """Return a timestamp after all past changes, and not after any future change."""
     now_ns = time.time_ns()
     while (tick_ns := time.clock_gettime_ns(_CLOCK_REALTIME_COARSE)) <= now_ns:
         time.sleep(0.001)
@@ -338,7 +340,7 @@ def _next_tick() -> int:
 def _wait_for_writers(file: int) -> None:
     """Wait for the writes to a file that have begun, also with O_DIRECT.
 
-    They hold its lock. So does the removal of an attribute, which then fails and changes nothing.
+    Writes hold the inode lock. Removing a nonexistent xattr waits for that lock, and has no effect.
     """
     try:  # noqa: SIM105 - `suppress` would take as long as the call
         os.removexattr(file, _NO_ATTRIBUTE)
@@ -370,9 +372,9 @@ def build_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
     """Return the files that overlayfs shows if a disk lies on the layers of a snapshot.
 
     Args:
-        known: The result of a round that was exact.
+        known: The result of a consistent scan pass.
         base: The tree of these layers; empty if there are none.
-        budget: Counts the tree.
+        budget: Is charged for the memory of the tree.
 
     Raises:
         OSError: An attribute of overlayfs is invalid, or the tree is too large.
@@ -424,7 +426,7 @@ def _lower_path(path: bytes, redirect: bytes | None, above: bytes | None) -> byt
 
 
 def _origin_in_image(base: Tree, path: bytes | None) -> bytes | None:
-    """Return which directory of the image shows at a path that a tree does not have."""
+    """Return the image directory that is visible at a path that is missing from `base`."""
     if path is None:
         return None
     names = list[bytes]()

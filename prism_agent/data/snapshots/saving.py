@@ -1,4 +1,4 @@
-"""Saves the files of a sandbox as layers, at the cost of what has changed (docs/adr/0181)."""
+"""Saves the files of a sandbox as layers. The cost depends on the changes (docs/adr/0181)."""
 
 import contextlib
 import errno
@@ -29,14 +29,15 @@ from prism_agent.data.snapshots.tree import (
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB, SNAPSHOT_LAYERS_MAX
 
-#: Rounds while the programs of the sandbox can write. The next one makes their writes wait.
+#: Maximum number of scan passes while the sandbox can write. The next pass freezes the disk.
 _PASSES: Final = 3
-#: Another such round follows only if the last one has taken this long, and so was worth it.
+#: Another unfrozen pass follows only if the last pass took at least this long.
 _LONG_PASS_S: Final = 0.1
-#: Without root, nothing can make writes wait. So the rounds go on, until one finds a quiet moment.
+#: Without root, the disk cannot be frozen. So passes repeat until one sees no concurrent write.
 _QUIET_WAIT_S, _QUIET_PASSES = 5.0, 5
-#: A new layer takes in the one below it, unless that has this many times more files and chunks, and
-#: more than a minimum. So a snapshot has few layers, and no file is listed again often.
+#: A new layer is merged with the layer below, unless that layer has `_GROWTH` times more files and
+#: chunks, and more than `_WEIGHT_MIN`. So a snapshot has few layers, and files are rarely
+#: rewritten.
 _GROWTH, _WEIGHT_MIN = 4, 64
 #: All layers become one if they have more data than twice that of the files, and this much more.
 _GARBAGE_BYTES: Final = 16 * MIB
@@ -65,7 +66,7 @@ class Saved(NamedTuple):
 
     Attributes:
         layers: The id of each blob and the size of its chunks, the lowest first.
-        data_bytes: Size of all their chunks. Equal ones count once.
+        data_bytes: Size of all their chunks. Duplicates count once.
         added_bytes: Size of those that the layers `added_to` do not have.
         needs_disk: Whether a sandbox must get some of the files on its disk before it starts.
         hole_bytes: Size of the holes in its sparse files.
@@ -98,7 +99,7 @@ def read_level(chunks: ChunkStore, blob_id: str, lower: Tree) -> Level:
 
 
 class Saver:
-    """Saves one disk again and again, and remembers what it has read. For one thread at a time.
+    """Saves one disk incrementally, and caches the last scan. For one thread at a time.
 
     Args:
         chunks: Stores the layers.
@@ -115,7 +116,7 @@ class Saver:
         self._scanner = Scanner()
         #: Some layers and their tree, with which the caller will compare a later save.
         self.compared: tuple[Sequence[str], Tree] = tuple(self.blobs), self._base
-        #: About the memory of what it remembers; 0: it has saved nothing yet.
+        #: Approximate memory of the cached scan; 0: nothing was saved yet.
         self.memory_bytes = 0
 
     @property
@@ -134,9 +135,10 @@ class Saver:
 
         Args:
             source: The disk.
-            notes: As for `recording_freeze`.
-            hold: Keeps a new blob.
-            check: Called with the size of the new chunks, before each one. An error ends the call.
+            notes: The directory for the markers of `recording_freeze`.
+            hold: Pins a new blob.
+            check: Called with the size of the new chunks, before each one. If it raises, the call
+                ends.
 
         Raises:
             OSError: The disk cannot be read, or the layer cannot be stored.
@@ -170,7 +172,7 @@ class Saver:
         check_stop: Callable[[], None],
         budget: Budget,
     ) -> DirectoriesByInode:
-        """Read the disk until a round has seen it at one moment."""
+        """Repeat scan passes until one is a consistent point-in-time view of the disk."""
         known, can_freeze = self._known, source.path.is_file()
 
         def is_consistent(*, is_frozen: bool = False) -> bool:
@@ -191,19 +193,19 @@ class Saver:
                 with recording_freeze(notes, source.path), source.guest.freeze_disk():
                     if is_consistent(is_frozen=True):
                         return known
-            rounds, end_s = 0, time.monotonic() + _QUIET_WAIT_S
-            while (rounds := rounds + 1) <= _QUIET_PASSES or time.monotonic() < end_s:
+            passes, end_s = 0, time.monotonic() + _QUIET_WAIT_S
+            while (passes := passes + 1) <= _QUIET_PASSES or time.monotonic() < end_s:
                 if is_consistent():
                     return known
         raise WrongStateError(
-            "the files of the sandbox keep changing, and an agent without root cannot make its "
+            "the files of the sandbox keep changing, and a node without root cannot make its "
             "writes wait: pause or stop the sandbox first",
             reason="SANDBOX_RUNNING",
         )
 
 
 class _Draft:
-    """The directory of a new layer, which first collects all chunks that the rounds read."""
+    """The directory of a new layer. It first collects all chunks that the scan passes read."""
 
     def __init__(
         self, chunks: ChunkStore, earlier: Sequence[Level], check: Callable[[int], None]

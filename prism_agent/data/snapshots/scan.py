@@ -26,9 +26,10 @@ _CHANGED: Final = 3
 _TOO_LARGE: Final = 4
 #: A disk with the most files takes a minute if none of them is in memory.
 _TIMEOUT_S: Final = 600
-#: Inodes that are read in the tables for each file, and at least. Removed files leave unused ones.
+#: Limit for the inodes read from the tables: per file, and the minimum. Removed files leave unused
+#: inodes.
 _INODES_PER_FILE, _INODES_MIN = 8, 200_000
-#: If more entries than this have to be listed again, and than a quarter of all, C is faster.
+#: A full scan in C is faster if more entries than this, and more than a quarter of all, are stale.
 _RELISTED_MIN: Final = 500
 #: Deeper directories are left to the scan in C, which has the limit.
 _DEPTH_MAX: Final = 64
@@ -92,7 +93,7 @@ class Listing(NamedTuple):
 
 
 class Scanner:
-    """Lists one disk again and again. For one thread at a time.
+    """Lists one disk incrementally. For one thread at a time.
 
     Args:
         is_volume: Whether it is a volume. Then each scan lists all, and leaves out no directory.
@@ -104,9 +105,9 @@ class Scanner:
         self._listings: dict[bytes, Listing] = {}
         #: As they were before those listings were made.
         self._tables: Tables = {}
-        #: Inodes that could have changed once more without getting another time.
+        #: Inodes that changed so recently that another write might not change their ctime.
         self._recently_changed: set[int] = set()
-        #: The number of files when all were listed last.
+        #: The number of files at the last full scan.
         self._count = 0
 
     def scan(self, disk: int, began_ns: int, budget: Budget) -> tuple[Collection[Listing], bool]:
@@ -143,7 +144,7 @@ class Scanner:
 
 
 def _update(disk: int, listings: dict[bytes, Listing], stale: set[int], entries_max: int) -> bool:
-    """List the directories with some inodes again. Return False if all must be listed instead."""
+    """List again the directories with stale inodes. Return False if a full scan is needed."""
 
     def drop(paths: set[bytes]) -> None:
         while paths:
@@ -168,7 +169,7 @@ def _update(disk: int, listings: dict[bytes, Listing], stale: set[int], entries_
 
 
 def _list(disk: int, path: bytes, entries_max: int) -> Listing | None:
-    """Do for one directory what the scan in C does; None: it changes, or has too many entries."""
+    """List one directory as the scan in C does; None if it is changing, or has too many entries."""
     files, names = list[bytes](), list[bytes]()
     with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
         directory = open_deep(disk, path or b".", os.O_RDONLY | os.O_DIRECTORY)

@@ -29,7 +29,7 @@ class SnapshotDiskFullError(SnapshotError, errors.DiskFullError):
 
 
 class SnapshotQuotaError(SnapshotError, errors.QuotaExceededError):
-    """The snapshot is larger than what the quota of its project leaves."""
+    """The snapshot is larger than its project's remaining quota."""
 
     reason = "QUOTA_EXCEEDED"
 
@@ -50,7 +50,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The record of a snapshot. The field names are part of the file format."""
 
     version: int = VERSION
-    #: Names its directory. Each node has another one.
+    #: The name of the snapshot's directory. It differs from node to node.
     id: str
     #: The id of the object, with the owner in front: evals.17/@….
     name: str
@@ -62,7 +62,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: Digest of all data of that image on the node that created the snapshot.
     image_content_digest: str = ""
     image_bytes: int = 0
-    #: On other nodes than its first one: the reference of the object with that image.
+    #: On a replica: the reference of the object with the snapshot's image.
     image_object: str = ""
     #: Directories of the image `host` on the node that created the snapshot, in their order.
     host_directories: tuple[str, ...] = ()
@@ -82,7 +82,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     added_to: str = ""
     #: Whether some chunks of its layers may be only on other nodes.
     is_partial: bool = False
-    #: Of a saved machine: what it needs of a node, and its size.
+    #: For a saved machine: the machine type that a node must support, and the size of its memory.
     memory_format: str = ""
     memory_bytes: int = 0
     why_no_memory: str = ""
@@ -98,7 +98,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: If it is temporary, the boot ID of this machine: its files were not synced to the disk,
     #: so they may be damaged after a reboot.
     boot_id: str = ""
-    #: Whether another node has created it.
+    #: Whether this is a replica of a snapshot that another node created.
     is_copy: bool = False
     #: Of a history: how many of the last `layers` are packs, and its prism.snapshot.v1.HistoryPart.
     pack_count: int = 0
@@ -106,7 +106,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def reference(self) -> str:
-        """What stands for the snapshot in a sandbox's spec."""
+        """The reference to the snapshot in a sandbox's spec."""
         return f"{SNAPSHOT}{self.name}"
 
     @property
@@ -116,12 +116,12 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def mounted(self) -> tuple[str, ...]:
-        """Those of its `blobs` on which a sandbox starts."""
+        """The ids of the layers that a sandbox mounts: `blobs` without the history packs."""
         return self.blobs[: len(self.layers) - self.pack_count]
 
     @property
     def packs(self) -> tuple[str, ...]:
-        """The others."""
+        """The ids of the history packs."""
         return self.blobs[len(self.layers) - self.pack_count :]
 
     @property
@@ -154,8 +154,8 @@ class SourceDisk:
         guest: The guest that uses it; None: the sandbox is stopped.
         stop: Set when the sandbox must stop or be deleted. A copy then ends early.
         is_of_guest: Whether only the sandbox's own kernel may mount it.
-        layers: As in `Record`.
-        key: As `Record.disk_key`.
+        layers: The ids of the snapshot layers below the disk, as in the sandbox's `Record`.
+        key: Identifies the disk: `Record.disk_key`.
     """
 
     path: Path

@@ -54,7 +54,7 @@ class ImagesAndSnapshots:
 
         Raises:
             InvalidArgumentError: The reference is invalid.
-            ImageError: The image is damaged, or its project has no room to keep it.
+            ImageError: The image is damaged, or its project has no space to keep it.
             SnapshotUnusableError: The snapshot does not fit the image that this node has.
         """
         if not key_of(reference):
@@ -140,5 +140,5 @@ class ImagesAndSnapshots:
 
 
 def _needs_all(snapshot: Image) -> bool:
-    """Return whether a start needs all data of a snapshot first, which `pull` gets."""
+    """Return whether all data of a snapshot must be fetched before a sandbox can start."""
     return snapshot.make_disk is not None and not snapshot.is_machine

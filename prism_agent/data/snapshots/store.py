@@ -54,7 +54,7 @@ _NEW: Final = "new-"
 _REPORT_DELAY_S: Final = 0.5
 #: Forks get clones of a disk with more new data than this, if the file system can share blocks.
 _CLONED_BYTES_MIN: Final = 32 * MIB
-#: Time between two searches for layers that nothing needs.
+#: Interval of the garbage collection of layers.
 _COLLECT_INTERVAL_S: Final = 1.0
 
 
@@ -64,7 +64,7 @@ class SnapshotStore:
     Args:
         directory: The directory, on the file system of the sandboxes. Created if necessary.
         layers: Their layers.
-        notes: As for `recording_freeze`.
+        notes: The directory for the markers of `recording_freeze`.
         on_change: Called on the event loop after a snapshot was added, completed or removed.
     """
 
@@ -125,7 +125,7 @@ class SnapshotStore:
         return sorted(self._snapshots.copy().values(), key=lambda each: -each.create_time_s)
 
     def references(self) -> list[str]:
-        """Return the references of all that a sandbox can start from, the latest first."""
+        """Return the references of the snapshots that a sandbox can start from, latest first."""
         return [
             each.reference
             for each in self.all()
@@ -178,7 +178,7 @@ class SnapshotStore:
         Args:
             snapshot: The record, without the sizes.
             source: The disk.
-            data_bytes_max: What the quota of the project leaves for it; 0: no limit.
+            data_bytes_max: The project's remaining quota for it; 0: no limit.
             with_memory: Also save its memory, if its guest can, or if it is in the disk.
 
         Returns:
@@ -187,7 +187,7 @@ class SnapshotStore:
         Raises:
             AlreadyExistsError: This node has a snapshot with this name.
             SnapshotDiskFullError: The node's disk has too little space.
-            SnapshotQuotaError: The quota has too little room.
+            SnapshotQuotaError: The snapshot exceeds the project's quota.
             SnapshotError: The disk cannot be copied.
             SandboxGoneError: The sandbox is being stopped or deleted.
         """
@@ -213,7 +213,7 @@ class SnapshotStore:
             asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.on_change)
 
     async def _is_cloned(self, source: SourceDisk) -> bool:
-        """Return whether a fork would notice that its data is read, in place of a clone."""
+        """Return whether to clone the disk for a fork, because saving layers would be too slow."""
         if self.layers.has_saved(source) or not source.path.is_file():
             return False
         if not can_share(self._directory):
@@ -263,12 +263,12 @@ class SnapshotStore:
         return next((it.blobs for it in own if it.sandbox_id == sandbox_id), ())
 
     def put(self, snapshot: Snapshot) -> None:
-        """Add a snapshot that has only layers, which must be held. Blocking. Errors: see `add`."""
+        """Add a snapshot that consists only of pinned layers. Blocking. Raises like `add`."""
         with self.add(snapshot) as draft:
             self.complete(snapshot, draft)
 
     def put_all(self, snapshots: Sequence[Snapshot]) -> None:
-        """Do what `put` does, with one sync for all. Until then, nothing may refer to them."""
+        """Add several snapshots with one sync. Nothing may refer to them before this returns."""
         for snapshot in snapshots:
             with self.add(snapshot) as draft:
                 self.complete(snapshot, draft, is_synced=False)
@@ -342,7 +342,7 @@ class SnapshotStore:
     ) -> None:
         """Make a snapshot usable whose disk, if any, is in the directory of `add`. Blocking.
 
-        A copy comes with its index.
+        A replica of a disk comes with its `index`.
 
         Raises:
             OSError: The disk or the record cannot be written.
@@ -414,7 +414,7 @@ class SnapshotStore:
         self.on_change()
 
     async def keep_collecting(self) -> None:
-        """Remove the layers that nothing needs, and sync those of forks. Runs until cancelled."""
+        """Remove the unreferenced layers, and sync those of forks. Runs until cancelled."""
         await self.layers.run(self.layers.chunks.measure)
         while True:
             await asyncio.sleep(_COLLECT_INTERVAL_S)
@@ -423,7 +423,9 @@ class SnapshotStore:
                 if self._is_unsynced:
                     await self._sync_forks()
             except OSError as error:
-                logger.warning("cannot tidy the layers of snapshots", extra={"error": str(error)})
+                logger.warning(
+                    "cannot clean up the layers of snapshots", extra={"error": str(error)}
+                )
 
     async def _collect(self) -> None:
         if self.users is not None and not self.layers.is_empty:
@@ -447,7 +449,7 @@ class SnapshotStore:
 
 
 def _of_machine(snapshot: Snapshot, blob: SavedBlob, memory: GuestMemory | None) -> Snapshot:
-    """Return a record with what only that of a machine has."""
+    """Return the record with the fields that are specific to a virtual machine."""
     return msgspec.structs.replace(
         snapshot,
         is_machine=True,

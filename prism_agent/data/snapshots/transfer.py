@@ -50,7 +50,7 @@ from prism_formats.archive.attributes import is_of_programs
 _MAGIC: Final = b"prism-f1"
 #: A part of a chunk: its offset in the chunk, its offset in the file of the disk, and its size.
 _PLACE: Final = struct.Struct("<IQI")
-#: Nothing writes to the disk, so the first round is exact, unless the clock was set back.
+#: Nothing writes to the disk, so the first pass is consistent, unless the clock was set back.
 _PASSES: Final = 3
 #: The node's free space shows only what was synced, so the receiver syncs after this much.
 _SYNC_BYTES: Final = 256 * MIB
@@ -71,11 +71,11 @@ class FilesBlob(Blob):
 
     @property
     def memory_bytes(self) -> int:
-        """About what it takes of the agent's memory."""
+        """The approximate memory that the blob uses in the agent."""
         return 2 * len(self.index.data) + sum(map(len, self._parts))
 
     def encode(self) -> bytes:
-        """Return what `decode` needs. That is valid only for this file of the disk."""
+        """Serialize the blob for `decode`. The result is valid only for this disk file."""
         return _MAGIC + msgspec.msgpack.encode((self.index.data, self._parts))
 
     @classmethod
@@ -92,7 +92,7 @@ class FilesBlob(Blob):
         return True
 
     def first_reads(self) -> list[int]:
-        """Return nothing: it is fetched as a whole."""
+        """Return an empty list: the blob is always fetched completely, so nothing is prefetched."""
         return []
 
     def read(self, number: int) -> bytes:
@@ -221,7 +221,7 @@ def receive_files(
 
     Args:
         fetcher: Reads the chunks, and checks them.
-        index: From `Fetcher.read_index`. It is hostile, and so are the chunks.
+        index: From `Fetcher.read_index`. It is untrusted, and so are the chunks.
         sources: Where the chunks are, the best first.
         stop: Ends the call when it is set.
         disk: The new disk, which must not exist. After an error it is incomplete.
@@ -239,7 +239,7 @@ def receive_files(
             raise OSError(errno.ECANCELED, "it was cancelled")
 
     if not has_root():
-        raise OSError(errno.ENOTSUP, "an agent without root cannot make a disk")
+        raise OSError(errno.ENOTSUP, "prism-agent needs root to create a disk")
     try:
         blob, manifest, tree = _read_tree(fetcher, index, sources, stop, is_volume=disks is None)
     except ValueError as error:
@@ -271,7 +271,7 @@ def receive_files(
             placed = create_files(top, tree, on_part=check_stop)
             _write_data(top, placed, fetcher, blob, sources, stop, on_write)
             set_properties(top, placed)
-        # Only this tells that the node's own disk has refused a write.
+        # Only a sync reports that a write to the node's own disk has failed.
         _sync(top)
         places = _locate(top, placed, check_stop)
     return _blob(disk, index, manifest, places)
@@ -359,7 +359,7 @@ def _explaining_full() -> Iterator[None]:
 
 
 def _locate(top: int, placed: Iterable[Placed], on_part: Callable[[], None]) -> dict[bytes, bytes]:
-    """Return the places of the chunks of some synced files, by the digests of the chunks."""
+    """Return the places of the chunks of the given synced files, by the digests of the chunks."""
     places, seen = defaultdict[bytes, bytearray](bytearray), set[tuple[bytes, int, int]]()
     for path, name, file in placed:
         if not file.pieces:

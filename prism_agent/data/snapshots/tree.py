@@ -4,7 +4,7 @@ A *tree* has all that a sandbox has changed in its image, with the paths that th
 disk: `0/upper/etc/motd` for `/etc/motd`, `1/upper` and so on for the system directories of the
 image `host`, and `mounts` for the directories that the sandbox's own mounts show.
 
-Nothing in a tree is ever changed. So two trees share the directories in which they are equal.
+Trees are immutable. So two trees share the directories in which they are equal.
 """
 
 import stat
@@ -16,7 +16,7 @@ import msgspec
 
 from prism_formats.archive.attributes import is_copied
 
-#: About what a name, and a piece or an attribute, take of the agent's memory.
+#: Approximate memory in the agent for a name, and for a piece or an attribute.
 NAME_BYTES, PART_BYTES = 350, 150
 #: The directories that are the upper ones of overlays, and that with the sandbox's own mounts.
 UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
@@ -31,7 +31,7 @@ Attributes: TypeAlias = tuple[tuple[bytes, bytes], ...]
 
 
 class Piece(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A part of a file that is no hole: `size` bytes at `offset`, from `start` on in a chunk."""
+    """A data extent of a file: `size` bytes at `offset`, stored in a chunk from `start` on."""
 
     offset: int
     size: int
@@ -46,7 +46,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         mode: Its type and permissions.
         attributes: Its extended attributes, in the order of their names.
-        target: Of a symbolic link.
+        target: The target of a symbolic link.
         link: Equal for the hard links of one file; 0: it has none.
     """
 
@@ -70,7 +70,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def memory_bytes(self) -> int:
-        """About what it takes of the agent's memory, with a name."""
+        """The approximate memory that the file and its name use in the agent."""
         size = NAME_BYTES + PART_BYTES * len(self.pieces) + len(self.target)
         for name, value in self.attributes:
             size += PART_BYTES + len(name) + len(value)
@@ -88,7 +88,7 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
         properties: Its mode, owner, time and attributes.
         origin: The directory of the image whose files it shows too, relative to the root of its
             overlay. That is another path than its own if it was renamed. None: it shows none.
-        files: By their names.
+        files: Its files by name.
         directories: The names of the directories in it that are in the tree.
     """
 
@@ -99,7 +99,7 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
     @cached_property
     def links(self) -> frozenset[int]:
-        """The `link` of each of its files that has hard links."""
+        """The `link` numbers of the files in the directory that have hard links."""
         return frozenset(file.link for file in self.files.values() if file.link)
 
     @cached_property
@@ -114,7 +114,7 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
 
     @cached_property
     def memory_bytes(self) -> int:
-        """About what it takes of the agent's memory. Each hard link counts, as in a manifest."""
+        """The approximate memory in the agent. Each hard link counts, as in a manifest."""
         files = sum(len(name) + file.memory_bytes for name, file in self.files.items())
         return files + self.properties.memory_bytes + len(self.origin or b"")
 
@@ -146,12 +146,12 @@ def join(path: bytes, name: bytes) -> bytes:
 
 
 def is_root(path: bytes) -> bool:
-    """Return whether a path is one of those that have no parent in a tree."""
+    """Return whether a path is a root of a tree: an upper directory, or `MOUNTS`."""
     return path == MOUNTS or path in UPPERS
 
 
 def memory_bytes_of(tree: Tree) -> int:
-    """Return about what a tree takes of the agent's memory."""
+    """Return the approximate memory that a tree uses in the agent."""
     return sum(len(path) + each.memory_bytes for path, each in tree.items())
 
 

@@ -1,1 +1,1 @@
-"""Reads and compares the files of snapshots and sandboxes, and runs nothing of them."""
+"""Reads and compares the files of snapshots and sandboxes, without running any of their code."""

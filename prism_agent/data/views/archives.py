@@ -17,7 +17,7 @@ from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
 _KINDS: Final = {stat.S_IFREG: Kind.FILE, stat.S_IFDIR: Kind.DIRECTORY, stat.S_IFLNK: Kind.SYMLINK}
 _SECOND_NS: Final = 10**9
-#: A file with more parts is written with zeros between the last of them. Readers have a limit.
+#: Maximum number of sparse extents, because readers have a limit. Later holes are written as zeros.
 _SPARSE_EXTENTS_MAX: Final = 10_000
 
 
@@ -25,7 +25,7 @@ class _Writer:
     """Writes the entries of one archive. Sockets, pipes and devices are left out.
 
     Args:
-        view: Has the files.
+        view: The file tree to archive.
         is_layer: Write as Docker does: times in whole seconds, and holes as zeros.
     """
 
@@ -72,7 +72,7 @@ def _joined(areas: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int
 
 
 def write_archive(view: View, files: Iterable[tuple[bytes, Node]]) -> Iterator[bytes]:
-    """Yield an archive with some files, each under the path that comes with it."""
+    """Yield an archive with the given files, each under the path that comes with it."""
     writer = _Writer(view, is_layer=False)
     for path, node in files:
         yield from writer.write(path, node)
@@ -80,7 +80,7 @@ def write_archive(view: View, files: Iterable[tuple[bytes, Node]]) -> Iterator[b
 
 
 def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
-    """Yield what `read_changes` does, for a view without mounts or further overlays."""
+    """Yield the same layer archive as `read_changes`, for a view with one overlay and no mounts."""
     writer, left_out = _Writer(view, is_layer=True), {*exclude, *SANDBOX_SPECIFIC_PATHS}
     #: Each directory, and whether the layer hides all that the image has at its path.
     waiting = [(view.root, False)]
@@ -93,7 +93,7 @@ def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
                 is_replaced = True
                 yield encode(Entry(join(directory.path, OPAQUE_MARKER), Kind.FILE))
         for name in sorted(view.names(directory) if is_replaced else view.saved_names(directory)):
-            # A name with the prefix would remove another file.
+            # A name with the whiteout prefix would be treated as a deletion.
             if (path := join(directory.path, name)) in left_out or name.startswith(WHITEOUT_PREFIX):
                 continue
             if (found := view.find(directory, name)) is None:

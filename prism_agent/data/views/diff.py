@@ -1,4 +1,4 @@
-"""Finds the paths at which two views differ, at the cost of what their trees have different."""
+"""Finds the paths at which two views differ. The cost depends on how much their trees differ."""
 
 import errno
 import os
@@ -34,7 +34,7 @@ class Comparison:
         old: The earlier view.
         new: The later view.
         ignored: Paths at and below which nothing is a change.
-        prepared: Directories that Prism creates. They and their parents are no change while they
+        prepared: Directories that Prism creates. They and their parents are not a change while they
             have nothing else.
     """
 

@@ -52,7 +52,7 @@ class ImageFiles:
             os.close(self._mounts.popitem()[1])
 
     def find(self, directory: Place, name: bytes) -> tuple[File, Place] | None:
-        """Return what a directory has under a name, which can be `WHITEOUT`.
+        """Return the entry with a name in a directory, which can be `WHITEOUT`; None if missing.
 
         The file has neither attributes nor pieces. Its `link` is not positive, unlike in a tree.
         """

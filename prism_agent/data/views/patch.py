@@ -30,7 +30,7 @@ _NO_FILE: Final = b"0" * 40
 
 
 class Binaries(enum.Enum):
-    """How a patch has the files that are no text in UTF-8."""
+    """How a patch represents files that are not UTF-8 text."""
 
     #: Compressed, as with `git diff --binary`.
     ENCODED = enum.auto()

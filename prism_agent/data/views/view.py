@@ -44,9 +44,9 @@ class Node(NamedTuple):
 
     Attributes:
         path: Without links, and without the first slash.
-        file: Its properties. Only one of the tree has attributes and pieces.
+        file: Its properties. Only a file from the tree has attributes and pieces.
         key: Of a directory in the tree: its path there.
-        place: What it has from the image.
+        place: Its location in the image; None if it has no part in the image.
         overlay: The root of the image's layers in which it is.
     """
 
@@ -66,7 +66,7 @@ class Content(NamedTuple):
     """The data of a regular file.
 
     Attributes:
-        areas: Offset and size of each part that is no hole.
+        areas: Offset and size of each part that is not a hole.
         read: Takes an offset and a size within the file, and returns that many bytes.
     """
 
@@ -81,7 +81,7 @@ class Content(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """What a sandbox has beside the files of its image.
+    """The directories and mounts that a sandbox has in addition to the files of its image.
 
     Attributes:
         defaults: The directories that its root has if the image lacks them, with their modes.
@@ -101,8 +101,8 @@ class View:
         image: The image.
         tree: The changes in it.
         read: Returns the data of a piece in the tree.
-        layout: The rest.
-        on_part: Called again and again. An error in it ends the call.
+        layout: The default directories and the mounts of the sandbox.
+        on_part: Called periodically. It raises an error to cancel the call.
     """
 
     def __init__(
@@ -131,7 +131,7 @@ class View:
         return Node(path, saved.properties, key, root, root)
 
     def saved(self, directory: Node) -> Directory | None:
-        """Return what the tree has of a directory."""
+        """Return the tree's entry for a directory; None if the tree has none."""
         return None if directory.key is None else self.tree[directory.key]
 
     def saved_names(self, directory: Node) -> set[bytes]:
@@ -147,12 +147,12 @@ class View:
         return names if directory.path else names | self._layout.defaults.keys()
 
     def children(self, directory: Node) -> Iterator[Node]:
-        """Yield what is in a directory, in the order of the names."""
+        """Yield the entries of a directory, sorted by name."""
         found = (self.find(directory, name) for name in sorted(self.names(directory)))
         return (each for each in found if each is not None)
 
     def find(self, directory: Node, name: bytes) -> Node | None:
-        """Return what a directory has under a name."""
+        """Return the entry with a name in a directory; None if there is none."""
         self.on_part()
         path = join(directory.path, name)
         if len(name) > _NAME_BYTES_MAX:
@@ -186,7 +186,7 @@ class View:
         return Node(path, inner.properties, key, place, directory.overlay)
 
     def find_in_image(self, directory: Node, name: bytes) -> Node | None:
-        """Return what a directory would have under a name without the tree's files in it."""
+        """Return the image's entry with a name in a directory, ignoring the changes in the tree."""
         if directory.place is None:
             return None
         found = self._files.find(directory.place, name)

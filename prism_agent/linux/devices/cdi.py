@@ -25,7 +25,7 @@ _DEV: Final = "/dev/"
 _ALL: Final = "all"
 #: Programs of NVIDIA with hooks. The first argument that is not `hook` names the hook.
 _NVIDIA: Final = frozenset({"nvidia-ctk", "nvidia-cdi-hook"})
-#: Their hooks whose work the agent does in the sandbox.
+#: NVIDIA hooks whose work the agent does inside the sandbox.
 _DONE_INSIDE: Final = frozenset({"create-symlinks", "update-ldcache"})
 #: Their hooks without which most programs work. Directories in /dev are readable anyway, nobody in
 #: a sandbox can create device nodes, and the others help images with a newer CUDA, and Vulkan.
@@ -66,7 +66,7 @@ class Mount(Struct, frozen=True, rename="camel"):
 
 
 class Hook(Struct, frozen=True, rename="camel"):
-    """A program that other runtimes start on the host for each container, with all rights.
+    """A program that other runtimes start on the host for each container, with full privileges.
 
     It would work on files of the image, so a hostile image could mislead it. It is never started.
     """
@@ -96,7 +96,7 @@ class NetworkDevice(Struct, frozen=True):
 
 
 class Edits(Struct, frozen=True, rename="camel"):
-    """What a sandbox with a device gets."""
+    """The CDI container edits: the device files, mounts and variables that a device needs."""
 
     env: tuple[str, ...] = ()
     device_nodes: tuple[DeviceNode, ...] = ()
@@ -106,7 +106,7 @@ class Edits(Struct, frozen=True, rename="camel"):
     net_devices: tuple[NetworkDevice, ...] = ()
 
     def __add__(self, other: "Edits") -> "Edits":
-        """Return both together. What both have counts once."""
+        """Return the union of two sets of edits, without duplicates."""
         parts = (
             tuple(dict.fromkeys((*getattr(self, name), *getattr(other, name))))
             for name in self.__struct_fields__
@@ -140,7 +140,7 @@ def find_devices(directories: Iterable[Path]) -> dict[str, Edits]:
     """Return the devices that sandboxes can have, by their full names, such as nvidia.com/gpu=0.
 
     A device that the files describe under several names, such as its number and its UUID, has the
-    first of them. What a later directory says counts.
+    first of these names. Files in later directories take precedence.
     """
     found: dict[str, tuple[_Device, Edits]] = {}
     for file in _files(directories):
@@ -223,7 +223,7 @@ def _problem(edits: Edits) -> str:
         if not (stat.S_ISCHR(mode) or stat.S_ISBLK(mode)):
             return f"{node.source} is not a device"
         if not os.access(node.source, os.R_OK):
-            return f"the user of the agent cannot open {node.source}"
+            return f"the user of prism-agent cannot open {node.source}"
     for mount in edits.mounts:
         if "rw" in mount.options:
             return f"{mount.host_path} would be writable for all sandboxes that get the device"

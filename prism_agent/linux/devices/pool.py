@@ -1,4 +1,4 @@
-"""The devices of this machine that sandboxes can have, and the choice of those for one sandbox."""
+"""The devices of this machine that sandboxes can use, and their allocation to sandboxes."""
 
 import asyncio
 import posixpath
@@ -39,7 +39,7 @@ class DevicePool:
         return Counter(kind_of(name) for name in self._devices)
 
     async def watch(self, on_change: Callable[[Mapping[str, int]], None]) -> None:
-        """Read the files again and again, and pass on the counts when they have changed."""
+        """Poll the CDI files, and call `on_change` when the device counts have changed."""
         while self._directories:
             await asyncio.sleep(_INTERVAL_S)
             before = self.counts()
@@ -54,8 +54,8 @@ class DevicePool:
 
         Args:
             wanted: The number of devices of each kind.
-            had: Those that the sandbox had before. It gets them again, if they are free.
-            in_use: Those of other sandboxes.
+            had: The devices that the sandbox had before. It gets them again if they are free.
+            in_use: The devices of other sandboxes.
 
         Raises:
             StartError: Too few are free.

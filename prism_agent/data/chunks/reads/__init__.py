@@ -1,4 +1,4 @@
-"""The part of the chunk server that is in C: it answers the reads whose chunks are ready.
+"""The native fast path of the chunk server: serves reads whose chunks are stored locally.
 
 Such a read takes less than half of the CPU time that it takes in Python, and threads do not wait
 for each other. `reads.c` describes the functions.
@@ -10,9 +10,9 @@ from typing import Final
 
 #: For `reads_allow`, in place of the number of a chunk.
 ALL_CHUNKS: Final = 0xFFFF_FFFF
-#: Size of a read, at most. Twice as much must fit into a pipe.
+#: Maximum size of a read. Twice this size must fit into a pipe.
 READ_BYTES_MAX: Final = 512 * 1024
-#: Size of the buffer of one thread: a block that ends with the header of an answer, and the data.
+#: Size of the buffer of one thread: a block that ends with the header of a response, and the data.
 BUFFER_BYTES: Final = 4096 + READ_BYTES_MAX
 
 

@@ -1,5 +1,5 @@
-/* Answers the reads of the kernel whose chunks are on the disk, and were checked. This code decides nothing:
- * it leaves each other request, and each read that fails, to ../server.py.
+/* The fast path of the chunk server: serves FUSE reads whose chunks are stored locally and verified.
+ * It passes all other requests, and all reads that fail, to ../server.py.
  *
  * An index can come from a hostile node. Its format is that of `Index` in ../blob.py.
  */
@@ -50,15 +50,15 @@ struct blob {
     const uint64_t *ends;
     const uint8_t *digests;
     const struct extent *extents;
-    /* The modification time of chunks that were checked. */
+    /* The modification time of verified chunks. */
     int64_t checked_s;
-    /* The table, and each read in progress. The last one frees the blob. */
+    /* Reference count: the table, and each read in progress. The last release frees the blob. */
     atomic_uint users;
     atomic_bool are_all_allowed;
     atomic_bool is_allowed[];
 };
 
-/* An answer is what is in the pipe, followed by what is in the buffer. */
+/* A reply consists of the data in the pipe, followed by the data in the buffer. */
 struct answer {
     uint8_t *buffer;
     /* Where the data in the buffer begins, at a block. The header is before it. */
@@ -83,7 +83,7 @@ static uint64_t smaller(uint64_t one, uint64_t other)
 
 /* ── blobs ── */
 
-/* Return a blob with one user; NULL if the index has a wrong size. */
+/* Return a blob with a reference count of 1; NULL if the index has a wrong size. */
 static struct blob *parse_index(const void *index, size_t size)
 {
     const struct index_header *header = index;
@@ -121,7 +121,7 @@ static void release(struct blob *blob)
     }
 }
 
-/* Give a file another blob, or none. */
+/* Replace or remove the blob of a file. */
 static void replace(uint32_t file, struct blob *blob)
 {
     pthread_mutex_lock(&table_lock);
@@ -141,7 +141,7 @@ static void replace(uint32_t file, struct blob *blob)
     release(unused);
 }
 
-/* Make the blob in a directory known as a file. If that fails, the caller gets all its reads. */
+/* Register the blob in a directory as a file. If that fails, the caller gets all its reads. */
 void reads_add(uint32_t file, const char *directory, int64_t checked_s)
 {
     char path[DIRECTORY_BYTES + sizeof "/index"];
@@ -183,7 +183,7 @@ void reads_remove(uint32_t file)
     replace(file, NULL);
 }
 
-/* ── answers ── */
+/* ── replies ── */
 
 static void close_descriptor(int *descriptor)
 {
@@ -329,7 +329,7 @@ static bool append_device(struct answer *answer, const struct blob *blob, uint64
     return true;
 }
 
-/* Answer a read. After a failure, the pipe can have a part of the answer. */
+/* Reply to a read. After a failure, the pipe can hold a partial reply. */
 static bool answer_read(int device, struct answer *answer, const struct blob *blob, uint64_t request,
                         uint64_t start, uint32_t wanted)
 {

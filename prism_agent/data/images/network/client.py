@@ -46,7 +46,7 @@ _MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _DOCKER: Final = "application/vnd.docker.distribution.manifest"
 _MANIFESTS: Final = f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
 _OCTETS: Final = "application/octet-stream"
-#: Attempts of a download whose connection breaks, and the time between them.
+#: Maximum attempts of a download whose connection breaks, and the retry delay.
 _ATTEMPTS, _RETRY_S = 4, 1.0
 #: Files of certificates are read again after this time. That takes 30 ms.
 _TRUST_S: Final = 60.0
@@ -62,10 +62,10 @@ class RegistryClient:
         address: The registry, as HOST or HOST:PORT.
         repository: The path of the repository.
         credentials: The credentials for registries.
-        registries: How to reach them.
+        registries: The node's registry settings.
         owner: The project whose credentials to use first, as in `OwnedName`.
-        project_only: Whether to use no others.
-        subject: Begins the messages of errors; empty: the name of the repository does.
+        project_only: Whether to use only the project's credentials.
+        subject: Prefix of error messages; empty: the name of the repository.
         timeout_s: Time without a response after which the registry counts as unreachable.
     """
 
@@ -100,12 +100,12 @@ class RegistryClient:
         self._connector = Connector(registries)
         #: `http` or `https`; empty: not known yet.
         self._scheme = ""
-        #: Value of the header that the registry has accepted last.
+        #: The last Authorization header that the registry accepted.
         self._authorization = ""
         self._lock = threading.Lock()
 
     def abort(self) -> None:
-        """Let all requests fail soon, also later ones. For any thread."""
+        """Make all running and future requests fail. Thread-safe."""
         self._is_aborted = True
         for each in tuple(self._sockets):
             with contextlib.suppress(OSError):
@@ -163,7 +163,7 @@ class RegistryClient:
     def stream_blob(
         self, blob: Descriptor, on_progress: Callable[[int], None] = lambda _: None
     ) -> Generator[bytes, None, None]:
-        """Yield a blob, which the caller must check. After a broken connection, it goes on.
+        """Yield a blob, which the caller must verify. Resumes after a broken connection.
 
         Args:
             blob: The blob.
@@ -273,7 +273,7 @@ class RegistryClient:
             path: Path in the repository, or the address that an earlier response has named.
             data: The body.
             kind: Content type of the body.
-            size_max: Larger answers are refused.
+            size_max: Larger responses are refused.
 
         Raises:
             ImageError: The registry refuses the request, or cannot be reached.
@@ -284,7 +284,7 @@ class RegistryClient:
                 return None
             body = _read(response, size_max + 1)
             if len(body) > size_max:
-                raise self._error("its answer is too large", ImageUnusableError)
+                raise self._error("its response is too large", ImageUnusableError)
             return body, response.headers
 
     @contextlib.contextmanager
@@ -362,12 +362,12 @@ class RegistryClient:
             found = json.loads(content)
             token = found.get("token") or found["access_token"]
         except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
-            raise self._error("its server for logins returns no token", RegistryError) from None
+            raise self._error("its token server returns no token", RegistryError) from None
         self._authorization = f"Bearer {token}"
         return True
 
     def _refused(self, response: "Response") -> ImageError:
-        """Return the error for a response with a status that is no success."""
+        """Return the error for a response with a status that is not a success."""
         if response.status_code in (401, 403):
             return self._error(
                 "the registry refuses access: check the name, and log in with `prismctl image "
@@ -387,7 +387,7 @@ class RegistryClient:
         # After a redirect, another server can have written the text. So users do not get it.
         text = _read(response, 200).decode(errors="replace")
         logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
-        message = f"{self._subject}: the registry answers with status {response.status_code}"
+        message = f"{self._subject}: the registry responds with status {response.status_code}"
         if response.status_code >= 500:
             return RegistryError(f"{message}: try again", retry_after_s=_RETRY_S)
         return ImageError(message)

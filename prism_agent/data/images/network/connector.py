@@ -23,7 +23,7 @@ from prism_agent.data.images.registries import (
 from prism_contract.egress import Address, allowed_networks, is_public, parse_cidr
 
 _CONNECT_S: Final = 10.0
-#: The same if the server has more addresses: nodes can have an IPv6 address, but no way out.
+#: Connect timeout if more addresses remain to try: a node can have an IPv6 address but no route.
 _NEXT_S: Final = 1.0
 #: Addresses of a name that are checked, and how many of them are tried. A hostile name can have
 #: thousands, and its connection takes a thread that nobody can interrupt.
@@ -38,7 +38,7 @@ _ANSWER_BYTES: Final = 4096
 
 
 class AddressPolicy:
-    """The servers that the operator's settings open, besides those with public addresses.
+    """The servers that the operator's settings allow, besides those with public addresses.
 
     Args:
         registries: The settings.
@@ -80,7 +80,7 @@ class AddressPolicy:
 
 
 class Connector:
-    """Connects only with servers that are public, or that the operator has opened.
+    """Connects only to servers that are public, or that the operator has allowed.
 
     The name of a server is resolved once, and the connection goes to exactly the address that was
     checked. So a name cannot get another address in between. Methods block, and can run in any
@@ -121,10 +121,10 @@ class Connector:
         return open_tunnel(proxy, host, port, _CONNECT_S)
 
     def _resolve(self, host: str, port: int, flags: int = 0) -> list[str]:
-        """Return the open addresses of a server, in the order to try them.
+        """Return the allowed addresses of a server, in the order to try them.
 
         Raises:
-            ImageDeniedError: All of its addresses are closed.
+            ImageDeniedError: The policy denies all its addresses.
             OSError: It has none.
         """
         # As bytes, because Python would reject some names with another kind of error.
@@ -152,7 +152,7 @@ def is_own_address(address: Address) -> bool:
     """Return whether packets to an address stay on this machine, in this network namespace.
 
     Raises:
-        OSError: The kernel does not answer.
+        OSError: The kernel does not respond.
     """
     family = socket.AF_INET if address.version == 4 else socket.AF_INET6
     packed = address.packed

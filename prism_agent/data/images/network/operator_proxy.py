@@ -31,9 +31,7 @@ def find_proxy(
         return None
     address = urlsplit(text if "://" in text else f"http://{text}")
     if address.scheme != "http" or not address.hostname:
-        raise OSError(
-            0, "the agent's HTTPS_PROXY or HTTP_PROXY is not of the form http://HOST:PORT"
-        )
+        raise OSError(0, "the node's HTTPS_PROXY or HTTP_PROXY is not of the form http://HOST:PORT")
     return address
 
 
@@ -72,6 +70,6 @@ def open_tunnel(proxy: SplitResult, host: str, port: int, timeout_s: float) -> s
         connection.close()
         if isinstance(error, OSError) and error.errno:
             raise
-        raise ConnectionRefusedError(0, "the agent's HTTP proxy refuses the connection") from None
+        raise ConnectionRefusedError(0, "the node's HTTP proxy refuses the connection") from None
     opened: socket.socket = connection.sock
     return opened

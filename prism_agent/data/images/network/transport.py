@@ -1,4 +1,4 @@
-"""Sends HTTP requests only to servers that the operator's settings open, also after redirects.
+"""Sends HTTP requests only to servers that the address policy allows, also after redirects.
 
 This module uses no `httpx2.Client`. A client would read the whole body of a redirect into memory,
 keep the cookies of registries, and log signed URLs.
@@ -79,7 +79,7 @@ class Transport:
         Read the body with `iter_raw`. Other methods would decompress it, whatever its size.
 
         Raises:
-            ImageDeniedError: The settings do not open one of the servers.
+            ImageDeniedError: The address policy denies one of the servers.
             OSError: A connection fails.
             ValueError: A URL or a response is not valid.
         """

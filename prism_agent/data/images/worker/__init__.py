@@ -1,1 +1,1 @@
-"""Evaluates what users send of images in a process that can only compute (ADR 104)."""
+"""Parses untrusted image data in a process that is confined by seccomp (ADR 104)."""

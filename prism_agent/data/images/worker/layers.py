@@ -53,7 +53,7 @@ class _PrefixedStream(io.RawIOBase):
 
 
 def _decompressor(start: bytes) -> Any:
-    """Return what opens a file that begins with some bytes; None: it is not compressed."""
+    """Return the decompressor for a file that begins with `start`; None: not compressed."""
     if start.startswith(b"\x1f\x8b"):
         return igzip.open
     # The second form is a frame that readers skip.
@@ -163,7 +163,7 @@ def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:
     the device (64 bits) with the extents.
 
     Raises:
-        UnreadableError: It is no layer.
+        UnreadableError: It is not a valid layer.
     """
     layer, start, held = _Layer(), 0, list[memoryview]()
     for data in layer.read(file):
@@ -192,7 +192,7 @@ def list_layer(file: IO[bytes]) -> Iterator[bytes]:
     """Yield a frame with a `ListedFile` for each name in a layer, and then an empty one.
 
     Raises:
-        UnreadableError: It is no layer.
+        UnreadableError: It is not a valid layer.
     """
     layer = _Layer()
     deque(layer.read(file), 0)

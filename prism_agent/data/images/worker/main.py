@@ -1,7 +1,7 @@
-"""Makes a worker for each task: python -m prism_agent.data.images.worker.main.
+"""Forks a worker for each task: python -m prism_agent.data.images.worker.main.
 
-A new Python would need 0.1 s for each layer. So this process imports all that workers need, and
-forks. It reads nothing of users. It ends with the agent, or when it has had no task for a while.
+Starting a new Python would take 0.1 s per layer. So this process imports everything that workers
+need, and forks. It reads no user data. It exits with the agent, or after an idle timeout.
 
 Its standard input is a socket. Each packet has the name of a task and four descriptors: the input,
 the output, a file for errors, and a socket to which the worker sends a descriptor of its process.
@@ -69,7 +69,7 @@ def main() -> None:
 
 
 def _take(descriptors: list[int]) -> None:
-    """Tell the agent about this worker, and keep only the three standard descriptors."""
+    """Send this worker's pidfd to the agent, and keep only the three standard descriptors."""
     with socket.socket(fileno=descriptors.pop()) as answer:
         socket.send_fds(answer, [b"\0"], [os.pidfd_open(os.getpid())])
     for number, descriptor in enumerate(descriptors):
@@ -82,7 +82,7 @@ def _run(name: str) -> str:
     work, memory_bytes, cpu_s = getattr(layers, name, None), LAYER_MEMORY_BYTES, STREAM_CPU_S
     if work is None:
         work, memory_bytes, cpu_s = getattr(tasks, name), MEMORY_BYTES, CPU_S
-    gc.disable()  # nothing has cycles, and it would look at all files of a layer again and again
+    gc.disable()  # nothing has cycles, and it would look at all files of a layer repeatedly
     confine(memory_bytes, cpu_s)
     try:
         with open(0, "rb") as file, open(1, "wb") as output:

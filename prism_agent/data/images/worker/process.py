@@ -1,6 +1,6 @@
 """Starts the worker for a task, and returns its result.
 
-`FairWorkerPool` runs code that uses workers, for one project after the other. All functions block.
+`FairWorkerPool` shares the workers fairly among projects. All functions block.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ _Result = TypeVar("_Result")
 
 
 class Stop:
-    """Ends the work of a thread, from another thread."""
+    """A cancellation token: lets one thread cancel the work of another thread."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -51,14 +51,14 @@ class Stop:
         self._ends: list[Callable[[], None]] = []
 
     def set(self) -> None:
-        """End what runs now, and what the thread starts later."""
+        """Cancel the running work, and any work that the thread starts later."""
         with self._lock:
             self._is_set = True
             for end in self._ends:
                 end()
 
     def watch(self, end: Callable[[], None]) -> None:
-        """Remember a function that ends a worker, or a transfer."""
+        """Register a function that cancels a worker or a transfer."""
         with self._lock:
             self._ends.append(end)
             if self._is_set:
@@ -72,7 +72,7 @@ _owner: Final = ContextVar("owner", default="")
 
 @contextmanager
 def working_for(owner: str) -> Iterator[None]:
-    """Count the memory of the workers that the block starts for an owner of images."""
+    """Charge the memory of the workers started in the block to an owner of images."""
     token = _owner.set(owner)
     try:
         yield
@@ -135,8 +135,8 @@ def piped(task: str, parts: Generator[bytes, None, None]) -> Iterator[IO[bytes]]
 
     Args:
         task: Name of a function in `layers`.
-        parts: The input. Another thread reads and closes it before the block ends. What it raises
-            is raised here, instead of what follows from the missing input.
+        parts: The input. Another thread reads and closes it before the block ends. An error that
+            `parts` raises is raised here, instead of the worker's error about truncated input.
 
     Raises:
         WorkerError: The input cannot be read, or takes too much memory or time.
@@ -311,12 +311,12 @@ def _read_error(text: bytes) -> Exception:
 
 
 class FairWorkerPool:
-    """Limits the workers, and those of each project. A worker can be busy for an hour.
+    """Limits concurrent workers, in total and per project. A worker can be busy for an hour.
 
-    The code has threads of its own: if it waited in those of the agent, nothing else could run.
+    The pool has its own threads, so that it cannot exhaust the agent's default thread pool.
 
     Args:
-        limit: Workers at the same time. One project can have half of them.
+        limit: Maximum number of concurrent workers. One project can have half of them.
     """
 
     def __init__(self, limit: int) -> None:
@@ -338,7 +338,7 @@ class FairWorkerPool:
             project: The project whose images are read.
             work: The function. It uses one worker at a time.
             arguments: Its arguments.
-            named: More of them.
+            named: Its keyword arguments.
         """
         async with self._slots.turn(project):
             stop, context = Stop(), copy_context()

@@ -1,4 +1,4 @@
-"""What the agent and its worker both need to know. The agent trusts nothing that a worker says."""
+"""The types shared by the agent and its workers. The agent trusts no output of a worker."""
 
 import struct
 from typing import Final
@@ -7,7 +7,7 @@ import msgspec
 
 #: The size of the data that follows.
 FRAME: Final = struct.Struct("<I")
-#: What a worker writes instead of an error.
+#: A worker writes this to its error file if the task succeeded.
 SUCCESS: Final = "done"
 
 
@@ -21,7 +21,7 @@ class ListedFile(msgspec.Struct, array_like=True):
     Attributes:
         directory: Number of its directory.
         first: Number of the first name of the same file. If that is another one, it is a hard link.
-        data: The parts that are no holes: offset, position in the archive, and size.
+        data: The parts that are not holes: offset, position in the archive, and size.
     """
 
     directory: int

@@ -54,7 +54,7 @@ def configure(file: IO[bytes]) -> dict[str, Any]:
     except (ValueError, RecursionError) as error:
         raise InvalidArgumentError(f"settings_json: {error}", field="settings_json") from None
     if not isinstance(settings, dict):
-        raise InvalidArgumentError("settings_json: it is no JSON object", field="settings_json")
+        raise InvalidArgumentError("settings_json: it is not a JSON object", field="settings_json")
     apply(settings, map(parse_change, request["changes"]))
     config = {**{key: value for key, value in base.items() if key in _KEPT}, "config": settings}
     if len(json.dumps(config)) > CONFIG_BYTES_MAX:
@@ -117,7 +117,7 @@ def list_images(file: IO[bytes]) -> Any:
     """Return an `ArchivedImage` for each image in a tar file of `docker save` or of an OCI layout.
 
     Raises:
-        UnreadableError: It is no such file.
+        UnreadableError: It is not such a file.
         InvalidArgumentError: A name in it is invalid.
     """
     try:

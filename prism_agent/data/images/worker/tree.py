@@ -13,7 +13,7 @@ from prism_contract.limits import LAYER_FILES_MAX
 from prism_contract.names import shorten
 from prism_formats.archive.entry import BLOCK, Entry, Kind
 
-#: The attribute of a directory that hides what the layers below have in it.
+#: The xattr that makes a directory opaque: it hides the directory's contents in lower layers.
 OPAQUE: Final = b"trusted.overlay.opaque"
 #: Holes are kept in units of this size.
 HOLE_BYTES: Final = 64 * 1024
@@ -26,7 +26,7 @@ _SPECIAL_TYPES: Final = {b"3": stat.S_IFCHR, b"4": stat.S_IFBLK, b"6": stat.S_IF
 
 
 class LayerError(Exception):
-    """An archive is no layer. The message says why."""
+    """An archive is not a valid layer. The message says why."""
 
 
 class Node:
@@ -38,7 +38,7 @@ class Node:
         position: Where the data of a file begins in the archive.
         areas: As in `Entry`.
         has_zeros: Whether the archive has zeros in place of the holes between the areas.
-        children: Of a directory, by name; None: it is none.
+        children: The entries of a directory by name; None: it is not a directory.
     """
 
     __slots__ = (
@@ -56,7 +56,7 @@ class Node:
         self.children: dict[bytes, Node] | None = {} if stat.S_ISDIR(mode) else None
 
     def data(self) -> Iterator[tuple[int, int, int]]:
-        """Yield the parts of a file that are no holes: offset, position in the archive, size."""
+        """Yield the parts of a file that are not holes: offset, position in the archive, size."""
         areas = (0, self.size) if self.areas is None else self.areas
         position = self.position
         for at in range(0, len(areas), 2):
@@ -128,7 +128,7 @@ class Tree:
             above, _, name = _clean(entry.target).rpartition(b"/")
             found = (self._directory(above, entry).children or {}).get(name)
             if found is None or found.children is not None:
-                raise _invalid(entry, "it is a hard link to no file of its layer")
+                raise _invalid(entry, "the target of the hard link is not a file in its layer")
             return found
         kind = _TYPES.get(entry.kind) or _SPECIAL_TYPES.get(entry.type_flag)
         if kind is None:
@@ -169,7 +169,7 @@ class Tree:
                 names += node.target.split(b"/")[::-1]
                 way = way[:1] if node.target.startswith(b"/") else way
             else:
-                raise _invalid(entry, "a part of its path is no directory")
+                raise _invalid(entry, "a part of its path is not a directory")
         return way[-1]
 
     def walk(self) -> Iterator[tuple[Node, bytes, Node]]:

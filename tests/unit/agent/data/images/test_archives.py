@@ -70,12 +70,12 @@ async def test_root_file_system_gives_the_same_image_however_it_is_compressed(
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"x" * 10_000, "no usable tar file"),
+        (b"x" * 10_000, "not a usable tar file"),
         (layer([file("oci-layout")]), "leave out --rootfs"),
         (hostile_xz(), "Memory usage limit"),
-        (b"", "no usable tar file"),
-        (gzip.compress(layer([file("a")]))[:-20], "no usable tar file"),
-        (b"\x28\xb5\x2f\xfd" + b"x" * 100, "no usable tar file"),
+        (b"", "not a usable tar file"),
+        (gzip.compress(layer([file("a")]))[:-20], "not a usable tar file"),
+        (b"\x28\xb5\x2f\xfd" + b"x" * 100, "not a usable tar file"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )

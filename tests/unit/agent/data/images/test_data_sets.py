@@ -54,11 +54,11 @@ async def test_project_copies_only_from_the_content_of_its_own_images(store: Ima
     whole = ImportCopy(base=base, size_bytes=len(ARCHIVE))
     with refused("IMPORT_BASE_GONE"):
         await send(store, BLUE, bases=[base], copy=whole)
-    with pytest.raises(InvalidArgumentError, match="no part of one of the bases"):
+    with pytest.raises(InvalidArgumentError, match="not within a base"):
         await send(store, BLUE, copy=whole)
     for offset, size_bytes in ((1, len(ARCHIVE)), (-1, 1), (10, -1)):
         wrong = ImportCopy(base=base, offset=offset, size_bytes=size_bytes)
-        with pytest.raises(InvalidArgumentError, match="no part of one of the bases"):
+        with pytest.raises(InvalidArgumentError, match="not within a base"):
             await send(store, RED, bases=[base], copy=wrong)
     copied = await send(store, add_owner("red", "data:2"), bases=[base], copy=whole)
     assert read(copied.image, "second") == b"b"

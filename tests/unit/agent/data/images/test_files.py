@@ -282,9 +282,9 @@ async def test_mapped_file_has_zeros_after_its_end(store: ImageStore, tmp_path: 
     ("content", "message"),
     [
         (layer([file("a", "x" * 2000)])[:1500], "ends too early"),
-        (layer([hard_link("a", "missing")]), "hard link to no file"),
-        (layer([file("a"), file("a/b")]), "is no directory"),
-        (layer([link("a", "a"), file("a/b")]), "is no directory"),
+        (layer([hard_link("a", "missing")]), "hard link is not a file"),
+        (layer([file("a"), file("a/b")]), "is not a directory"),
+        (layer([link("a", "a"), file("a/b")]), "is not a directory"),
         (layer(file(f"{n}/{'d/' * 2000}f") for n in range(20)), "too many directories"),
         (layer([file("n" * 256)]), "no file can have this name"),
         (layer([changed(file("a"), uid=1 << 32)]), "out of range"),

@@ -57,7 +57,7 @@ def test_the_worker_has_no_rights() -> None:
         (["ENV"], "", "line 1: ENV: it needs a value"),
         (["RUN x"], "", "it is none of"),
         (["ENV A=1\nENV B=2"], "", "not one instruction"),
-        ([], "[]", "no JSON object"),
+        ([], "[]", "not a JSON object"),
         ([], "[" * 200_000, "settings_json"),
         ([f'ENV B="{"$A" * 2500}"'], json.dumps({"Env": [f"A={'x' * 5000}"]}), "longer than"),
         ([f"ENV V{each}={'x' * 5000}" for each in range(250)], "", "more than 1 MiB"),
