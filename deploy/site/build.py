@@ -9,6 +9,7 @@ import re
 import shutil
 import sys
 from collections.abc import Iterator
+from html import escape
 from pathlib import Path
 
 from deploy.site import references
@@ -82,7 +83,18 @@ def _convert_links(root: Path, path: str, text: str) -> tuple[str, list[str]]:
     # Every second part is a code block.
     parts = re.split(r"(?ms)(^````.*?^````$|^```.*?^```$)", text)
     parts[::2] = [_LINK.sub(convert, part) for part in parts[::2]]
+    parts[1::2] = map(_convert_drawing, parts[1::2])
     return "".join(parts), linked
+
+
+def _convert_drawing(block: str) -> str:
+    """Return a code block with line drawings as HTML that prism.css scales; others unchanged."""
+    opening, *lines, _ = block.splitlines()
+    if opening != "```" or not re.search("[─│]", block):
+        return block
+    drawing, columns = escape("\n".join(lines)), max(map(len, lines))
+    html = f'<div class="drawing" style="--columns: {columns}"><pre>{drawing}</pre></div>'
+    return f"```{{raw}} html\n{html}\n```"
 
 
 def _menus(text: str) -> Iterator[str]:

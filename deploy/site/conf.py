@@ -39,7 +39,7 @@ html_theme_options = {"top_of_page_buttons": []}
 
 
 def convert_docstring(*arguments: Any) -> None:
-    """Make reStructuredText of a docstring: an example is code, and a star is no markup."""
+    """Make reStructuredText of a docstring: an example is code; `*` and `_` are no markup."""
     lines = arguments[-1]
     converted, is_example = [], False
     for line in lines:
@@ -48,7 +48,7 @@ def convert_docstring(*arguments: Any) -> None:
             is_example = True
             continue
         is_example = is_example and line[:1] in ("", " ")
-        escaped = re.sub(r"(`[^`]*`)|\*", lambda found: found[1] or r"\*", line)
+        escaped = re.sub(r"(`[^`]*`)|\*|_\b", lambda found: found[1] or f"\\{found[0]}", line)
         converted.append(line if is_example else escaped)
     lines[:] = converted
 

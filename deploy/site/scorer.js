@@ -1,7 +1,11 @@
 // The order of search results. The numbers are those of Sphinx; `score` is ours.
 var Scorer = {
-  // People look for how to do something more often than for the reasons, or for a field of REST.
-  score: ([page, , , , score]) => (/^(adr\/|files\/|reference\/rest|CHANGELOG)/.test(page) ? score / 4 : score),
+  // Most people search for how to do something. So guides come first, references next, and decisions last.
+  score: ([page, , , , score]) => {
+    if (/^(adr\/|CHANGELOG)/.test(page)) return score / 100;
+    if (/^(files\/|reference\/rest|(architecture|benchmarks|cli|configuration|index)$)/.test(page)) return score / 4;
+    return page.startsWith("reference/") ? score / 2 : score;
+  },
   objNameMatch: 11,
   objPartialMatch: 6,
   objPrio: { 0: 15, 1: 5, 2: -5 },

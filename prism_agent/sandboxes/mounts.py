@@ -1,4 +1,4 @@
-"""The images and snapshots that sandboxes mount (docs/adr/0212).
+"""The images and snapshots that sandboxes mount (docs/architecture.md).
 
 A sandbox mounts only objects, which it pins for its whole life. So each start finds them by their
 references, or fetches them: also on another node, and after a restore.

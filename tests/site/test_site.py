@@ -6,13 +6,19 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Page, ViewportSize, expect, sync_playwright
 
 import prism_client
 from prism_gateway.rest.routes import read_routes
 
 HTML = Path(__file__).parents[2] / "build" / "site" / "html"
-WIDE, NARROW = {"width": 1400, "height": 900}, {"width": 375, "height": 740}
+WIDE, NARROW = ViewportSize(width=1360, height=768), ViewportSize(width=375, height=740)
+#: The pages that show how to do a task.
+GUIDE = re.compile(r"(guides|sandboxes|integrations|operations)/|(datasets|histories)\.html")
+#: Returns the beginning of each element that is cut off at the right.
+FIND_CUT_OFF = """selector => [...document.querySelectorAll(selector)]
+    .filter(each => each.scrollWidth > each.clientWidth + 1)
+    .map(each => each.textContent.trim().slice(0, 40))"""
 
 
 @pytest.fixture
@@ -59,6 +65,27 @@ def test_search_works_without_a_server(page: Page, words: str, first: str) -> No
     expect(page.locator("ul.search a").first).to_have_attribute("href", re.compile(first))
 
 
+@pytest.mark.parametrize(
+    "words", ["checkpoint", "peak memory", "data set", "spot", "Claude Code", "Playwright"]
+)
+def test_search_finds_a_guide_first_and_decisions_last(page: Page, words: str) -> None:
+    page.get_by_placeholder("Search").fill(words)
+    page.keyboard.press("Enter")
+    expect(page.locator(".search-summary")).to_contain_text("Search finished", timeout=30_000)
+    found = page.locator("ul.search > li > a").evaluate_all(
+        "links => links.map(link => link.getAttribute('href'))"
+    )
+    assert GUIDE.match(found[0]), found[:5]
+    assert found == sorted(found, key=lambda link: link.startswith(("adr/", "CHANGELOG")))
+
+
+@pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+def test_the_first_screen_has_code_and_a_picture(page: Page, size: ViewportSize) -> None:
+    page.set_viewport_size(size)
+    expect(page.locator("article .highlight-python").first).to_be_in_viewport(ratio=1)
+    expect(page.locator("article img").first).to_be_in_viewport(ratio=1)
+
+
 def test_the_menu_opens_on_a_telephone(page: Page) -> None:
     page.set_viewport_size(NARROW)
     page.locator(".mobile-header .nav-overlay-icon").click()
@@ -66,12 +93,16 @@ def test_the_menu_opens_on_a_telephone(page: Page) -> None:
     expect(page.locator("h1")).to_contain_text("Move from E2B or Docker")
 
 
-def test_no_page_is_wider_than_a_telephone(page: Page) -> None:
-    page.set_viewport_size(NARROW)
-    too_wide = []
+def test_no_code_is_cut_off_and_no_page_is_wider_than_the_screen(page: Page) -> None:
+    code = "html, article pre, article .sig"
+    # On a telephone, a table with many columns scrolls.
+    screens = [(WIDE, f"{code}, article .table-wrapper"), (NARROW, code)]
+    cut_off = []
     for file in sorted(HTML.rglob("*.html")):
-        if file.parent.name not in ("adr", "examples"):
-            page.goto(file.as_uri())
-            if page.evaluate("document.documentElement.scrollWidth") > NARROW["width"]:
-                too_wide.append(file.name)
-    assert too_wide == []
+        page.goto(file.as_uri())
+        screens.reverse()  # so each page needs only one resize
+        for size, selector in screens:
+            page.set_viewport_size(size)
+            found = page.evaluate(FIND_CUT_OFF, selector)
+            cut_off += [f"{file.relative_to(HTML)}, {size['width']} px: {text}" for text in found]
+    assert not cut_off, "\n".join(cut_off)

@@ -48,7 +48,7 @@ def test_the_index_lists_each_decision_once_with_its_title() -> None:
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="this is not a checkout")
 def test_each_decision_that_a_file_names_exists() -> None:
     numbers = {int(page.name[:4]) for page in (ROOT / "docs" / "adr").glob("0*.md")}
-    search = ["git", "grep", "--untracked", "-IoE", "(ADR |adr/)[0-9]+"]
+    search = ["git", "grep", "--untracked", "-IoE", "(ADRs? |adr/)[0-9]+"]
     found = subprocess.run(search, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert not [
         line for line in found.splitlines() if int(re.split("[ /]", line)[-1]) not in numbers
@@ -62,7 +62,7 @@ def test_links_and_file_names_on_a_page_exist(page: Path) -> None:
         file = page.parent / target if target else page
         assert file.exists(), f"a link leads nowhere: {target}"
         assert not anchor or anchor in _anchors(file), f"{file.name} has no heading #{anchor}"
-    if page.name != "CHANGELOG.md" and page.parent.name != "adr":
+    if page.name != "CHANGELOG.md":
         for name in re.findall(FILE_NAME, text):
             assert (ROOT / name).exists(), f"a file that is named does not exist: {name}"
 
@@ -74,6 +74,13 @@ def test_the_programs_of_a_guide_are_examples_that_tests_run(page: Path) -> None
     text = page.read_text("utf-8")
     for program in re.findall(r"^```(?:python|typescript)\n(.*?)^```$", text, re.M | re.S):
         assert any(program in example for example in examples)
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/README.md"])
+def test_a_front_page_begins_with_an_example_that_tests_run(name: str) -> None:
+    text = (ROOT / name).read_text(encoding="utf-8")
+    program = re.findall(r"^```python\n(.*?)^```$", text, re.M | re.S)[0]
+    assert (ROOT / "docs/examples/steps.py").read_text(encoding="utf-8").endswith(program)
 
 
 def test_the_menu_of_the_site_has_every_page() -> None:

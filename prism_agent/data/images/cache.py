@@ -1,6 +1,6 @@
 """Keeps a node's images within their disk limit: eviction and garbage collection of blobs.
 
-It also evicts single chunks of data sets that are in use. The invariant (docs/adr/0214): a blob
+It also evicts single chunks of data sets that are in use. The invariant (docs/data.md): a blob
 loses a chunk only if this node is not getting all of it, and if each image that has it
 
 - is incomplete here, so that this node has never reported it as a replica, and

@@ -1,4 +1,4 @@
-"""ForkSandbox: takes a temporary snapshot, and creates sandboxes from it (docs/adr/0144)."""
+"""ForkSandbox: takes a temporary snapshot, and creates sandboxes from it (docs/architecture.md)."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Checkpoints of templates: snapshots in which the start command already runs (docs/adr/0167).
+"""Checkpoints of templates: snapshots in which the start command already runs.
 
 The first sandbox of a template makes one, if its runtime can save programs. Later ones start from
 it.

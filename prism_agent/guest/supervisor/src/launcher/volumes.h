@@ -32,7 +32,7 @@ int mount_volumes(const char *root, int users, uid_t owner);
 
 /* Keep programs from renaming the directories above the mounted images, after mount_volumes("/"). The kernel
  * renames no mount point, also if the mount is at another path. So these directories are mounted on top of each
- * other in a hidden place, and their own paths cross no mount (docs/adr/0212). Returns 0 or an exit status. */
+ * other in a hidden place, and their own paths cross no mount (docs/architecture.md). Returns 0 or an exit status. */
 int hold_directories(void);
 
 #endif

@@ -1,4 +1,4 @@
-/* The guest's part in saving a machine, and in letting it go on (docs/adr/0165).
+/* The guest's part in saving a machine, and in letting it go on (docs/architecture.md).
  *
  * A machine is saved with frozen programs. The next frame tells it whether it is the original, or goes on
  * from the saved state. Then the spec before FRAME_RESUME has settings like those of boot.h:
