@@ -1,4 +1,4 @@
-"""Resolves the mounts whose names had no object when the sandbox was created (docs/architecture.md).
+"""Resolves the mounts whose names had no object when a sandbox was created (docs/architecture.md).
 
 Such a name is a step of a history, something in another region, or the tag of a registry. Each
 becomes an object before the sandbox starts, so that all copies of the sandbox get the same data.
