@@ -17,7 +17,7 @@ DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 #: Reason of a sandbox or a call, if a node has got files that do not belong to the image.
 IMAGE_FORGED: Final = "IMAGE_FORGED"
 #: Neither the sandbox's programs nor its settings are to blame for these.
-_OF_THE_CLUSTER: Final = frozenset(
+_CLUSTER_FAULTS: Final = frozenset(
     {
         "PREEMPTED", "NODE_DRAINED", "NODE_LOST", "NODE_FORGOT", "NODE_REBOOTED", "LEASE_EXPIRED",
         "NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE", "PROCESS_LOST", "FILES_LOST", "NOT_ASSIGNED",
@@ -25,10 +25,10 @@ _OF_THE_CLUSTER: Final = frozenset(
     }
 )  # fmt: skip
 #: A STOPPING sandbox with one of these reasons starts again by itself.
-_RETURNS: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
+_RESTARTING: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
 #: Reasons that say how a sandbox is doing, and not why it has ended.
-_NO_CAUSES: Final = frozenset({"LIMITS_NOT_HELD", "PAUSE_FAILED", "RESUME_FAILED"})
+_NOT_CAUSES: Final = frozenset({"LIMITS_NOT_HELD", "PAUSE_FAILED", "RESUME_FAILED"})
 _REPEAT_AFTER_S: Final = 1.0
 
 
@@ -49,7 +49,7 @@ class Condition:
     @property
     def cause(self) -> str:
         """The stable code of the cause; empty if the sandbox only has not started yet."""
-        if self.reason and self.reason not in _NO_CAUSES:
+        if self.reason and self.reason not in _NOT_CAUSES:
             return self.reason
         return "" if self.state in _STARTING or self.state == "READY" else REQUESTED
 
@@ -58,17 +58,17 @@ class Condition:
         """What helps, as in `PrismError.retry`."""
         if self.reason == "NO_SUITABLE_NODE":
             return None
-        returns = self.state == "STOPPING" and self.reason in _RETURNS
+        returns = self.state == "STOPPING" and self.reason in _RESTARTING
         if returns or self.state in _STARTING or self.state == "READY":
             return REPEAT
-        return RECREATE if self.reason in _OF_THE_CLUSTER else None
+        return RECREATE if self.reason in _CLUSTER_FAULTS else None
 
     @property
     def advice(self) -> str:
         """The cause and what helps, for people; empty if the state says it all."""
-        if self.cause in _OF_THE_CLUSTER and self.retry == REPEAT:
+        if self.cause in _CLUSTER_FAULTS and self.retry == REPEAT:
             return f"{self.cause}: the sandbox comes back by itself, so try again"
-        if self.cause in _OF_THE_CLUSTER:
+        if self.cause in _CLUSTER_FAULTS:
             return f"{self.cause}: the cluster has caused this, so try again in a new sandbox"
         if self.cause == REQUESTED or self.state in _STARTING or not self.cause:
             return ""
@@ -87,7 +87,7 @@ class Condition:
         return error
 
 
-def unread(error: Error) -> Error:
+def explain_unavailable_data(error: Error) -> Error:
     """Add cause and advice to an error of a running sandbox that lacks data; return it."""
     error.metadata = error.metadata | {"cause": DATA_UNAVAILABLE, "retry": RECREATE}
     error.message += f" ({Condition('', 'FAILED', DATA_UNAVAILABLE).advice})"

@@ -16,7 +16,7 @@ from prism_contract.tokens import split_token
 
 FILE_NAME: Final = "operator.json"
 #: The control node of the Debian package has a user of its own, and no links.
-_OF_PACKAGE: Final = Path("/var/lib/prism") / FILE_NAME
+_PACKAGE_FILE: Final = Path("/var/lib/prism") / FILE_NAME
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,4 +91,4 @@ def _read_all() -> Iterator[OperatorLogin]:
         links = sorted(links_directory().iterdir())
     except OSError:
         links = []
-    return filter(None, map(read, (*links, _OF_PACKAGE)))
+    return filter(None, map(read, (*links, _PACKAGE_FILE)))

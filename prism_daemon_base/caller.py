@@ -88,7 +88,7 @@ class Caller:
 
 
 #: Makes a call that everybody may make, and has not proved who it is.
-STRANGER: Final = Caller("(anybody)", Role.VIEWER)
+ANONYMOUS: Final = Caller("(anybody)", Role.VIEWER)
 
 #: The client of the call that is being served; empty for work that no client asked for.
 client: ContextVar[str] = ContextVar("client", default="")
@@ -110,14 +110,14 @@ def accept_request_id(text: str) -> str:
 def agent_metadata() -> tuple[tuple[str, str], ...]:
     """Return the metadata with which a control node sends the current call on to an agent."""
     me = identity.get()
-    of_call = (
+    pairs = (
         (ORIGIN, client.get()),
         (REQUEST_ID, request_id.get()),
         (NAME, me.name),
         (PROJECT, me.project),
         (FORWARDED_FOR, http_client()),
     )
-    return (*(pair for pair in of_call if pair[1]), *trace_context.metadata())
+    return (*(pair for pair in pairs if pair[1]), *trace_context.metadata())
 
 
 def http_client() -> str:
@@ -131,14 +131,14 @@ def parent_span() -> str:
     return metadata_text(metadata.get(), trace_context.TRACEPARENT)
 
 
-def forwarded_client(of_call: Iterable[tuple[str, Any]] | None) -> str:
+def forwarded_client(pairs: Iterable[tuple[str, Any]] | None) -> str:
     """Return the client that made the original call; empty if the call was not forwarded."""
-    return metadata_text(of_call, ORIGIN)
+    return metadata_text(pairs, ORIGIN)
 
 
-def metadata_text(of_call: Iterable[tuple[str, Any]] | None, wanted: str) -> str:
+def metadata_text(pairs: Iterable[tuple[str, Any]] | None, wanted: str) -> str:
     """Return the start of a call's metadata value; empty if it is missing."""
-    for key, value in of_call or ():
+    for key, value in pairs or ():
         if key == wanted and isinstance(value, str):
             return value[:_LENGTH_MAX]
     return ""

@@ -90,7 +90,7 @@ def can_resume(node_machine: str, saved_machine: str) -> bool:
     return bool(saved_machine) and node_machine == saved_machine
 
 
-def explain_lack(runtime: str, capability: Capability, note: str = "") -> str:
+def explain_unsupported(runtime: str, capability: Capability, note: str = "") -> str:
     """Return the text of an error for a runtime that lacks a capability, with its note on that."""
     if capability is Capability.PRIVILEGED:  # no note of this runtime helps
         note = "they need a node with virtual machines (prism-agent --vm-accelerator kvm)"

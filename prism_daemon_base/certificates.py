@@ -60,7 +60,7 @@ class Validity(NamedTuple):
 
 
 #: Of the certificates that a cluster issues itself.
-USUAL_VALIDITY: Final = Validity(timedelta(days=90), CLOCK_SKEW)
+DEFAULT_VALIDITY: Final = Validity(timedelta(days=90), CLOCK_SKEW)
 
 
 def read_pair(key: bytes, certificate: bytes) -> Pair:

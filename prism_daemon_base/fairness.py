@@ -10,12 +10,12 @@ from typing import Final
 #: An owner that had no work for this time is not in the middle of a burst.
 _QUIET_S: Final = 0.01
 #: The rule applies if another owner had work within this time.
-_BESIDE_S: Final = 0.1
+_OTHERS_BUSY_S: Final = 0.1
 #: Owners that are remembered. Those that were forgotten count as quiet.
 _OWNERS_MAX: Final = 1000
 
 
-def has_share(own: int, used: int, limit: int) -> bool:
+def is_within_share(own: int, used: int, limit: int) -> bool:
     """Return whether a client may use one more of something limited.
 
     It may use as much as it leaves for others: half if it is alone, and less the more others use.
@@ -29,7 +29,7 @@ def has_share(own: int, used: int, limit: int) -> bool:
 
 
 class SharedSlots:
-    """Limits how much work runs at the same time, also for each client as `has_share` says.
+    """Limits how much work runs at the same time, also for each client as `is_within_share` says.
 
     Args:
         limit: Work of all clients at the same time. One client alone can have half of it.
@@ -46,7 +46,7 @@ class SharedSlots:
         """Wait until a client may have one more slot, and use it for the duration of the block."""
 
         def may_start() -> bool:
-            return has_share(self._used[client], self._used.total(), self._limit)
+            return is_within_share(self._used[client], self._used.total(), self._limit)
 
         async with self._changed:
             await self._changed.wait_for(may_start)
@@ -88,4 +88,4 @@ class QuietOwners:
         self._last_s[owner] = now_s
         if len(self._last_s) > _OWNERS_MAX:
             del self._last_s[next(iter(self._last_s))]
-        return now_s - before_s > _QUIET_S and now_s - self._other_s < _BESIDE_S
+        return now_s - before_s > _QUIET_S and now_s - self._other_s < _OTHERS_BUSY_S

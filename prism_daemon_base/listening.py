@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 #: The process warns at startup if its certificate expires within this time.
 _EXPIRES_SOON_S: Final = 30 * 86_400.0
 #: An address for documentation (RFC 5737). The route to it is the default route.
-_FAR_AWAY: Final = "192.0.2.1"
+_DEFAULT_ROUTE_PROBE: Final = "192.0.2.1"
 
 
 def listen(address: Address, flag: str) -> list[socket.socket]:
@@ -84,7 +84,7 @@ def own_host(peers: Iterable[Address] = ()) -> str:
     It is the source address for packets to the first peer on another machine, or else that of the
     default route, or else any other one than loopback. No packet is sent.
     """
-    for host in (*(each.host for each in peers), _FAR_AWAY):
+    for host in (*(each.host for each in peers), _DEFAULT_ROUTE_PROBE):
         try:
             family, *_, target = socket.getaddrinfo(host, 9, type=socket.SOCK_DGRAM)[0]
             with socket.socket(family, socket.SOCK_DGRAM) as probe:

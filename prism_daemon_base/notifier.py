@@ -7,8 +7,8 @@ from typing import Final
 
 #: Tasks of a crowd that are woken at once, and the pause after them. A task that looks for changes
 #: takes 0.1 ms, so a crowd leaves half of the event loop's time to others.
-_TURN_MAX: Final = 100
-_TURN_PAUSE_S: Final = 0.01
+_BATCH_MAX: Final = 100
+_BATCH_PAUSE_S: Final = 0.01
 
 
 def wake(waiter: asyncio.Future[None] | None) -> None:
@@ -26,8 +26,8 @@ class Notifier:
 
     def __init__(self) -> None:
         self._waiters: set[asyncio.Future[None]] = set()
-        #: Waiters of `wait_in_crowd`, and those of them that are woken in the next turns.
-        self._crowd: set[asyncio.Future[None]] = set()
+        #: Waiters of `wait_batched`, and those of them that are woken in the next turns.
+        self._batched: set[asyncio.Future[None]] = set()
         self._due: deque[asyncio.Future[None]] = deque()
 
     def notify(self) -> None:
@@ -35,20 +35,20 @@ class Notifier:
         waiters, self._waiters = self._waiters, set()
         for waiter in waiters:
             wake(waiter)
-        if self._crowd:
+        if self._batched:
             is_waking = bool(self._due)
-            self._due.extend(self._crowd)
-            self._crowd.clear()
+            self._due.extend(self._batched)
+            self._batched.clear()
             if not is_waking:
                 self._wake_some()
 
     def _wake_some(self) -> None:
         waiter = None
-        for _ in range(min(_TURN_MAX, len(self._due))):
+        for _ in range(min(_BATCH_MAX, len(self._due))):
             waiter = self._due.popleft()
             wake(waiter)
         if self._due and waiter is not None:
-            waiter.get_loop().call_later(_TURN_PAUSE_S, self._wake_some)
+            waiter.get_loop().call_later(_BATCH_PAUSE_S, self._wake_some)
 
     async def wait(self) -> None:
         """Wait for the next call of `notify`."""
@@ -59,14 +59,14 @@ class Notifier:
         finally:
             self._waiters.discard(waiter)
 
-    async def wait_in_crowd(self) -> None:
+    async def wait_batched(self) -> None:
         """Do the same as `wait`, for tasks of which clients can start thousands."""
         waiter = asyncio.get_running_loop().create_future()
-        self._crowd.add(waiter)
+        self._batched.add(waiter)
         try:
             await waiter
         finally:
-            self._crowd.discard(waiter)
+            self._batched.discard(waiter)
 
 
 class KeyedNotifier:

@@ -29,7 +29,7 @@ NOBODY: Final = 65534
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 1, 4, 38
 _CAPABILITY_VERSION: Final = 0x2008_0522
 #: Names the socket of systemd.
-_VARIABLE: Final = "NOTIFY_SOCKET"
+_NOTIFY_VARIABLE: Final = "NOTIFY_SOCKET"
 #: The niceness of a control node, as for the command `nice`. If CPU time is short, it gets twice as
 #: much as a process with niceness 0.
 NICENESS: Final = -3
@@ -59,7 +59,7 @@ def forbid_core_files() -> None:
         resource.setrlimit(resource.RLIMIT_CORE, (1, 1))
 
 
-def give_up_rights() -> None:
+def drop_privileges() -> None:
     """Continue as the user nobody if this process is root, and never get more rights again.
 
     It keeps no capability. Other processes of the user can no longer read the memory of this one.
@@ -71,13 +71,13 @@ def give_up_rights() -> None:
         os.setresuid(NOBODY, NOBODY, NOBODY)
     # A daemon without root can have capabilities too, and a change of the user may keep them.
     _call("capset", struct.pack("=Ii", _CAPABILITY_VERSION, 0), bytes(24))
-    _control(_PR_SET_NO_NEW_PRIVS, 1)
+    _prctl(_PR_SET_NO_NEW_PRIVS, 1)
     hide_memory()
 
 
 def hide_memory() -> None:
     """Forbid other processes of this user to read the memory and the environment of this one."""
-    _control(_PR_SET_DUMPABLE, 0)
+    _prctl(_PR_SET_DUMPABLE, 0)
 
 
 def end_with_parent(parent: int) -> None:
@@ -86,12 +86,12 @@ def end_with_parent(parent: int) -> None:
     Args:
         parent: The process that has started this one.
     """
-    _control(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:  # it has ended already
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _control(option: int, value: int) -> None:
+def _prctl(option: int, value: int) -> None:
     _call("prctl", option, value, 0, 0, 0)
 
 
@@ -126,7 +126,7 @@ def take_lock(file: int) -> None:
 def notify_ready() -> None:
     """Report that this process accepts requests. Does nothing if systemd does not wait for it."""
     # Removed, so that no program in a sandbox inherits it.
-    address = os.environ.pop(_VARIABLE, "")
+    address = os.environ.pop(_NOTIFY_VARIABLE, "")
     if not address:
         return
     if address.startswith("@"):  # an abstract address

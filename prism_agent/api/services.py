@@ -120,7 +120,7 @@ class CallerCheck:
             PrismError: As `PeerCheck.require`.
         """
         if method.startswith(_PUBLIC):
-            return caller.STRANGER
+            return caller.ANONYMOUS
         is_agent = tls.is_enabled() and not caller.proves_role(context, PeerRole.CONTROL)
         if is_agent and (names := caller.certified_nodes(context)):
             await self._peers.require(names, caller.certified_admission(context))

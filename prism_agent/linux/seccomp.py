@@ -18,7 +18,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from prism_agent.linux.libc import check, libc
-from prism_daemon_base.process import give_up_rights
+from prism_daemon_base.process import drop_privileges
 
 _ALLOW: Final = 0x7FFF0000
 _ERRNO: Final = 0x00050000
@@ -323,6 +323,6 @@ def confine(memory_bytes: int, cpu_s: int) -> None:
         # each machine, and has nothing of it.
         os.chroot("/proc/self/fdinfo")
         os.chdir("/")
-    give_up_rights()
+    drop_privileges()
     filtering = libc.prctl(_PR_SET_SECCOMP, _SECCOMP_MODE_FILTER, ctypes.byref(program), 0, 0)
     check(filtering, "install a system call filter")

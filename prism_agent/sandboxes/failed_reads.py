@@ -12,7 +12,7 @@ from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_agent.reconciler.model import Phase
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.storage.record import Record
-from prism_contract.causes import unread
+from prism_contract.causes import explain_unavailable_data
 from prism_contract.errors import PrismError
 
 #: Like `ImageStore.failed_read`, but for all images and layers of a sandbox.
@@ -48,7 +48,7 @@ class FailedReads:
         except PrismError as error:
             if error.reason != "FILE_EIO" or not (message := self.since(handle, began_s)):
                 raise
-            raise unread(DataUnavailableError(message)) from None
+            raise explain_unavailable_data(DataUnavailableError(message)) from None
 
     def update(self, handle: SandboxHandle) -> None:
         """Report a sandbox when reads of its image begin to fail, or have recovered."""

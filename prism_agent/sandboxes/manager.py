@@ -90,7 +90,7 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import split_owner
-from prism_daemon_base.capabilities import Capability, explain_lack
+from prism_daemon_base.capabilities import Capability, explain_unsupported
 
 #: Phases in which a sandbox has a disk that can be copied.
 _WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
@@ -502,7 +502,7 @@ class SandboxManager:
         runtime = self._state.runtimes.get(self._find(sandbox_id, None).record.runtime)
         if runtime is not None and capability not in runtime.capabilities:
             note = runtime.notes.get(capability, "")
-            raise WrongStateError(explain_lack(runtime.name, capability, note))
+            raise WrongStateError(explain_unsupported(runtime.name, capability, note))
 
     def _find(self, sandbox_id: str, phases: frozenset[Phase] | None) -> SandboxHandle:
         """Return the handle of a sandbox in one of the phases; None: in any phase but DELETED."""

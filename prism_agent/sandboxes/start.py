@@ -42,7 +42,7 @@ from prism_contract.errors import PrismError, SandboxGoneError
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base import tracing
-from prism_daemon_base.capabilities import Capability, explain_lack, needed_capabilities
+from prism_daemon_base.capabilities import Capability, explain_unsupported, needed_capabilities
 from prism_daemon_base.objects import known_as
 
 logger = logging.getLogger(__name__)
@@ -358,7 +358,7 @@ def _lack(runtime: Runtime, spec: sandbox_pb2.SandboxSpec) -> str:
         needs += (Capability.PRIVATE_NETWORKS,)
     for needed in needs:
         if needed not in runtime.capabilities:
-            return explain_lack(runtime.name, needed, runtime.notes.get(needed, ""))
+            return explain_unsupported(runtime.name, needed, runtime.notes.get(needed, ""))
     return ""
 
 

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism_client.enums import enum_name, state_name
 from prism_client.errors import ClientError
 from prism_client.hints import Hinted
-from prism_contract.causes import DATA_UNAVAILABLE, unread
+from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
 from prism_contract.limits import MIB
 
 if TYPE_CHECKING:
@@ -176,7 +176,7 @@ class DataUnavailableError(ClientError):
     def __init__(self, result: Result) -> None:
         super().__init__(f"files of the image could not be read, and {describe_failure(result)}")
         self.result = result
-        unread(self)
+        explain_unavailable_data(self)
 
 
 @dataclass(frozen=True)

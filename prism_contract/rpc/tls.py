@@ -272,7 +272,7 @@ def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificat
     server.verify_mode = ssl.CERT_OPTIONAL
     own = _check(role, files, server, client)
     each_one = certificates_in(authorities)
-    authority = next((each for each in each_one if _vouches(each, server, role)), each_one[0])
+    authority = next((each for each in each_one if _verifies(each, server, role)), each_one[0])
     issuers = _subjects(authorities) - _subjects(regions) | {issuer_of(own)}
     if regions:
         server.load_verify_locations(cadata=regions.decode())
@@ -341,7 +341,7 @@ def _trusting(authorities: bytes) -> ssl.SSLContext:
     return context
 
 
-def _vouches(authority: bytes, server: ssl.SSLContext, role: PeerRole) -> bool:
+def _verifies(authority: bytes, server: ssl.SSLContext, role: PeerRole) -> bool:
     """Return whether a client that trusts only one authority accepts a server."""
     try:
         _handshake(server, _trusting(authority), role.certified_name)

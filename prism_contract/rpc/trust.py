@@ -24,7 +24,7 @@ AUTHORITY_REQUEST: Final = b"GET /ca.pem HTTP/1."
 _PEM: Final = re.compile(
     rb"-----BEGIN CERTIFICATE-----\r?\n[A-Za-z0-9+/=\r\n]+-----END CERTIFICATE-----"
 )
-_ANSWER_BYTES_MAX: Final = 16 * 1024
+_RESPONSE_BYTES_MAX: Final = 16 * 1024
 
 
 class UntrustedError(PrismError):
@@ -70,7 +70,7 @@ class Authorities:
         return context
 
 
-class Shown(NamedTuple):
+class ServerCertificates(NamedTuple):
     """What a server shows to a stranger. Nothing of it is checked.
 
     Attributes:
@@ -96,7 +96,7 @@ def fingerprint_of(certificate: bytes) -> str:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate.decode())).hexdigest()[:32]
 
 
-async def ask_server(address: str) -> Shown:
+async def fetch_certificates(address: str) -> ServerCertificates:
     """Return the certificates that a server shows. The caller must limit the time.
 
     Raises:
@@ -114,8 +114,8 @@ async def ask_server(address: str) -> Shown:
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.write(AUTHORITY_REQUEST + b"0\r\n\r\n")
         answer = b""
-        while not (found := certificates_in(answer)) and len(answer) < _ANSWER_BYTES_MAX:
-            if not (data := await reader.read(_ANSWER_BYTES_MAX)):
+        while not (found := certificates_in(answer)) and len(answer) < _RESPONSE_BYTES_MAX:
+            if not (data := await reader.read(_RESPONSE_BYTES_MAX)):
                 break
             answer += data
         fingerprint_of(found[0])
@@ -123,7 +123,7 @@ async def ask_server(address: str) -> Shown:
         raise UntrustedError(f"{address} answers, but is no daemon of Prism") from None
     finally:
         writer.transport.abort()
-    return Shown(found[0], certificate)
+    return ServerCertificates(found[0], certificate)
 
 
 async def fetch_authority(address: str, fingerprint: str) -> Authorities:
@@ -133,7 +133,7 @@ async def fetch_authority(address: str, fingerprint: str) -> Authorities:
         OSError: The server cannot be reached.
         UntrustedError: It does not have this authority.
     """
-    authority = (await ask_server(address)).authority
+    authority = (await fetch_certificates(address)).authority
     if fingerprint_of(authority) != fingerprint:
         raise UntrustedError(
             f"{address} belongs to another cluster than the token: it has another certificate "

@@ -13,7 +13,7 @@ from prism.cluster.v1 import join_pb2_grpc
 from prism_contract.errors import UnauthenticatedError, WrongStateError
 from prism_contract.names import generate_id, validate_name
 from prism_contract.rpc import tls
-from prism_contract.rpc.trust import UntrustedError, ask_server, fingerprint_of
+from prism_contract.rpc.trust import UntrustedError, fetch_certificates, fingerprint_of
 from prism_contract.tokens import with_fingerprint
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.forward import Context
@@ -198,7 +198,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
 async def _wait_for_authority(address: str) -> None:
     """Return when the control node at an address has this cluster's authority."""
     try:
-        while fingerprint_of((await ask_server(address)).authority) != tls.fingerprint():  # noqa: ASYNC110
+        while fingerprint_of((await fetch_certificates(address)).authority) != tls.fingerprint():  # noqa: ASYNC110
             await asyncio.sleep(0.1)
     except (OSError, UntrustedError) as error:
         raise WrongStateError(

@@ -158,7 +158,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             else:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(None if is_compared else compare_at):
-                        await self._api.changed.wait_in_crowd()
+                        await self._api.changed.wait_batched()
 
     async def CordonNode(
         self, request: node_pb2.CordonNodeRequest, context: Context

@@ -103,7 +103,7 @@ async def settle(api: ApiContext, downloads: Downloads) -> Machine:
         async with asyncio.timeout(_SETTLE_S):
             for sandbox_id in ending:
                 while (row := api.machine().sandbox_by_id(sandbox_id)) and row.state in _ENDING:
-                    await api.changed.wait_in_crowd()
+                    await api.changed.wait_batched()
     return api.machine()
 
 

@@ -223,7 +223,7 @@ async def wait_for_report(api: ApiContext, is_reported: Callable[[Machine], bool
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_REPORT_TIMEOUT_S):
             while not is_reported(api.machine()):
-                await api.changed.wait_in_crowd()
+                await api.changed.wait_batched()
 
 
 def holders(machine: Machine, row: SavedRow) -> list[NodeRow]:

@@ -127,7 +127,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         """
         try:
             async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-                authority = (await trust.ask_server(address)).authority
+                authority = (await trust.fetch_certificates(address)).authority
         except OSError:
             return ""
         except trust.UntrustedError as error:
@@ -261,7 +261,7 @@ def _message(kind: str, server: str, caller: str) -> bytes:
 async def _certificate_at(address: str) -> bytes:
     try:
         async with asyncio.timeout(_CONNECT_TIMEOUT_S):
-            return (await trust.ask_server(address)).certificate
+            return (await trust.fetch_certificates(address)).certificate
     except (OSError, PrismError):
         return b""
 

@@ -17,7 +17,7 @@ from prism_contract.errors import StartupError
 from prism_contract.rpc import tls
 from prism_contract.rpc.tls import CertificateFiles, PeerRole
 from prism_daemon_base import certificates
-from prism_daemon_base.certificates import CLIENT, RENEW_S, SERVER, USUAL_VALIDITY
+from prism_daemon_base.certificates import CLIENT, DEFAULT_VALIDITY, RENEW_S, SERVER
 from prism_daemon_base.files import write_atomically
 
 logger = logging.getLogger(__name__)
@@ -106,7 +106,7 @@ class OwnAuthority:
         content = self.file.read_bytes()
         authority = certificates.read_authority(content, content)
         own = certificates.issue(
-            authority, "control", self._names, USUAL_VALIDITY, (SERVER, CLIENT)
+            authority, "control", self._names, DEFAULT_VALIDITY, (SERVER, CLIENT)
         )
         for path, text in (
             (self._files.authorities, authority.certificate_pem()),

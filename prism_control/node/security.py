@@ -20,7 +20,7 @@ from prism_control.scaling.authority import NodeAuthority
 from prism_control.storage.log import LogStore
 from prism_control.storage.records import Identity
 from prism_control.transport.service import RaftServicer
-from prism_daemon_base.caller import STRANGER, Caller
+from prism_daemon_base.caller import ANONYMOUS, Caller
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 from prism_daemon_base.grpc_server.local_user import is_local_daemon
@@ -103,7 +103,7 @@ class Security:
             PermissionDeniedError: Another user of this machine calls, and there is no TLS.
         """
         if not method.startswith(_RAFT_SERVICE):
-            return STRANGER
+            return ANONYMOUS
         if tls.is_enabled() or not self._raft.is_loopback or is_local_daemon(context, self._raft):
             return _PEER
         raise PermissionDeniedError(

@@ -25,8 +25,8 @@ from prism_daemon_base.caller import ADMISSIONS
 from prism_daemon_base.certificates import (
     CLIENT,
     CLOCK_SKEW,
+    DEFAULT_VALIDITY,
     SERVER,
-    USUAL_VALIDITY,
     Pair,
     Validity,
 )
@@ -92,7 +92,7 @@ class NodeAuthority:
         """
         names = _names(nodes, admission)
         issued = certificates.sign(
-            self._read(), _key_of(request), "agent", names, USUAL_VALIDITY, _USAGES
+            self._read(), _key_of(request), "agent", names, DEFAULT_VALIDITY, _USAGES
         )
         return issued.public_bytes(serialization.Encoding.PEM)
 

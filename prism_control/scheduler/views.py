@@ -34,7 +34,12 @@ from prism_control.state.specs import (
     counts,
     needed_resources,
 )
-from prism_daemon_base.capabilities import Capability, can_resume, explain_lack, needed_capabilities
+from prism_daemon_base.capabilities import (
+    Capability,
+    can_resume,
+    explain_unsupported,
+    needed_capabilities,
+)
 
 _MIB: Final = 1024 * 1024
 #: Weights of the score; the sum is 100.
@@ -227,7 +232,7 @@ class NodeView:
         for one in (self.runtimes[shape.runtime],) if shape.runtime else self.runtimes.values():
             missing = [each for each in shape.capabilities if each not in one.capabilities]
             if missing:
-                lacks.append(explain_lack(one.name, missing[0], one.message[:120]))
+                lacks.append(explain_unsupported(one.name, missing[0], one.message[:120]))
             elif not shape.memory_format or can_resume(one.memory_format, shape.memory_format):
                 return ""
             else:

@@ -40,7 +40,7 @@ class Connection(Protocol):
     """What a call needs of its client's connection. The numbers are those of calls."""
 
     peer: str
-    is_stranger: bool
+    is_anonymous: bool
     large_messages: LargeMessages
 
     @property
@@ -102,7 +102,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self.is_closed = False
         self.task: asyncio.Task[None] | None = None
         #: Changes each encoded answer before it is sent; None: the client gets it as it is.
-        self.edit_answer: Callable[[bytes], bytes] | None = None
+        self.edit_response: Callable[[bytes], bytes] | None = None
         #: Its number in `Deadlines`; 0: it has none.
         self.deadline = 0
         self._connection = connection
@@ -113,10 +113,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._waiting_bytes = 0
         #: How many of them the connection has counted.
         self._counted_bytes = 0
-        self._uncounted_bytes_max = 0 if connection.is_stranger else _UNCOUNTED_BYTES_MAX
+        self._uncounted_bytes_max = 0 if connection.is_anonymous else _UNCOUNTED_BYTES_MAX
         #: Whether the client may send only what fits into the window of HTTP/2. The calls of
         #: strangers begin so.
-        self._is_held = connection.is_stranger
+        self._is_held = connection.is_anonymous
         #: Done when a message arrives.
         self._arrival: asyncio.Future[None] | None = None
         self._serialize: Callable[[Any], bytes] | None = None
@@ -142,12 +142,12 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             if is_compressed:
                 message = _Compressed(message)
             self._waiting_bytes += len(message) + _MESSAGE_OVERHEAD_BYTES
-            if self._waiting_bytes > self._uncounted_bytes_max and not self._has_room():
+            if self._waiting_bytes > self._uncounted_bytes_max and not self._apply_back_pressure():
                 return
         self._messages.append(message)
         wake(self._arrival)
 
-    def _has_room(self) -> bool:
+    def _apply_back_pressure(self) -> bool:
         """Let the client wait if too much is waiting here. If that is not enough, end the call."""
         if self._is_done or self.is_closed:
             return False
@@ -208,7 +208,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             f"a message of the client is longer than {self._message_bytes_max} bytes",
         )
 
-    def fail_late(self) -> None:
+    def fail_deadline(self) -> None:
         """End the call, because its deadline has passed."""
         self.fail(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline of the call has passed")
 
@@ -300,8 +300,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
     def _send(self, response: Any) -> bool:
         """Send a message. Returns whether the handler must wait until it was sent."""
         data = response if self._serialize is None else self._serialize(response)
-        if self.edit_answer is not None:
-            data = self.edit_answer(data)
+        if self.edit_response is not None:
+            data = self.edit_response(data)
         if len(data) > self._message_bytes_max:
             self._code = grpc.StatusCode.RESOURCE_EXHAUSTED
             self._details = (
@@ -317,7 +317,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     async def read(self) -> Any:
         """Return the next message of the client, or `grpc.aio.EOF`."""
-        if self._connection.is_stranger:
+        if self._connection.is_anonymous:
             await asyncio.sleep(0)  # others have their turn before the next message of a stranger
         while not self._messages:
             if self._is_done or self.is_closed:
@@ -382,7 +382,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     def admit_client(self) -> None:
         """Give the client the limits of those that have proved who they are."""
-        if self._connection.is_stranger:
+        if self._connection.is_anonymous:
             self._connection.admit()
 
     async def write(self, message: Any) -> None:

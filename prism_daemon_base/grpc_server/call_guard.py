@@ -170,7 +170,7 @@ class CallGuard:
                 record.watch(await context.read_request(_bytes_max(path)))
             raise
         me = caller.identity.get()
-        if me is not caller.STRANGER:
+        if me is not caller.ANONYMOUS:
             context.admit_client()
         if record is not None:
             record.caller = me
@@ -204,14 +204,14 @@ class CallGuard:
                     request = record.watch(request)
                 # The size of a request stream is not known; gRPC limits each of its messages.
                 size = request.ByteSize() if isinstance(request, Message) else 0
-                self._limiter.acquire(client, size, _payer(me))
+                self._limiter.acquire(client, size, _limit_key(me))
                 try:
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
                     response = await serve(request, context)
                 finally:
-                    self._limiter.release(client, size, _payer(me))
+                    self._limiter.release(client, size, _limit_key(me))
                 if record is not None:
                     record.add_response(response)
                 return response
@@ -256,7 +256,7 @@ class CallGuard:
                     request = await context.read_request(_bytes_max(path))
                 if record is not None:
                     request = record.watch(request)
-                with self._limiter.admit(client, 0, _payer(me)):
+                with self._limiter.admit(client, 0, _limit_key(me)):
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
@@ -290,9 +290,9 @@ class CallGuard:
         self._metrics.count(service, method, code, time.perf_counter() - started)
 
 
-def _payer(me: Caller) -> str:
+def _limit_key(me: Caller) -> str:
     """Return whose limit a call uses. Strangers must not use up that of the default project."""
-    return me.name if me is caller.STRANGER else me.project
+    return me.name if me is caller.ANONYMOUS else me.project
 
 
 def _bytes_max(path: str) -> int:

@@ -15,7 +15,6 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.trust import AUTHORITY_REQUEST
 from prism_daemon_base.grpc_server import headers
 from prism_daemon_base.grpc_server.call import ServerCall
-from prism_daemon_base.grpc_server.cautious_protocol import CautiousProtocol
 from prism_daemon_base.grpc_server.deadlines import Deadlines
 from prism_daemon_base.grpc_server.http2.connection import (
     STORED_BYTES_MAX,
@@ -25,6 +24,7 @@ from prism_daemon_base.grpc_server.http2.connection import (
     StoredBytes,
 )
 from prism_daemon_base.grpc_server.large_messages import LargeMessages
+from prism_daemon_base.grpc_server.pre_auth_protocol import PreAuthProtocol
 from prism_daemon_base.notifier import wake
 
 logger = logging.getLogger(__name__)
@@ -37,14 +37,14 @@ _CALLS_MAX: Final = 2 * limits.CALLS_PER_CLIENT_MAX
 _ALL_CALLS_MAX: Final = limits.CALLS_MAX + limits.CALLS_PER_CLIENT_MAX
 #: Clients that have not proved yet who they are, also those in their TLS handshake. A new one
 #: replaces the oldest one. With TLS, each needs 60 KiB of memory.
-STRANGERS_MAX: Final = 2048
+ANONYMOUS_CLIENTS_MAX: Final = 2048
 #: When such a client has so many calls in progress, the server reads no others.
-_STRANGER_CALLS_MAX: Final = 100
+_ANONYMOUS_CALLS_MAX: Final = 100
 #: What all these clients may store.
-_STRANGERS_BYTES_MAX: Final = 64 * limits.MIB
+_ANONYMOUS_BYTES_MAX: Final = 64 * limits.MIB
 #: When they store more than this, some are ended until they store the second number. So there is
 #: always room for the next one, also if others want to keep it out.
-_STRANGERS_BYTES_FULL, _STRANGERS_BYTES_KEPT = 48 * limits.MIB, 32 * limits.MIB
+_ANONYMOUS_BYTES_HIGH, _ANONYMOUS_BYTES_LOW = 48 * limits.MIB, 32 * limits.MIB
 _TOO_MANY_CALLS: Final = headers.status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls are in progress: retry later"
 )
@@ -93,9 +93,9 @@ class Clients:
         self.calls = 0
         #: Clients that have not proved yet who they are, the oldest first. Some have no connection
         #: yet, because their TLS handshake has not ended.
-        self.strangers: dict[ClientConnection, None] = {}
+        self.anonymous_clients: dict[ClientConnection, None] = {}
         #: What the strangers store, and what all others do.
-        self.strangers_bytes = StoredBytes()
+        self.anonymous_bytes = StoredBytes()
         self.stored_bytes = StoredBytes()
         self.large_messages = LargeMessages()
         self.is_stopping = False
@@ -103,13 +103,13 @@ class Clients:
         self.deadlines = Deadlines()
         self._known: dict[bytes, headers.Request] = {}
 
-    def parse(self, data: bytes, *, is_stranger: bool) -> headers.Request:
+    def parse(self, data: bytes, *, is_anonymous: bool) -> headers.Request:
         """Return the request with these headers. Those of strangers are not remembered."""
         request = self._known.get(data)
         if request is None:
             request = headers.parse(data)
             if (
-                not is_stranger
+                not is_anonymous
                 and len(data) <= _KNOWN_HEADER_BYTES_MAX
                 and data.count(0) <= 2 * _KNOWN_HEADERS_PER_CALL_MAX
             ):
@@ -128,27 +128,29 @@ class Clients:
         asyncio.get_running_loop().call_later(_CLOSE_S, idle.abort)
         return True
 
-    def end_stranger(self) -> bool:
+    def evict_anonymous(self) -> bool:
         """End the oldest connection on which nobody has proved who he is, if there is one."""
-        oldest = next(iter(self.strangers), None)
+        oldest = next(iter(self.anonymous_clients), None)
         if oldest is None:
             return False
-        del self.strangers[oldest]
+        del self.anonymous_clients[oldest]
         oldest.abort()
         return True
 
-    def make_room(self) -> None:
+    def evict_for_memory(self) -> None:
         """If the strangers store too much, end those that have stored most for longest.
 
         A client with permission is a stranger for a few milliseconds, and has only one call.
         """
-        if self.strangers_bytes.value <= _STRANGERS_BYTES_FULL:
+        if self.anonymous_bytes.value <= _ANONYMOUS_BYTES_HIGH:
             return
         now_s = asyncio.get_running_loop().time()
-        for each in sorted(self.strangers, key=lambda one: one.weigh(now_s), reverse=True):
+        for each in sorted(
+            self.anonymous_clients, key=lambda one: one.eviction_score(now_s), reverse=True
+        ):
             each.abort()
             each.connection_lost(None)  # frees the memory now
-            if self.strangers_bytes.value <= _STRANGERS_BYTES_KEPT:
+            if self.anonymous_bytes.value <= _ANONYMOUS_BYTES_LOW:
                 return
 
     async def stop(self, grace_s: float) -> None:
@@ -179,7 +181,7 @@ class Clients:
             await asyncio.wait([each.lost for each in self.connections], timeout=_CLOSE_S)
 
 
-class ClientConnection(CautiousProtocol):
+class ClientConnection(PreAuthProtocol):
     """A connection that the server has accepted.
 
     Args:
@@ -204,7 +206,7 @@ class ClientConnection(CautiousProtocol):
         #: The client was asked to make its next calls elsewhere.
         self._is_leaving = False
         self._aging: asyncio.TimerHandle | None = None
-        server.strangers[self] = None
+        server.anonymous_clients[self] = None
 
     # ── The socket ──
 
@@ -214,9 +216,9 @@ class ClientConnection(CautiousProtocol):
         http2 = Http2Connection(
             _CALLS_MAX,
             server.message_bytes_max,
-            _STRANGERS_BYTES_MAX,
-            server.strangers_bytes,
-            is_stranger=True,
+            _ANONYMOUS_BYTES_MAX,
+            server.anonymous_bytes,
+            is_anonymous=True,
         )
         self._open(transport, http2)
         encryption = transport.get_extra_info("ssl_object")
@@ -251,7 +253,7 @@ class ClientConnection(CautiousProtocol):
 
     def connection_lost(self, _: Exception | None) -> None:
         """Cancel the calls of the client. Nothing happens if there is no connection any more."""
-        self._server.strangers.pop(self, None)
+        self._server.anonymous_clients.pop(self, None)
         if self._transport is None:
             return
         self._transport = None
@@ -275,10 +277,10 @@ class ClientConnection(CautiousProtocol):
 
     def admit(self) -> None:
         """Give the client the limits of those that have proved who they are."""
-        self._server.strangers.pop(self, None)
+        self._server.anonymous_clients.pop(self, None)
         if self._transport is not None:
             self._http2.admit(STORED_BYTES_MAX, self._server.stored_bytes)
-            self._end_caution()
+            self._lift_limits()
             self._schedule_flush()
 
     @property
@@ -288,12 +290,12 @@ class ClientConnection(CautiousProtocol):
 
     @property
     def _may_read(self) -> bool:
-        return len(self._calls) < _STRANGER_CALLS_MAX
+        return len(self._calls) < _ANONYMOUS_CALLS_MAX
 
-    def _make_room(self) -> None:
-        self._server.make_room()
+    def _evict_for_memory(self) -> None:
+        self._server.evict_for_memory()
 
-    def weigh(self, now_s: float) -> float:
+    def eviction_score(self, now_s: float) -> float:
         """Return how much the connection stores, multiplied by its age."""
         stored_bytes = 0 if self._transport is None else self._http2.stored_bytes
         return stored_bytes * (now_s - self._accepted_s)
@@ -327,13 +329,13 @@ class ClientConnection(CautiousProtocol):
 
     def _handle_events(self) -> None:
         calls = self._calls
-        is_told = False
+        is_acked = False
         for kind, number, value, data in self._http2.events():
             if kind == EventType.HEADERS:
                 self._begin(number, value, data)
                 continue
-            if kind == EventType.TOLD:
-                is_told = self._is_leaving
+            if kind == EventType.STOP_ACKED:
+                is_acked = self._is_leaving
                 continue
             call = calls.get(number)
             if call is None:
@@ -353,7 +355,7 @@ class ClientConnection(CautiousProtocol):
                 call.fail_too_long()
         if self._early:
             self._read_more()
-        if is_told:
+        if is_acked:
             self.stop()  # not earlier: HTTP/2 has accepted the calls that arrived at the same time
 
     def _begin(self, number: int, timeout_us: int, data: bytes) -> None:
@@ -364,7 +366,7 @@ class ClientConnection(CautiousProtocol):
         if len(self._calls) + server.calls >= _ALL_CALLS_MAX:
             self._http2.finish(number, _TOO_MANY_CALLS)
             return
-        request = server.parse(data, is_stranger=self.is_stranger)
+        request = server.parse(data, is_anonymous=self.is_anonymous)
         server.calls += 1
         call = ServerCall(self, number, request, deadline_s, server.message_bytes_max)
         self._calls[number] = call
@@ -378,7 +380,7 @@ class ClientConnection(CautiousProtocol):
         server.tasks.add(task)
         task.add_done_callback(server.tasks.discard)
         if deadline_s is not None:
-            call.deadline = server.deadlines.add(deadline_s, call.fail_late)
+            call.deadline = server.deadlines.add(deadline_s, call.fail_deadline)
 
     # ── What calls send ──
 

@@ -8,7 +8,7 @@ import ssl
 from typing import Final
 
 from prism_daemon_base.grpc_server.connection import (
-    STRANGERS_MAX,
+    ANONYMOUS_CLIENTS_MAX,
     ClientConnection,
     Clients,
     peer_of,
@@ -97,8 +97,8 @@ class Listener:
 
     def _has_room(self) -> bool:
         """Return whether there may be one more connection. If necessary, end another one."""
-        if len(self._clients.strangers) >= STRANGERS_MAX:
-            return self._clients.end_stranger()
+        if len(self._clients.anonymous_clients) >= ANONYMOUS_CLIENTS_MAX:
+            return self._clients.evict_anonymous()
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         if len(self._opening) + len(self._clients.connections) < files_max // 2:
             return True
@@ -109,7 +109,7 @@ class Listener:
                 "connections replace idle ones",
                 files_max // 2,
             )
-        return self._clients.end_idle() or self._clients.end_stranger()
+        return self._clients.end_idle() or self._clients.evict_anonymous()
 
     async def _open(self, client: socket.socket, connection: ClientConnection) -> None:
         encryption, peer = self._encryption, connection.peer

@@ -25,9 +25,9 @@ _REQUEST: Final = struct.Struct("=BBBBI")
 _SOCKET_ID: Final = struct.Struct("!HH16s16s12s")
 _ANY_INTERFACE_AND_COOKIE: Final = bytes(4) + b"\xff" * 8
 _ALL_STATES: Final = 0xFFFFFFFF
-#: Offset of the user id in an answer: header, four bytes, socket id, three numbers.
+#: Offset of the user id in an response: header, four bytes, socket id, three numbers.
 _USER_OFFSET: Final = _HEADER.size + 4 + _SOCKET_ID.size + 12
-_ANSWER_BYTES_MAX: Final = 4096
+_RESPONSE_BYTES_MAX: Final = 4096
 
 
 def peer_address(peer: str) -> Address | None:
@@ -54,7 +54,7 @@ def user_of_connection(client: Address, server: Address) -> int | None:
     family = socket.AF_INET6 if ":" in client.host else socket.AF_INET
     try:
         ends = [socket.inet_pton(family, each.host) for each in (client, server)]
-        question = (
+        request = (
             _HEADER.pack(
                 _HEADER.size + _REQUEST.size + _SOCKET_ID.size,
                 _SOCK_DIAG_BY_FAMILY,
@@ -66,18 +66,18 @@ def user_of_connection(client: Address, server: Address) -> int | None:
             + _SOCKET_ID.pack(client.port, server.port, *ends, _ANY_INTERFACE_AND_COOKIE)
         )
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
-            # The answer is there when `send` returns.
-            kernel.send(question)
-            answer = kernel.recv(_ANSWER_BYTES_MAX)
+            # The response is there when `send` returns.
+            kernel.send(request)
+            response = kernel.recv(_RESPONSE_BYTES_MAX)
     except (OSError, ValueError):
         return None
-    if len(answer) < _USER_OFFSET + 8 or _HEADER.unpack_from(answer)[1] != _SOCK_DIAG_BY_FAMILY:
+    if len(response) < _USER_OFFSET + 8 or _HEADER.unpack_from(response)[1] != _SOCK_DIAG_BY_FAMILY:
         return None
     # The kernel may have found a listening socket instead, which has no other end.
-    source_port, destination_port, *_ = _SOCKET_ID.unpack_from(answer, _HEADER.size + 4)
+    source_port, destination_port, *_ = _SOCKET_ID.unpack_from(response, _HEADER.size + 4)
     if (source_port, destination_port) != (client.port, server.port):
         return None
-    user, inode = struct.unpack_from("=II", answer, _USER_OFFSET)
+    user, inode = struct.unpack_from("=II", response, _USER_OFFSET)
     # The kernel names root as the user of each socket that its process has closed.
     return int(user) if inode else None
 

@@ -41,10 +41,10 @@ _IdMap = Callable[[int], int]
 
 def is_copied(name: bytes) -> bool:
     """Return whether an archive can have this attribute."""
-    return is_of_programs(name) and not name.startswith(_OVERLAY)
+    return is_user_settable(name) and not name.startswith(_OVERLAY)
 
 
-def is_of_programs(name: bytes) -> bool:
+def is_user_settable(name: bytes) -> bool:
     """Return whether the programs of a sandbox can set this attribute."""
     return name.startswith(b"user.") or name in _ACLS or name == _CAPABILITY
 
@@ -86,7 +86,7 @@ def read_attributes(
 
 
 def write_attributes(
-    file: int | str, attributes: Mapping[bytes, bytes], id_of: _IdMap, *, keep_rights: bool
+    file: int | str, attributes: Mapping[bytes, bytes], id_of: _IdMap, *, keep_privileges: bool
 ) -> None:
     """Set the attributes of a file from an archive, which may be hostile.
 
@@ -94,7 +94,7 @@ def write_attributes(
         file: Descriptor or path of the file. Its owner and permissions must be final.
         attributes: The attributes.
         id_of: Returns the id on this machine for an id in the archive.
-        keep_rights: Whether to set ACLs and capabilities.
+        keep_privileges: Whether to set ACLs and capabilities.
 
     Raises:
         OSError: One of them cannot be set.
@@ -103,7 +103,7 @@ def write_attributes(
     for name, value in attributes.items():
         if name.startswith(b"user."):
             system.setxattr(file, name, value)
-        elif keep_rights:
+        elif keep_privileges:
             system.setxattr(file, name, _translate(name, value, id_of, is_reading=False))
 
 

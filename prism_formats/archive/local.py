@@ -12,7 +12,7 @@ from prism_formats.archive.writer import ArchiveWriter
 
 if sys.platform == "linux":
     from prism_formats.archive.pack import Packer
-    from prism_formats.archive.problems import FailedError
+    from prism_formats.archive.problems import EntryError
     from prism_formats.archive.unpack import Owners, Unpacker
 
     #: The kernel takes the next number as "do not change the owner".
@@ -64,7 +64,7 @@ if sys.platform == "linux":
 
     def _owner_of(entry: Entry) -> tuple[int, int]:
         if entry.uid > _ID_MAX or entry.gid > _ID_MAX:
-            raise FailedError("its owner has an id that does not exist")
+            raise EntryError("its owner has an id that does not exist")
         return entry.uid, entry.gid
 
 else:

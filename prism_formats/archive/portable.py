@@ -17,7 +17,7 @@ from prism_contract.errors import WrongStateError
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.links import place_marked
 from prism_formats.archive.parts import Part, PartBuilder
-from prism_formats.archive.problems import FailedError, Problem
+from prism_formats.archive.problems import EntryError, Problem
 from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceable
 
 #: Nobody else may write, and no rights of other users. Windows gives everybody all permissions.
@@ -58,15 +58,15 @@ def windows_name(name: bytes) -> str:
     """Return the name of a file for Windows.
 
     Raises:
-        FailedError: The name would mean something else there, such as a drive or a device.
+        EntryError: The name would mean something else there, such as a drive or a device.
     """
     try:
         text = name.decode()
     except UnicodeDecodeError:
-        raise FailedError("skipped: its name is not UTF-8") from None
+        raise EntryError("skipped: its name is not UTF-8") from None
     device = text.partition(".")[0].rstrip(" ").upper()
     if _WINDOWS_CHARACTERS & set(text) or text[-1:] in (".", " ") or device in _WINDOWS_DEVICES:
-        raise FailedError("skipped: Windows does not allow its name")
+        raise EntryError("skipped: Windows does not allow its name")
     return text
 
 
@@ -224,7 +224,7 @@ class PortableUnpacker(ArchiveWriter):
                 with contextlib.suppress(FileExistsError):
                     os.mkdir(path, (mode if depth == len(names) else 0o755) | 0o700)
                 _check_directory(path)
-            except (OSError, FailedError):
+            except (OSError, EntryError):
                 self._unusable = names[:depth]
                 raise
         self._current = (names, path)
@@ -238,7 +238,7 @@ class PortableUnpacker(ArchiveWriter):
                 _check_directory(path)
             path = os.path.join(path, _local_name(name))
         if not stat.S_ISREG(os.lstat(path).st_mode):
-            raise FailedError("skipped: it is a link to something else than a file")
+            raise EntryError("skipped: it is a link to something else than a file")
         return path
 
 
@@ -274,7 +274,7 @@ class _NewFile(NewFile):
 def _check_directory(path: str) -> None:
     status = os.lstat(path)
     if not stat.S_ISDIR(status.st_mode) or _is_junction(status):
-        raise FailedError("a file or a link has this name already")
+        raise EntryError("a file or a link has this name already")
 
 
 def _give_name(temporary: str, path: str, rename: Callable[[str, str], None] = os.replace) -> None:

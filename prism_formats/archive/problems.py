@@ -22,7 +22,7 @@ class Problem:
     is_warning: bool = False
 
 
-class FailedError(Exception):
+class EntryError(Exception):
     """An entry cannot be written. The message says why."""
 
 

@@ -20,7 +20,7 @@ from prism_formats.archive.attributes import write_attributes
 from prism_formats.archive.directories import Check, DirectoryWalk, no_check, path_of
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.links import place_marked
-from prism_formats.archive.problems import FailedError, Problem, reason
+from prism_formats.archive.problems import EntryError, Problem, reason
 from prism_formats.archive.system import system
 from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceable
 
@@ -53,7 +53,7 @@ class Owners:
     def write_attributes(self, file: int | str, attributes: Mapping[bytes, bytes]) -> str:
         """Set the extended attributes of a file. Return why one was left out; empty: none was."""
         try:
-            write_attributes(file, attributes, self.id_of, keep_rights=self.are_kept)
+            write_attributes(file, attributes, self.id_of, keep_privileges=self.are_kept)
         except OSError as error:
             return f"its extended attributes could not be set: {reason(error)}"
         except (PrismError, ValueError) as error:
@@ -137,8 +137,8 @@ class Unpacker(ArchiveWriter):
             try:
                 status = self._walk.enter(name)
             except NotADirectoryError:
-                raise FailedError("a file or a link has this name already") from None
-        except (OSError, PrismError, FailedError):
+                raise EntryError("a file or a link has this name already") from None
+        except (OSError, PrismError, EntryError):
             self._unusable = names
             raise
         directory = self._prepare(entry, status, is_new=is_new)
@@ -227,7 +227,7 @@ class Unpacker(ArchiveWriter):
         else:
             source_names = self._place(entry.target)
             if not source_names:
-                raise FailedError("skipped: it is a link to a directory")
+                raise EntryError("skipped: it is a link to a directory")
             source = self._open_directory(source_names[:-1])
             try:
                 self._place_link(

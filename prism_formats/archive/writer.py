@@ -11,7 +11,7 @@ from typing import Final
 from prism_contract.errors import PrismError
 from prism_contract.limits import MIB
 from prism_formats.archive.entry import Entry, Kind
-from prism_formats.archive.problems import FailedError, MovedError, Problem, reason
+from prism_formats.archive.problems import EntryError, MovedError, Problem, reason
 from prism_formats.archive.reader import ArchiveReader
 from prism_formats.archive.system import system
 
@@ -136,14 +136,14 @@ class ArchiveWriter(ABC):
             self._unusable = None
             self._names = names
             if not names and entry.kind is not Kind.DIRECTORY:
-                raise FailedError("skipped: it has no name")
+                raise EntryError("skipped: it has no name")
             if entry.kind is Kind.OTHER:
                 self._warn(names, "skipped: it is a pipe or a device")
             else:
                 self._create(entry, names)
         except MovedError:
             raise
-        except (OSError, PrismError, FailedError) as error:
+        except (OSError, PrismError, EntryError) as error:
             self._fail(self._unusable or names or [entry.path], error)
 
     def write(self, data: memoryview) -> None:
@@ -161,7 +161,7 @@ class ArchiveWriter(ABC):
             return
         try:
             self._file.finish()
-        except (OSError, PrismError, FailedError) as error:
+        except (OSError, PrismError, EntryError) as error:
             self._fail_file(error)
             return
         self._file = None
@@ -207,7 +207,7 @@ class ArchiveWriter(ABC):
         """
         names = [name for name in path.split(b"/") if name not in (b"", b".")]
         if b".." in names:
-            raise FailedError("skipped: its path in the archive has ..")
+            raise EntryError("skipped: its path in the archive has ..")
         if not self._name:
             return names
         if self._top is None:
@@ -215,7 +215,7 @@ class ArchiveWriter(ABC):
         if not self._top:
             return [self._name, *names]
         if names[:1] != [self._top]:
-            raise FailedError("skipped: the archive must have only one file or directory")
+            raise EntryError("skipped: the archive must have only one file or directory")
         return [self._name, *names[1:]]
 
 
@@ -224,6 +224,6 @@ def check_replaceable(name: bytes | str, directory: int | None = None) -> None:
     with contextlib.suppress(FileNotFoundError):
         mode = system.stat(name, dir_fd=directory, follow_symlinks=False).st_mode
         if stat.S_ISDIR(mode):
-            raise FailedError("a directory has this name already")
+            raise EntryError("a directory has this name already")
         if not stat.S_ISREG(mode) and not stat.S_ISLNK(mode):
-            raise FailedError("a pipe, a socket or a device has this name already")
+            raise EntryError("a pipe, a socket or a device has this name already")

@@ -27,7 +27,7 @@ from prism_control.state import (
     usage,
     volume_handlers,
 )
-from prism_daemon_base.grpc_server.connection import STRANGERS_MAX
+from prism_daemon_base.grpc_server.connection import ANONYMOUS_CLIENTS_MAX
 from prism_formats.archive.reader import HEADER_BYTES_MAX
 from prism_gateway.e2b.templates import workers as builds
 from prism_gateway.rest.service import STREAMS_MAX
@@ -43,7 +43,7 @@ _LOST_S = (_LIVENESS.lease_ms_min * 11 // 10 + _LIVENESS.margin_ms) // 1000
         ("concepts", f"(at most {requests.REQUESTS_MAX:,})"),
         ("concepts", f"last {agent.REQUESTS_KEPT_MAX:,} execs of each sandbox"),
         ("concepts", f"After about {_LOST_S} s its sandboxes are `LOST`"),
-        ("security", f"of a daemon, and {STRANGERS_MAX:,} connections"),
+        ("security", f"of a daemon, and {ANONYMOUS_CLIENTS_MAX:,} connections"),
         ("security", f"| {agent.LIST_ENTRIES_MAX:,} entries in a list"),
         ("security", f"| {agent.RING_BYTES // MIB} MiB for each command"),
         ("security", f"| {MESSAGE_BYTES_MAX // MIB} MiB for a message"),

@@ -20,7 +20,7 @@ _FORWARDED = (("prism-origin", "ipv4:127.0.0.1:1"), ("prism-forwarded", "1"))
 
 
 def allowed_calls(address: str, role: PeerRole) -> list[str]:
-    authority = asyncio.run(trust.ask_server(address)).authority
+    authority = asyncio.run(trust.fetch_certificates(address)).authority
     options = (tls.target_name_option(role), ("grpc.enable_http_proxy", 0))
     with grpc.secure_channel(address, grpc.ssl_channel_credentials(authority), options) as channel:
         found = list(methods(channel))

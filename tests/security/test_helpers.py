@@ -47,8 +47,8 @@ with open(sys.argv[1], 'r+b') as file, process.piped('decompress', read_all(file
 #: What the proxy for secrets and the builder of templates do before they read their input.
 _HELPER: Final = """
 import sys
-from prism_daemon_base.process import give_up_rights
-give_up_rights()
+from prism_daemon_base.process import drop_privileges
+drop_privileges()
 print(flush=True)
 sys.stdin.read()
 """

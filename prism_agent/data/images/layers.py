@@ -285,6 +285,6 @@ def _set_properties(path: bytes, listed: ListedFile) -> None:
             with contextlib.suppress(OSError, ValueError):
                 if is_copied(name):
                     write_attributes(
-                        os.fsdecode(path), {name: value}, shift.__add__, keep_rights=True
+                        os.fsdecode(path), {name: value}, shift.__add__, keep_privileges=True
                     )
     os.utime(path, ns=(listed.modified_ns,) * 2, follow_symlinks=False)

@@ -179,7 +179,7 @@ def _set_properties(directory: int, name: bytes, file: File, shift: int) -> None
         os.chmod(name, stat.S_IMODE(file.mode), dir_fd=directory)
         path = os.fsdecode(b"/proc/self/fd/%d/%s" % (directory, name))
         try:
-            write_attributes(path, dict(file.attributes), shift.__add__, keep_rights=True)
+            write_attributes(path, dict(file.attributes), shift.__add__, keep_privileges=True)
         except ValueError as error:
             raise OSError(errno.EINVAL, f"a file has an invalid attribute: {error}") from None
     os.utime(name, ns=(file.modified_ns,) * 2, dir_fd=directory, follow_symlinks=False)

@@ -45,7 +45,7 @@ from prism_agent.linux.libc import check, libc
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.linux.user_namespace import has_root
 from prism_contract.limits import MIB
-from prism_formats.archive.attributes import is_of_programs
+from prism_formats.archive.attributes import is_user_settable
 
 _MAGIC: Final = b"prism-f1"
 #: A part of a chunk: its offset in the chunk, its offset in the file of the disk, and its size.
@@ -158,7 +158,7 @@ def _read(
         budget.used_bytes = 0
         this = ScanPass(
             top, "", lambda data: bytes.fromhex(blake3_digest(data)), check_stop, budget,
-            is_frozen=True, is_volume=is_volume, is_kept=is_of_programs,
+            is_frozen=True, is_volume=is_volume, is_kept=is_user_settable,
         )  # fmt: skip
         known = this.read({}, Scanner(is_volume=is_volume))
         if this.is_consistent:
@@ -300,7 +300,7 @@ def _read_tree(
     )
     changes = layer.read_manifest(blob, listed.content_bytes)
     layer.check_chunks(changes, listed)
-    tree = apply({}, changes, is_of_programs)
+    tree = apply({}, changes, is_user_settable)
     if is_volume:
         if any(is_root(path) != (path == UPPERS[0]) for path in tree):
             raise ValueError("a directory is not in the volume")

@@ -52,7 +52,7 @@ from prism_agent.network.proxy.store_link import Link
 from prism_agent.secret_store import placeholder
 from prism_contract.downloads import Mode
 from prism_contract.limits import MIB
-from prism_daemon_base.process import forbid_core_files, give_up_rights, raise_open_files_limit
+from prism_daemon_base.process import drop_privileges, forbid_core_files, raise_open_files_limit
 
 logger = logging.getLogger(__name__)
 
@@ -422,7 +422,7 @@ def restrict_process() -> None:
     if os.geteuid() == 0:
         check(libc.unshare(_CLONE_NEWNET), "create a network namespace")
         resource.setrlimit(resource.RLIMIT_NPROC, (0, 0))
-    give_up_rights()
+    drop_privileges()
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.guest import ID_TOO_LARGE, ROOT, User
-from prism_contract.causes import DATA_UNAVAILABLE, unread
+from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
 from prism_formats.archive.system import system
@@ -145,5 +145,5 @@ def _read(root: int, path: str) -> str:
         # Otherwise the user would seem not to exist, or would lose its groups.
         if error.errno == errno.EIO:
             text = f"the node cannot read {path} of the sandbox"
-            raise unread(WrongStateError(text, reason=DATA_UNAVAILABLE)) from None
+            raise explain_unavailable_data(WrongStateError(text, reason=DATA_UNAVAILABLE)) from None
     return content.decode("utf-8", "replace")

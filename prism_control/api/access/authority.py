@@ -28,9 +28,9 @@ from prism_control.state.specs import plain_name
 from prism_control.state.tokens import TokenRow, TokenTable
 from prism_daemon_base import tickets, tokens
 from prism_daemon_base.caller import (
+    ANONYMOUS,
     ORIGIN,
     PROJECT,
-    STRANGER,
     Caller,
     Role,
     certified_admission,
@@ -179,7 +179,7 @@ class Authority:
                 metadata={"role": needed.name.lower()},
             )
         if caller.role < Role.USER:
-            context.edit_answer = value_remover(method)
+            context.edit_response = value_remover(method)
         if proof is not None:
             self._calls[context] = proof
             context.add_done_callback(self._calls.__delitem__)
@@ -188,7 +188,7 @@ class Authority:
     async def _identify_other(self, method: str, context: ServerCall) -> Caller:
         """Identify the caller of a method that is not for users."""
         if method in rules.PUBLIC:
-            return STRANGER
+            return ANONYMOUS
         if method not in rules.AGENTS:
             raise PermissionDeniedError(
                 f"{method} is not in the table of permissions (prism_control/api/access/rules.py)"

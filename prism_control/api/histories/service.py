@@ -171,7 +171,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(end_s - DEADLINE_MARGIN_S):
                 while not _is_safe(api.machine(), row, wanted):
-                    await api.changed.wait_in_crowd()
+                    await api.changed.wait_batched()
                 return _describe(api.machine(), row.id)
         raise DeadlineError(f"step {wanted} of sandbox {row.name} has no second replica yet")
 

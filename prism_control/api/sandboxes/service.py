@@ -372,7 +372,7 @@ class SandboxServicer(DataPath):
             elif not events:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(min(progress_at, usage_at)):
-                        await self._api.changed.wait_in_crowd()
+                        await self._api.changed.wait_batched()
 
     async def _measured(self, reference: str, revision: int) -> list[sandbox_pb2.Sandbox]:
         """Return a sandbox with its usage; nothing if it has no processes.

@@ -51,7 +51,7 @@ enum event_type {
     EVENT_END,      /* the other side has sent all messages */
     EVENT_SENT,     /* everything was sent after a write with `report` */
     EVENT_CLOSED,   /* value: HTTP/2 error code; nothing follows for this call */
-    EVENT_TOLD,     /* the client knows that the server stops; `call` is 0 */
+    EVENT_STOP_ACKED,     /* the client knows that the server stops; `call` is 0 */
 };
 
 /* Precedes its data. */
@@ -98,7 +98,7 @@ struct connection {
     size_t stored, *stored_by_all, stored_max;
     bool is_client;
     /* The client has not proved yet who it is. */
-    bool is_stranger;
+    bool is_anonymous;
 };
 
 /* What Python reads now. The connections use this memory in turn: if each had its own, thousands of them would
@@ -187,7 +187,7 @@ static struct call *add_call(struct connection *connection) {
         return NULL;
     call->window = WINDOW_BYTES;
     /* Until somebody reads the messages of a stranger, it may send only what fits into the window. */
-    call->is_held = connection->is_stranger;
+    call->is_held = connection->is_anonymous;
     call->next = connection->calls;
     call->link = &connection->calls;
     if (call->next != NULL)
@@ -275,7 +275,7 @@ static int take_headers(struct connection *connection, struct call *call, int32_
     if (connection->is_client && is_too_long)
         return shed(connection, call, id);
     if (!connection->is_client) {
-        call->counted = (is_too_long ? 0 : connection->headers_size) + (connection->is_stranger ? CALL_BYTES : 0);
+        call->counted = (is_too_long ? 0 : connection->headers_size) + (connection->is_anonymous ? CALL_BYTES : 0);
         count(connection, call->counted, 0);
         if (is_too_long || has_too_much(connection)) {
             call->is_ignored = call->is_finished = true;
@@ -292,7 +292,7 @@ static int on_frame(nghttp2_session *session, const nghttp2_frame *frame, void *
     (void)session;
     if (frame->hd.type == NGHTTP2_PING && frame->hd.flags & NGHTTP2_FLAG_ACK
         && memcmp(frame->ping.opaque_data, STOP_PING, sizeof frame->ping.opaque_data) == 0)
-        return report(connection, EVENT_TOLD, 0, 0, NULL, 0);
+        return report(connection, EVENT_STOP_ACKED, 0, 0, NULL, 0);
     if (frame->hd.type != NGHTTP2_HEADERS && frame->hd.type != NGHTTP2_DATA)
         return 0;
     int32_t id = frame->hd.stream_id;
@@ -542,7 +542,7 @@ void prism_http2_close(struct connection *connection) {
 /* Return a connection that has just been accepted, or a client's with 0 calls that the other side may
  * have; NULL: there is no memory. `stored_by_all` must exist as long as the connection. */
 struct connection *prism_http2_open(
-    uint32_t calls_max, size_t message_max, size_t stored_max, size_t *stored_by_all, int is_stranger) {
+    uint32_t calls_max, size_t message_max, size_t stored_max, size_t *stored_by_all, int is_anonymous) {
     struct connection *connection = calloc(1, sizeof *connection);
     nghttp2_session_callbacks *callbacks = NULL;
     nghttp2_option *options = NULL;
@@ -550,7 +550,7 @@ struct connection *prism_http2_open(
         {NGHTTP2_SETTINGS_MAX_CONCURRENT_STREAMS, calls_max},
         {NGHTTP2_SETTINGS_INITIAL_WINDOW_SIZE, WINDOW_BYTES},
         /* nghttp2 keeps some frames until they are complete. */
-        {NGHTTP2_SETTINGS_MAX_FRAME_SIZE, is_stranger ? FRAME_BYTES_MIN : FRAME_BYTES_MAX},
+        {NGHTTP2_SETTINGS_MAX_FRAME_SIZE, is_anonymous ? FRAME_BYTES_MIN : FRAME_BYTES_MAX},
         {NGHTTP2_SETTINGS_MAX_HEADER_LIST_SIZE, HEADER_BYTES_MAX},
         {NGHTTP2_SETTINGS_ENABLE_PUSH, 0}, /* only clients may send it */
     };
@@ -561,7 +561,7 @@ struct connection *prism_http2_open(
         connection->stored_max = stored_max;
         connection->stored_by_all = stored_by_all;
         connection->is_client = calls_max == 0;
-        connection->is_stranger = is_stranger;
+        connection->is_anonymous = is_anonymous;
         nghttp2_session_callbacks_set_on_begin_headers_callback(callbacks, on_begin_headers);
         nghttp2_session_callbacks_set_on_header_callback(callbacks, on_header);
         nghttp2_session_callbacks_set_on_frame_recv_callback(callbacks, on_frame);
@@ -593,7 +593,7 @@ struct connection *prism_http2_open(
 int prism_http2_admit(struct connection *connection, size_t stored_max, size_t *stored_by_all) {
     /* A higher number of calls would come too late: grpcio notices it only when a call ends. */
     nghttp2_settings_entry setting = {NGHTTP2_SETTINGS_MAX_FRAME_SIZE, FRAME_BYTES_MAX};
-    connection->is_stranger = false;
+    connection->is_anonymous = false;
     for (struct call *call = connection->calls; call != NULL; call = call->next) {
         size_t less = call->counted < CALL_BYTES ? call->counted : CALL_BYTES;
         call->counted -= less;
@@ -770,7 +770,7 @@ int prism_http2_ping(struct connection *connection) {
     return nghttp2_submit_ping(connection->session, NGHTTP2_FLAG_NONE, NULL);
 }
 
-/* Ask the client to make no more calls here. Those that are on their way are still accepted. EVENT_TOLD
+/* Ask the client to make no more calls here. Those that are on their way are still accepted. EVENT_STOP_ACKED
  * follows. */
 int prism_http2_announce_stop(struct connection *connection) {
     return nghttp2_submit_shutdown_notice(connection->session);

@@ -33,7 +33,7 @@ class EventType(enum.IntEnum):
     #: The call is over. The value is an HTTP/2 error code. Nothing follows for this call.
     CLOSED = 5
     #: The client knows that the server stops. The number of the call is 0.
-    TOLD = 6
+    STOP_ACKED = 6
 
 
 #: What happened to a call: an `EventType`, the number of the call, a value and data.
@@ -110,7 +110,7 @@ class Http2Connection:
             may have at most half of it. The less is left, the less it may have, so something is
             left for each other one. A call that exceeds this is refused or reset.
         stored: Counts these bytes for all connections with the same limit; None: for this one only.
-        is_stranger: Whether the client must still prove who it is. Until `admit`, each of its calls
+        is_anonymous: Whether the client must still prove who it is. Until `admit`, each of its calls
             counts more, and it can send only the beginning of long messages.
     """
 
@@ -121,12 +121,12 @@ class Http2Connection:
         stored_bytes_max: int = STORED_BYTES_MAX,
         stored: StoredBytes | None = None,
         *,
-        is_stranger: bool = False,
+        is_anonymous: bool = False,
     ) -> None:
         self._library = load_library()
         self._stored = StoredBytes() if stored is None else stored
         self._connection = self._library.prism_http2_open(
-            calls_max, message_bytes_max, stored_bytes_max, self._stored, is_stranger
+            calls_max, message_bytes_max, stored_bytes_max, self._stored, is_anonymous
         )
         if not self._connection:
             raise ProtocolError("there is no memory for another connection")

@@ -15,7 +15,7 @@ _SILENT_CHECKS_MAX: Final = 2
 #: Data that waits in the socket's buffer. When there is more, calls have to wait.
 BUFFER_BYTES_MAX: Final = 1 * limits.MIB
 #: Time that the other side has to close a connection itself after the last answer.
-_LAST_ANSWER_S: Final = 0.2
+_LINGER_S: Final = 0.2
 #: Data that is taken from HTTP/2 at once.
 OUTPUT_BYTES: Final = 256 * limits.KIB
 
@@ -121,7 +121,7 @@ class Http2Protocol(asyncio.Protocol):
             self._transport.close()  # TLS has messages for this, and waits
             return
         # nginx takes an answer for incomplete if the end of the connection arrives with it.
-        self._loop.call_later(_LAST_ANSWER_S, self._send_end)
+        self._loop.call_later(_LINGER_S, self._send_end)
 
     def _send_end(self) -> None:
         """Say that nothing follows."""

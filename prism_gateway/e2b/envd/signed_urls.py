@@ -15,7 +15,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.regions import list_everywhere
 from prism_contract.errors import QueueFullError
-from prism_daemon_base.fairness import has_share
+from prism_daemon_base.fairness import is_within_share
 from prism_gateway.cluster import Cluster, public_id
 from prism_gateway.e2b.access import SignedUrl
 from prism_gateway.e2b.records import CREATED_BY_E2B
@@ -67,7 +67,7 @@ class UrlSearch:
         if (known := self._found.get(url)) is not None:
             self._found.move_to_end(url)
             return known
-        if not has_share(self._waiting[client], self._waiting.total(), _WAITING_MAX):
+        if not is_within_share(self._waiting[client], self._waiting.total(), _WAITING_MAX):
             raise QueueFullError(
                 "too many signed URLs at once; use a URL with the host of the sandbox",
                 retry_after_s=1.0,

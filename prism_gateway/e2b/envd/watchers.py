@@ -17,7 +17,7 @@ from prism_client.compat import wait_for
 from prism_contract.errors import NotFoundError, PrismError, QueueFullError
 from prism_contract.limits import MIB
 from prism_contract.names import shorten
-from prism_daemon_base.fairness import has_share
+from prism_daemon_base.fairness import is_within_share
 from prism_gateway.e2b.envd import filesystem
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.fields import get_text
@@ -60,7 +60,9 @@ class Events:
         self._sizes[self._project] += len(self._events[-1])
         while self._events and (
             len(self._events) > _EVENTS_MAX
-            or not has_share(self._sizes[self._project], self._sizes.total(), _EVENTS_BYTES_MAX)
+            or not is_within_share(
+                self._sizes[self._project], self._sizes.total(), _EVENTS_BYTES_MAX
+            )
         ):
             self._drop()
 
@@ -159,7 +161,7 @@ class Watchers:
                 self._watchers.pop(name).stop()
         project = call.connection.config.project
         own = sum(each.project == project for each in self._watchers.values())
-        if not has_share(own, len(self._watchers), _WATCHERS_MAX):
+        if not is_within_share(own, len(self._watchers), _WATCHERS_MAX):
             raise QueueFullError("too many directories are watched", retry_after_s=5.0)
         watcher_id = secrets.token_hex(16)
         self._watchers[watcher_id] = watcher = _Watcher(call, request, self._sizes)

@@ -20,7 +20,7 @@ from prism_client.aio.lifecycle import delete_sandbox
 from prism_client.aio.options import SandboxOptions
 from prism_client.aio.watching import list_sandboxes
 from prism_contract.errors import NotFoundError, PrismError, QueueFullError, WrongStateError
-from prism_daemon_base.fairness import has_share
+from prism_daemon_base.fairness import is_within_share
 from prism_gateway.e2b.fields import format_time
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.labels import Details
@@ -184,7 +184,7 @@ class Builds:
         """
         record = await records.find_record(connection, build.id)
         own = sum(project == record.project for project, _ in self._running.values())
-        if not has_share(own, len(self._running), _RUNNING_MAX):
+        if not is_within_share(own, len(self._running), _RUNNING_MAX):
             raise QueueFullError("too many builds run at this gateway", retry_after_s=30.0)
         if record.id in self._running:
             raise WrongStateError("the build was started already")

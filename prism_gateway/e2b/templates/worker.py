@@ -20,7 +20,7 @@ import msgspec
 from prism_client.aio.building.build import BuildOptions, build_image
 from prism_client.aio.connection import Connection
 from prism_contract.errors import PrismError
-from prism_daemon_base.process import end_with_parent, forbid_core_files, give_up_rights
+from prism_daemon_base.process import drop_privileges, end_with_parent, forbid_core_files
 from prism_gateway.e2b.templates import records
 from prism_gateway.e2b.templates.catalog import copy_image
 from prism_gateway.e2b.templates.recipes import Recipe
@@ -105,7 +105,7 @@ def _restrict(gateway: int) -> None:
     resource.setrlimit(resource.RLIMIT_FSIZE, (records.FILES_BYTES_MAX, records.FILES_BYTES_MAX))
     os.nice(_NICENESS)
     Path("/proc/self/oom_score_adj").write_text(_OOM_SCORE, encoding="ascii")
-    give_up_rights()
+    drop_privileges()
     end_with_parent(gateway)
 
 

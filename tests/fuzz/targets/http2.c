@@ -18,11 +18,11 @@ static int32_t read_events(struct connection *connection, int32_t call) {
         struct event event;
         memcpy(&event, data + position, sizeof event);
         position += sizeof event + event.size;
-        if (event.type > EVENT_TOLD || position > size)
+        if (event.type > EVENT_STOP_ACKED || position > size)
             abort();
         if (event.type == EVENT_MESSAGE && event.size > MESSAGE_MAX)
             abort();
-        if (event.type != EVENT_TOLD)
+        if (event.type != EVENT_STOP_ACKED)
             call = event.call;
     }
     return call;
@@ -84,9 +84,9 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size) {
     data += SCRIPT_BYTES;
     size_t stored = 0, piece = 1 + (script[0] >> 1) * 8;
     bool is_client = script[0] & 1;
-    bool is_stranger = !is_client && script[1] & 1;
+    bool is_anonymous = !is_client && script[1] & 1;
     struct connection *connection =
-        prism_http2_open(is_client ? 0 : CALLS_MAX, MESSAGE_MAX, STORED_MAX, &stored, is_stranger);
+        prism_http2_open(is_client ? 0 : CALLS_MAX, MESSAGE_MAX, STORED_MAX, &stored, is_anonymous);
     if (!is_client)
         prism_http2_receive(connection, preface, sizeof preface - 1);
     prism_http2_receive(connection, settings, sizeof settings);

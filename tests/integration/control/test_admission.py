@@ -308,7 +308,7 @@ def test_a_control_node_renews_its_own_certificate(
     monkeypatch.setattr(tls, "_identity", None)
     with monkeypatch.context() as patch:
         short = certificates.Validity(timedelta(days=29), certificates.CLOCK_SKEW)
-        patch.setattr("prism_control.node.own_authority.USUAL_VALIDITY", short)
+        patch.setattr("prism_control.node.own_authority.DEFAULT_VALIDITY", short)
         own, before = OwnAuthority(tmp_path, ["node1"]), tls.fingerprint()
     own.renew_if_due()
     assert tls.expire_time_s() == pytest.approx(time.time() + 90 * 86400, abs=600)

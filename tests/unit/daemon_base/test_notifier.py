@@ -12,13 +12,13 @@ async def test_crowd_is_woken_in_turns() -> None:
 
     async def wait() -> None:
         nonlocal woken
-        await notifier.wait_in_crowd()
+        await notifier.wait_batched()
         woken += 1
 
     async with asyncio.TaskGroup() as tasks:
         for _ in range(250):
             tasks.create_task(wait())
-        cancelled = tasks.create_task(notifier.wait_in_crowd())
+        cancelled = tasks.create_task(notifier.wait_batched())
         other = tasks.create_task(notifier.wait())
         await asyncio.sleep(0)
         notifier.notify()
@@ -32,7 +32,7 @@ async def test_crowd_is_woken_in_turns() -> None:
 
 async def test_cancelled_waiters_leave_nothing() -> None:
     plain, keyed = Notifier(), KeyedNotifier()
-    for wait in (plain.wait(), plain.wait_in_crowd(), keyed.wait("a")):
+    for wait in (plain.wait(), plain.wait_batched(), keyed.wait("a")):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0):
                 await wait

@@ -54,10 +54,12 @@ class Node(Driver):
 
 @pytest.fixture(autouse=True)
 def _network(monkeypatch: pytest.MonkeyPatch) -> None:
-    shown = trust.Shown(THEIRS.encode(), AT_PEER.certificate.public_bytes(Encoding.DER))
+    shown = trust.ServerCertificates(
+        THEIRS.encode(), AT_PEER.certificate.public_bytes(Encoding.DER)
+    )
     monkeypatch.setattr(tls, "fingerprint", lambda: MINE)
     monkeypatch.setattr(trust, "fingerprint_of", bytes.decode)
-    monkeypatch.setattr(trust, "ask_server", AsyncMock(return_value=shown))
+    monkeypatch.setattr(trust, "fetch_certificates", AsyncMock(return_value=shown))
     monkeypatch.setattr(
         authority_exchange, "open_without_certificate", lambda *_: contextlib.nullcontext()
     )

@@ -12,7 +12,7 @@ from prometheus_client import CollectorRegistry
 from prism_contract.addresses import Address
 from prism_contract.errors import UnauthenticatedError
 from prism_daemon_base import caller
-from prism_daemon_base.caller import STRANGER, Caller
+from prism_daemon_base.caller import ANONYMOUS, Caller
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.call_guard import CallMetrics
 from prism_daemon_base.grpc_server.server import RpcServer
@@ -30,7 +30,7 @@ class _Servicer(cluster_pb2_grpc.ClusterServiceServicer):
 
 async def _identify(method: str, _: ServerCall) -> Caller:
     if method.startswith("/grpc."):
-        return STRANGER
+        return ANONYMOUS
     if caller.metadata_text(caller.metadata.get(), "authorization") == TOKEN:
         return Caller("ci")
     raise UnauthenticatedError("this call needs a token")

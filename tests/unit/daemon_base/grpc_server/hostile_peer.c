@@ -81,7 +81,7 @@ static int32_t read_events(struct connection *server, int32_t call) {
         struct event event;
         memcpy(&event, data + position, sizeof event);
         position += sizeof event + event.size;
-        if (event.type > EVENT_TOLD || position > size)
+        if (event.type > EVENT_STOP_ACKED || position > size)
             abort();
         if (random_below(2))
             call = event.call;
@@ -119,7 +119,7 @@ static void answer(struct connection *server, int32_t call) {
         break;
     case 8:
         prism_http2_count(server, random_below(1000));
-        if (server->is_stranger && random_below(5) == 0)
+        if (server->is_anonymous && random_below(5) == 0)
             prism_http2_admit(server, 1 << 24, &stored_by_all);
         break;
     default:
@@ -132,10 +132,10 @@ static void answer(struct connection *server, int32_t call) {
 
 /* A client that sends anything, against the server's side of a connection. */
 static void play_client(void) {
-    bool is_stranger = random_below(2);
+    bool is_anonymous = random_below(2);
     struct connection *server = prism_http2_open(
-        1 + random_below(100), 100000, 1000 << random_below(14), is_stranger ? &stored_by_strangers : &stored_by_all,
-        is_stranger);
+        1 + random_below(100), 100000, 1000 << random_below(14), is_anonymous ? &stored_by_strangers : &stored_by_all,
+        is_anonymous);
     nghttp2_session_callbacks *callbacks;
     nghttp2_session *client;
     nghttp2_session_callbacks_new(&callbacks);

@@ -87,7 +87,7 @@ class Bench(NamedTuple):
 class Recorder:
     """A connection that keeps the trailers of a call."""
 
-    is_stranger = False
+    is_anonymous = False
 
     def __init__(self) -> None:
         self.trailers = b""
@@ -161,7 +161,7 @@ async def test_invalid_compressed_message_is_refused(
     assert recorder.trailers.startswith(b"grpc-status\0" + status + b"\0")
 
 
-@pytest.mark.parametrize("end", [ServerCall.close, ServerCall.fail_late])
+@pytest.mark.parametrize("end", [ServerCall.close, ServerCall.fail_deadline])
 async def test_end_of_a_call_wakes_other_tasks_that_read_from_it(
     end: Callable[[ServerCall], None],
 ) -> None:

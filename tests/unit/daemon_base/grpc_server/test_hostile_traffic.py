@@ -307,7 +307,7 @@ async def test_idle_connections_make_room_for_new_ones(
 async def test_clients_that_prove_nothing_replace_each_other(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listener, "STRANGERS_MAX", 3)
+    monkeypatch.setattr(listener, "ANONYMOUS_CLIENTS_MAX", 3)
     valid = await RawClient.open(server)
     await valid.echo(1)
     silent = [await RawClient.open(server) for _ in range(8)]
@@ -315,7 +315,7 @@ async def test_clients_that_prove_nothing_replace_each_other(
         for each in silent[:5]:
             with contextlib.suppress(ConnectionError):
                 await each.reader.read()
-    assert len(server.clients.strangers) == 3
+    assert len(server.clients.anonymous_clients) == 3
     await valid.echo(3)
     for each in (valid, *silent):
         each.writer.close()

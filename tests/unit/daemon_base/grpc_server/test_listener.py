@@ -49,7 +49,7 @@ def test_a_failed_tls_handshake_leaves_no_connection(caplog: pytest.LogCaptureFi
         with socket.create_connection(bound.getsockname()) as plain:
             plain.sendall(b"GET / HTTP/1.1\r\n\r\n")
             await wait_until(lambda: "the client does not use TLS" in caplog.text)
-        left = {**clients.strangers, **clients.connections}
+        left = {**clients.anonymous_clients, **clients.connections}
         listener.stop()
         assert not left
 

@@ -7,7 +7,7 @@ import pytest
 
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_formats.archive import portable
-from prism_formats.archive.problems import FailedError
+from prism_formats.archive.problems import EntryError
 from tests.unit.formats.archive.trees import pack, shape, unpack, unpack_portably
 
 
@@ -47,5 +47,5 @@ def test_a_copy_is_like_the_original_in_both_directions(tree: Path, tmp_path: Pa
 def test_names_that_mean_something_else_on_windows_are_refused() -> None:
     assert portable.windows_name("common été.tar.gz".encode()) == "common été.tar.gz"
     for name in (b"C:x", b"..\\x", b"a/b", b"nul", b"COM1.txt", b"con .x", b"dot.", b" ", b"\xff"):
-        with pytest.raises(FailedError):
+        with pytest.raises(EntryError):
             portable.windows_name(name)

@@ -248,9 +248,9 @@ async def test_a_revocation_on_another_control_node_counts_after_a_second(
 async def test_a_token_allows_its_role_in_its_project(tmp_path: Path) -> None:
     bench = Bench(tmp_path)
     bench.add("root")
-    viewer, call = bench.add("ann", Role.VIEWER), Mock(peer=CALL.peer, edit_answer=None)
+    viewer, call = bench.add("ann", Role.VIEWER), Mock(peer=CALL.peer, edit_response=None)
     await bench.identify(viewer, call=call)
-    assert call.edit_answer is not None, "it hides the values of variables"
+    assert call.edit_response is not None, "it hides the values of variables"
     for method in (rules.FORWARD_PORT, "/prism.sandbox.v1.SandboxService/NotInTheTable"):
         with pytest.raises(PermissionDeniedError):
             await bench.identify(viewer, method)

@@ -15,11 +15,11 @@ from prism_daemon_base.grpc_server.http2.protocol import (
 #: Data that is processed at once. It can contain 250 calls.
 _PIECE_BYTES: Final = 4 * KIB
 #: Answers that wait in the socket's buffer. Most are errors.
-_ANSWER_BYTES_MAX: Final = 16 * KIB
+_RESPONSE_BYTES_MAX: Final = 16 * KIB
 
 
-class CautiousProtocol(Http2Protocol):
-    """A connection whose client is a stranger until `_end_caution`.
+class PreAuthProtocol(Http2Protocol):
+    """A connection whose client is a stranger until `_lift_limits`.
 
     The data of a stranger are processed in small pieces, and the handlers run between them. So the
     first call of a burst proves who the client is, and only then the others take memory. While a
@@ -28,8 +28,8 @@ class CautiousProtocol(Http2Protocol):
 
     def __init__(self, peer: str) -> None:
         super().__init__(peer)
-        self.is_stranger = True
-        self._output_bytes = _ANSWER_BYTES_MAX
+        self.is_anonymous = True
+        self._output_bytes = _RESPONSE_BYTES_MAX
         #: What has arrived and was not processed. The transport reads nothing more meanwhile.
         self._early = b""
         self._is_reading_early = False
@@ -40,17 +40,17 @@ class CautiousProtocol(Http2Protocol):
         """Whether a stranger may make more calls."""
 
     @abstractmethod
-    def _make_room(self) -> None:
+    def _evict_for_memory(self) -> None:
         """End connections of strangers, perhaps this one, if all of them store too much."""
 
     def _open(self, transport: asyncio.BaseTransport, http2: Http2Connection) -> None:
         super()._open(transport, http2)
         if self._transport is not None:
-            self._transport.set_write_buffer_limits(_ANSWER_BYTES_MAX)
+            self._transport.set_write_buffer_limits(_RESPONSE_BYTES_MAX)
 
-    def _end_caution(self) -> None:
+    def _lift_limits(self) -> None:
         """Trust the client from now on."""
-        self.is_stranger = False
+        self.is_anonymous = False
         self._output_bytes = OUTPUT_BYTES
         if self._transport is not None:
             self._transport.set_write_buffer_limits(BUFFER_BYTES_MAX)
@@ -58,11 +58,11 @@ class CautiousProtocol(Http2Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process data of the client, or let it wait."""
-        if not self.is_stranger and not self._early:
+        if not self.is_anonymous and not self._early:
             super().data_received(data)
             return
         if self._transport is not None:
-            self._make_room()
+            self._evict_for_memory()
         if self._transport is None or self._is_ending:
             return
         if not self._early and len(data) <= _PIECE_BYTES and self._may_read and not self._is_paused:
@@ -86,10 +86,10 @@ class CautiousProtocol(Http2Protocol):
         if self._transport is None or self._is_ending:
             return
         size = len(self._early)
-        if self.is_stranger:
+        if self.is_anonymous:
             if self._is_paused or not self._may_read:
                 return  # `resume_writing` or the end of a call goes on
-            self._make_room()
+            self._evict_for_memory()
             if self._transport is None:
                 return
             size = min(size, _PIECE_BYTES)
