@@ -1,4 +1,4 @@
-"""What clients and daemons must agree on. Each module is a part of the Python SDK."""
+"""Definitions that clients and daemons must agree on. Each module is a part of the Python SDK."""
 
 import os
 

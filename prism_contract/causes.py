@@ -1,6 +1,7 @@
-"""Why a sandbox cannot serve a call, and whether it helps to repeat the work.
+"""Explains why a sandbox cannot serve a call, and whether a retry can help.
 
-Control nodes, the client and the gateway all use `Condition`, so each of them says the same.
+Control nodes, the client and the gateway all use `Condition`, so they all give the same
+explanation.
 """
 
 from dataclasses import dataclass
@@ -12,11 +13,11 @@ Error = TypeVar("Error", bound=PrismError)
 
 #: Cause if a user has paused, stopped or deleted the sandbox.
 REQUESTED: Final = "REQUESTED"
-#: Reason of a sandbox, a command or a call, if a node has not got data of an image in time.
+#: Reason of a sandbox, a command or a call if the node could not fetch image data in time.
 DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
-#: Reason of a sandbox or a call, if a node has got files that do not belong to the image.
+#: Reason of a sandbox or a call if the node received files that do not match the image's digests.
 IMAGE_FORGED: Final = "IMAGE_FORGED"
-#: Neither the sandbox's programs nor its settings are to blame for these.
+#: Causes that are faults of the cluster, and not of the sandbox's programs or settings.
 _CLUSTER_FAULTS: Final = frozenset(
     {
         "PREEMPTED", "NODE_DRAINED", "NODE_LOST", "NODE_FORGOT", "NODE_REBOOTED", "LEASE_EXPIRED",
@@ -27,17 +28,17 @@ _CLUSTER_FAULTS: Final = frozenset(
 #: A STOPPING sandbox with one of these reasons starts again by itself.
 _RESTARTING: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
-#: Reasons that say how a sandbox is doing, and not why it has ended.
+#: Reasons that report a problem of a sandbox, but are not the cause of its end.
 _NOT_CAUSES: Final = frozenset({"LIMITS_NOT_HELD", "PAUSE_FAILED", "RESUME_FAILED"})
 _REPEAT_AFTER_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """A sandbox that does not run, or has begun anew.
+    """The state of a sandbox that is not running, or was restarted, with the reason.
 
     Attributes:
-        sandbox: Its name.
+        sandbox: Name of the sandbox.
         state: The name of its state, such as STOPPED.
         reason: The reason of this state.
     """
@@ -48,14 +49,14 @@ class Condition:
 
     @property
     def cause(self) -> str:
-        """The stable code of the cause; empty if the sandbox only has not started yet."""
+        """The stable code of the cause; empty if the sandbox has simply not started yet."""
         if self.reason and self.reason not in _NOT_CAUSES:
             return self.reason
         return "" if self.state in _STARTING or self.state == "READY" else REQUESTED
 
     @property
     def retry(self) -> str | None:
-        """What helps, as in `PrismError.retry`."""
+        """The kind of retry that can help, as in `PrismError.retry`."""
         if self.reason == "NO_SUITABLE_NODE":
             return None
         returns = self.state == "STOPPING" and self.reason in _RESTARTING
@@ -65,7 +66,7 @@ class Condition:
 
     @property
     def advice(self) -> str:
-        """The cause and what helps, for people; empty if the state says it all."""
+        """The cause and the next step, for users; empty if the state needs no explanation."""
         if self.cause in _CLUSTER_FAULTS and self.retry == REPEAT:
             return f"{self.cause}: the sandbox comes back by itself, so try again"
         if self.cause in _CLUSTER_FAULTS:
@@ -75,7 +76,7 @@ class Condition:
         return f"{self.cause}: trying again without a change does not help"
 
     def explain(self, error: Error) -> Error:
-        """Add the cause and what helps to the message and the metadata of an error; return it."""
+        """Add the cause and the retry advice to an error's message and metadata; return it."""
         facts = {"sandbox": self.sandbox, "state": self.state, "retry": self.retry or "no"}
         error.metadata = error.metadata | facts
         if self.cause:
@@ -88,7 +89,7 @@ class Condition:
 
 
 def explain_unavailable_data(error: Error) -> Error:
-    """Add cause and advice to an error of a running sandbox that lacks data; return it."""
+    """Add the cause DATA_UNAVAILABLE and its retry advice to an error; return the error."""
     error.metadata = error.metadata | {"cause": DATA_UNAVAILABLE, "retry": RECREATE}
     error.message += f" ({Condition('', 'FAILED', DATA_UNAVAILABLE).advice})"
     return error
@@ -103,14 +104,14 @@ def restored(
     count: int,
     earlier: tuple[int, ...] = (),
 ) -> SandboxRestoredError:
-    """Return the error for a sandbox that has gone back to a step, for the `count`th time.
+    """Return the error for a sandbox that was restored to a step, for the `count`th time.
 
-    `earlier` has the steps of the times before, which a client may have missed.
+    `earlier` has the steps of the earlier recoveries, which a client may have missed.
     """
     return SandboxRestoredError(
         f"sandbox {name} has the files of step {step} now, and its programs have started again, "
-        f"because {why}: do again what came after that step. If a command was interrupted before "
-        "that step, the files have what it had written",
+        f"because {why}: repeat the work that came after that step. If a command was interrupted "
+        "before that step, the files include its partial output",
         metadata={
             "sandbox": name,
             "sandbox_id": sandbox_id,

@@ -9,13 +9,13 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.names import shorten, validate_name
 
-#: Begins the references of the images that are versions of recordings.
+#: Prefix of the references of the images that store the versions of recordings.
 RECORDINGS: Final = "localhost/prism/recordings/"
 _VERSION: Final = re.compile(rf"{RECORDINGS}([-a-z0-9]{{1,63}}):([0-9]{{1,15}})-[0-9a-f]{{8}}")
 
 
 class Mode(enum.StrEnum):
-    """Where the answers to the HTTP requests of a sandbox come from."""
+    """Where the responses to the HTTP requests of a sandbox come from."""
 
     DIRECT = "direct"
     CACHE = "cache"
@@ -28,7 +28,7 @@ class Downloads(NamedTuple):
 
     Attributes:
         recording: Name of the recording; empty for the modes without one.
-        owner: As in `add_owner`. Only the specs of the state and of agents have it.
+        owner: As in `add_owner`. Set only in the specs of the replicated state and of agents.
     """
 
     mode: Mode
@@ -37,7 +37,7 @@ class Downloads(NamedTuple):
 
     @property
     def scope(self) -> str:
-        """Sandboxes share answers only if they have the same scope."""
+        """The cache scope. Sandboxes share responses only if they have the same scope."""
         return add_owner(self.owner, f"recording:{self.recording}" if self.recording else "cache")
 
 
@@ -58,7 +58,7 @@ def parse_downloads(text: str, field: str = "downloads") -> Downloads:
 
 
 def owned_downloads(text: str) -> Downloads:
-    """Do the same as `parse_downloads` for a text that has its owner."""
+    """Like `parse_downloads`, for a value that has an owner prefix (see `add_owner`)."""
     owner, plain = split_owner(text)
     return parse_downloads(plain)._replace(owner=owner)
 

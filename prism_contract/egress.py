@@ -16,7 +16,7 @@ RULES_MAX: Final = 32
 NAMES_MAX: Final = 32
 PORT_RANGES_MAX: Final = 16
 PORT_MAX: Final = 65_535
-#: Sandboxes of one private network, and the names and segments of each in it.
+#: Limits of a private network: its sandboxes, and the host names and segments of each sandbox.
 MEMBERS_MAX: Final = 64
 HOSTNAMES_MAX: Final = 16
 SEGMENTS_MAX: Final = 16
@@ -162,7 +162,7 @@ def parse_hostname(text: str, field: str) -> str:
     Names of Docker Compose services may contain underscores, so they are allowed here.
 
     Raises:
-        InvalidArgumentError: The text is no such name.
+        InvalidArgumentError: The text is not a valid host name.
     """
     name = text.lower()
     if len(name) > _NAME_LENGTH_MAX or not _HOSTNAME.fullmatch(name) or name == "localhost":

@@ -6,7 +6,7 @@ from typing import Any, Final
 #: Values of `PrismError.retry`.
 REPEAT: Final = "repeat"
 RECREATE: Final = "recreate"
-#: After these errors, the same call can succeed although no time for it is known.
+#: Reasons of transient errors: a retry can succeed, although the error gives no retry delay.
 _TEMPORARY: Final = frozenset(
     {
         "UNAVAILABLE", "UNREACHABLE", "NOT_CONNECTED", "CONNECTION_LOST", "STALLED", "CANCELLED",
@@ -27,11 +27,11 @@ class PrismError(Exception):
     """Base class of all errors that are reported to the caller.
 
     Args:
-        message: Explanation for people: what is wrong, and what to do next.
+        message: Human-readable explanation: what is wrong, and what to do next.
         field: Name of the wrong request field or flag, if there is one.
         retry_after_s: Time after which a retry of the same call can succeed; None if a retry does
             not help.
-        reason: Stable code for programs; by default that of the class.
+        reason: Stable code for programs. Default: the `reason` of the class.
         metadata: Additional data for programs, such as the address of the leader.
     """
 
@@ -60,17 +60,17 @@ class PrismError(Exception):
 
     @property
     def retry(self) -> str | None:
-        """What helps: "repeat" the call, or "recreate" the sandbox; None: neither does."""
+        """How to retry: "repeat" the call, or "recreate" the sandbox; None if neither helps."""
         if (retry := self.metadata.get("retry")) is not None:
             return retry if retry in (REPEAT, RECREATE) else None
         return REPEAT if self.retry_after_s is not None or self.reason in _TEMPORARY else None
 
     def __str__(self) -> str:
-        # Clients replace some messages by better ones.
+        # Not `args`, because clients replace `message` after the error was created.
         return self.message
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Return what pickle needs. Classes have other arguments than the message."""
+        """Support pickle, although subclasses have different constructor arguments."""
         return _restore, (type(self), self.args), self.__dict__
 
     if sys.version_info < (3, 11):
@@ -117,10 +117,11 @@ class WrongStateError(PrismError):
 
 
 class SandboxRestoredError(WrongStateError):
-    """The sandbox has left its node, and has gone back to a step.
+    """The sandbox has moved to another node, and was restored to a step of its history.
 
-    Its programs have started again. Do again what came after `step`, and go on. A drain or a
-    preemption saves a last step, which also has what an interrupted command had written.
+    Its programs have started again. Repeat the work that came after `step`, and continue. A drain
+    or a preemption saves a final step, which includes the files that an interrupted command had
+    written.
     """
 
     reason = "SANDBOX_RESTORED"
@@ -195,7 +196,7 @@ class StoppingError(PrismError):
 
 
 class NodeUnreachableError(PrismError):
-    """The node of the sandbox does not answer. Retry later, or check the node's health."""
+    """The node of the sandbox does not respond. Retry later, or check the node's health."""
 
     reason = "NODE_UNREACHABLE"
 
@@ -207,31 +208,31 @@ class SandboxSavedError(NodeUnreachableError):
 
 
 class RegionUnreachableError(PrismError):
-    """The control nodes of another region do not answer. `prismctl region ls` says since when."""
+    """The control nodes of another region do not respond. `prismctl region ls` says since when."""
 
     reason = "REGION_UNREACHABLE"
 
 
 class CopyInProgressError(WrongStateError):
-    """Another node gets the image or snapshot from another region. Agents ask again soon."""
+    """The image or snapshot is being copied from another region. Nodes retry automatically."""
 
     reason = "COPY_IN_PROGRESS"
 
 
 class RegistryUnreachableError(PrismError):
-    """The container registry does not answer, or its answers are invalid. Retry later."""
+    """The container registry does not respond, or its responses are invalid. Retry later."""
 
     reason = "REGISTRY_UNREACHABLE"
 
 
 class IdentityProviderError(PrismError):
-    """The identity provider does not answer, or its answers are invalid. Tokens still work."""
+    """The identity provider does not respond, or its responses are invalid. Tokens still work."""
 
     reason = "IDENTITY_PROVIDER_FAILED"
 
 
 class SandboxGoneError(PrismError):
-    """The sandbox ended during the call. `cause` says why, and `retry` what helps."""
+    """The sandbox ended during the call. `cause` says why, and `retry` whether a retry helps."""
 
     reason = "SANDBOX_GONE"
 
@@ -249,13 +250,13 @@ class UnauthenticatedError(PrismError):
 
 
 class TooManyWrongTokensError(UnauthenticatedError):
-    """The token is wrong, as were many others from the same address. A valid one is accepted."""
+    """Too many invalid tokens came from this address. A valid token is still accepted."""
 
     reason = "TOO_MANY_WRONG_TOKENS"
 
 
 class PermissionDeniedError(PrismError):
-    """The caller's token or certificate does not allow this call. The message says what does."""
+    """The caller's token or certificate does not allow this call. The message says why."""
 
     reason = "PERMISSION_DENIED"
 

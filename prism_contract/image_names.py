@@ -11,29 +11,29 @@ from prism_contract.names import HOST_IMAGE, shorten, validate_name
 #: Registry of references that name none.
 DOCKER_HUB: Final = "docker.io"
 
-#: Begins the references of snapshots: snapshot://NAME.
+#: Prefix of the references of snapshots: snapshot://NAME.
 SNAPSHOT: Final = "snapshot://"
 #: Owner of the images that all projects can use. Other owners contain a dot.
 SHARED: Final = "shared"
-#: Repository of the images that builds keep as their cache. Nodes remove them when space is short.
+#: Repository of the images in the build cache. Nodes evict them when disk space is low.
 BUILD_CACHE: Final = "localhost/prism/build-cache"
-#: Begins the names of the volumes that builds keep as their cache, each for one node.
+#: Prefix of the names of the volumes in the build cache. Each of them belongs to one node.
 BUILD_CACHE_VOLUME: Final = "build-cache-"
-#: Begins the names of the snapshots in which the program of a template runs already: a cache.
+#: Prefix of the names of the snapshots that cache a template with its program already running.
 PREPARED: Final = "e2b-prepared-"
-#: In the report of a node, begins the description of data that is no image and no snapshot.
+#: In a node's report, the prefix of a description of data that is neither an image nor a snapshot.
 OTHER_DATA: Final = "/"
 #: Separates the owner of an image from its reference.
 _OWNER_END: Final = "//"
-#: Begins the names of the snapshots that exist only for a moment, for forks.
+#: Prefix of the names of the temporary snapshots from which forks start.
 _FORK: Final = "fork-of-"
 _FORK_NAME: Final = re.compile(rf"{SNAPSHOT}{_FORK}(.+)-[0-9a-f]{{12}}")
-#: The same for the copies of sandboxes that are paused to disk.
+#: Prefix of the names of the snapshots that are replicas of sandboxes paused to disk.
 _PAUSED: Final = "paused-"
 
 _LENGTH_MAX: Final = 512
 _DEFAULT_TAG: Final = "latest"
-#: Parsed references to keep. Most sandboxes share a few images.
+#: Size of the cache of parsed references. Most sandboxes share a few images.
 _CACHED_MAX: Final = 1024
 
 _HOST = (
@@ -66,7 +66,7 @@ class ImageName(NamedTuple):
 
     @property
     def short(self) -> str:
-        """The form that people write: python:3.12-slim. It stands for the same image."""
+        """The short form, such as python:3.12-slim. It refers to the same image."""
         if self.registry != DOCKER_HUB:
             return str(self)
         name = self._in_registry.removeprefix("library/")
@@ -137,7 +137,7 @@ def snapshot_name(reference: str, field: str = "image") -> str:
 def check_digest(digest: str) -> None:
     """Raise an InvalidArgumentError if a digest is invalid, so that it cannot name an owner.
 
-    An empty one is valid.
+    An empty digest is valid.
     """
     if digest and not _DIGEST.fullmatch(digest):
         raise _invalid(digest, "digest", "a digest is sha256: and 64 hexadecimal digits")
@@ -146,8 +146,9 @@ def check_digest(digest: str) -> None:
 def add_owner(owner: str, reference: str) -> str:
     """Return the reference of an image or snapshot with its owner: evals.17//python:3.12.
 
-    Agents, and the state of the control plane, tell the images of the projects apart by the owner.
-    Clients neither send nor get references with an owner. The image `host` has none.
+    The owner is a namespace: it separates the images of different projects on agents and in the
+    control plane's state. Clients neither send nor receive references with an owner. The image
+    `host` has no owner.
 
     Args:
         owner: Name and id of a project, `SHARED`, or empty: the default project.
@@ -186,18 +187,18 @@ def fork_name(sandbox: str) -> str:
 
 
 def forked_from(reference: str) -> str:
-    """Return the name of the sandbox of which a sandbox with this image is a fork, or empty."""
+    """Return the name of the original sandbox if `reference` is a fork's snapshot, else empty."""
     found = _FORK_NAME.fullmatch(reference)
     return found[1] if found else ""
 
 
 def paused_copy_name(sandbox: str) -> str:
-    """Return a unique name for the snapshot that is the copy of a saved sandbox."""
+    """Return a unique name for the snapshot that is the replica of a saved sandbox."""
     return f"{_PAUSED}{sandbox[:40].rstrip('-')}-{secrets.token_hex(6)}"
 
 
 def parse_registry(address: str, field: str = "registry") -> str:
-    """Return the address of a registry as `ImageName.registry` has it.
+    """Return the address of a registry in the form of `ImageName.registry`.
 
     Args:
         address: HOST or HOST:PORT, or a URL as Docker writes it into its config.json; empty: Docker
@@ -221,7 +222,7 @@ def parse_registry(address: str, field: str = "registry") -> str:
 
 @functools.lru_cache(maxsize=_CACHED_MAX)
 def short_name(reference: str) -> str:
-    """Return the short form of a reference. One that is not valid is returned unchanged.
+    """Return the short form of a reference. An invalid reference is returned unchanged.
 
     References of snapshots and `host` are returned unchanged too, and owners remain.
     """
@@ -235,7 +236,7 @@ def short_name(reference: str) -> str:
 
 
 def without_tag(reference: str) -> str:
-    """Return what the references of all versions of an image have in common. Owners remain."""
+    """Return a reference without its tag. The owner, if there is one, is kept."""
     name, colon, tag = reference.rpartition(":")
     return name if colon and "/" not in tag else reference
 

@@ -8,7 +8,7 @@ GIB: Final = 1024 * MIB
 
 #: Size of one gRPC message. A normal create has a few hundred bytes, and at most 64 KiB of env.
 MESSAGE_BYTES_MAX: Final = 4 * MIB
-#: Size of a single request. To decode 1 MiB can take 0.1 s, in which a server does nothing else.
+#: Size of a single request. Decoding 1 MiB can take 0.1 s, and blocks the server's event loop.
 REQUEST_BYTES_MAX: Final = 1 * MIB
 #: Requests that may be as large as any message, because they have many items.
 LARGE_REQUESTS: Final = frozenset({"/prism.sandbox.v1.SandboxService/BatchCreateSandboxes"})
@@ -19,7 +19,7 @@ CHUNK_BYTES_MAX: Final = 1 * MIB
 #: 1 Gbit/s connection, a frame of this size delays other streams by 2 ms.
 FRAME_BYTES_MAX: Final = 256 * KIB
 #: `prismd recover` adds this to the term. It must far exceed the number of elections that the lost
-#: members may have held without the survivor. Agents notice a recovery by this step.
+#: members may have held without the survivor. Agents detect a recovery by this jump of the term.
 RECOVERY_TERMS: Final = 1 << 20
 #: Length of an RFC 1123 label, because the name of a sandbox is also its host name.
 NAME_LENGTH_MAX: Final = 63
@@ -41,15 +41,15 @@ PATH_LENGTH_MAX: Final = 4096
 #: row of the node contains them.
 NODE_IMAGES_MAX: Final = 256
 NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
-#: Objects that a node reports, and the length of the reference of one. The entry of the log that
-#: registers the node has them all. Later ones have the differences.
+#: Number of objects that a node reports, and the length of each reference. The log entry that
+#: registers the node lists all objects; later entries have only the changes.
 INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX = 20_000, 200
 #: Layers of a snapshot. Each is four times as large as the next, so ten are enough for all files.
 SNAPSHOT_LAYERS_MAX: Final = 16
 #: Packs with the steps of a history on one node. Each holds at least 2,000 steps.
 HISTORY_PACKS_MAX: Final = 64
 SNAPSHOT_BLOBS_MAX: Final = SNAPSHOT_LAYERS_MAX + HISTORY_PACKS_MAX
-#: Histories that one heartbeat names.
+#: Number of histories that one heartbeat can report as due.
 DUE_HISTORIES_MAX: Final = 1000
 #: Any size or count that an agent or a region reports. It is far above the resources of any
 #: cluster, and the sum over all regions fits into 64 bits.
@@ -59,7 +59,7 @@ PAGE_SIZE_DEFAULT: Final = 50
 PAGE_SIZE_MAX: Final = 1000
 BATCH_ITEMS_MAX: Final = 1000
 
-#: Calls in progress per connection. Allows a burst of 10,000 creates, and leaves room for other
+#: Calls in progress per connection. Allows a burst of 10,000 creates, and leaves space for other
 #: clients in the create queue of 12,000.
 CALLS_PER_CLIENT_MAX: Final = 10_240
 #: Calls in progress of all connections. A waiting call needs about 20 KiB of memory.
@@ -68,13 +68,13 @@ CALLS_MAX: Final = 40_960
 CALL_BYTES_PER_CLIENT_MAX: Final = 64 * MIB
 CALL_BYTES_MAX: Final = 256 * MIB
 
-#: Enough to install packages, run a test suite or use a browser. Nodes offer more than they have,
+#: Enough to install packages, run a test suite or use a browser. Nodes overcommit their resources,
 #: so idle sandboxes do not take this from others (`prism_agent/linux/capacity.py`).
 CPU_MILLICORES_DEFAULT: Final = 1000
 CPU_MILLICORES_MAX: Final = 256_000
 MEMORY_BYTES_DEFAULT: Final = 2 * GIB
-#: A node keeps this part of a sandbox's memory limit for it, unless the request says otherwise:
-#: 32 MiB of 2 GiB. A sandbox that waits needs less, and 24 GiB are enough for 500 of them.
+#: By default, a node reserves a sandbox's memory limit divided by this number: 32 MiB of 2 GiB. An
+#: idle sandbox needs less, and 24 GiB are enough for 500 sandboxes.
 RESERVED_MEMORY_DIVISOR: Final = 64
 MEMORY_BYTES_MIN: Final = 16 * MIB
 MEMORY_BYTES_MAX: Final = 4096 * GIB
@@ -82,21 +82,22 @@ DISK_BYTES_DEFAULT: Final = 10 * GIB
 DISK_BYTES_MIN: Final = 1 * MIB
 DISK_BYTES_MAX: Final = 4096 * GIB
 VOLUME_BYTES_DEFAULT: Final = 10 * GIB
-#: The smallest ext4 file system that has room for files.
+#: The smallest ext4 file system that has space for files.
 VOLUME_BYTES_MIN: Final = 1 * MIB
 VOLUME_BYTES_MAX: Final = 4096 * GIB
 VOLUMES_PER_SANDBOX_MAX: Final = 16
-#: Own directories and read-only files of one sandbox. Each one is a mount at each start.
+#: Entries in `mounts` of one sandbox. Each entry must be mounted at each start.
 MOUNTS_MAX: Final = 64
-#: Those that are images or snapshots. Each layer is a mount, or a disk of a virtual machine.
+#: Entries in `mounts` that are images or snapshots. Each of their layers needs a mount, or a disk
+#: of a virtual machine.
 IMAGE_MOUNTS_MAX: Final = 16
 #: Devices of one kind in a sandbox. No machine has more GPUs, or parts of them.
 DEVICES_MAX: Final = 256
 #: All values together must fit into the environment of a command.
 SECRETS_PER_SANDBOX_MAX: Final = 32
 SECRET_BYTES_MAX: Final = 32 * KIB
-#: Hosts of one secret, and the size of its value then. Common servers refuse longer headers, and
-#: shorter texts appear by chance in answers, where agents hide the secret.
+#: Hosts of one secret, and the size of a secret that has hosts. Common servers refuse longer
+#: headers. A shorter value could appear by chance in responses, where the proxy redacts the secret.
 SECRET_HOSTS_MAX: Final = 8
 HEADER_SECRET_BYTES_MIN: Final = 8
 HEADER_SECRET_BYTES_MAX: Final = 8 * KIB
@@ -126,14 +127,16 @@ RECONNECT_MAX_S: Final = 2.0
 
 
 def project_limit(total: int, of_others: int) -> int:
-    """Return how much one project may use of something that all share and that has no quota.
+    """Return how much one project may use of a shared resource that has no quota.
 
-    It is three quarters of what the others have left, so there is room for the next project.
+    The limit is three quarters of what the other projects leave free, so capacity remains for the
+    next project. For example, if the others use 20 of 100, the limit is 60.
     """
     return (total - of_others) * 3 // 4
 
 
-#: Earlier folders of the object store that one copy can need. The replicated state has their names.
+#: Number of earlier folders in the object store on which one replica can depend. The replicated
+#: state stores their names.
 STORED_NEEDS_MAX: Final = 32
 #: References that one archive may give to its images. They are committed together.
 IMPORTED_MAX: Final = 1000
@@ -144,6 +147,7 @@ LAYER_FILES_MAX: Final = 1_500_000
 OWN_CHUNKS_BYTES: Final = 64 * KIB
 #: Size of a data set. The index of its layer must not have more than 128 MiB.
 DATA_SET_BYTES_MAX: Final = 500 * GIB
-#: Archives from which an import can copy, and how much of the beginning of each the client gets.
+#: Number of archives from which an import can copy, and the size of the head of each archive that
+#: the client receives.
 IMPORT_BASES_MAX: Final = 2
 IMPORT_HEAD_BYTES: Final = 1000 * KIB

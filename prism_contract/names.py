@@ -13,7 +13,7 @@ _LABEL_PREFIX = re.compile(r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?")
 #: Names of users and groups as `useradd` accepts them, or numbers.
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,63})?")
 _ENV_KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-#: In a node selector, asks for one node by its name or id.
+#: In a node selector, this key selects one node by its name or id.
 NODE_LABEL: Final = "prism/node"
 #: Secrets are files of a file system in memory, which is mounted here.
 SECRETS_DIRECTORY: Final = "/run/secrets"
@@ -89,7 +89,7 @@ def validate_device_kind(value: str, field: str) -> str:
     if not _LABEL_PREFIX.fullmatch(vendor) or not _LABEL_NAME.fullmatch(name):
         raise InvalidArgumentError(
             f"{field}: {shorten(value)} is not a kind of device: write VENDOR/KIND, such as "
-            "nvidia.com/gpu; `prismctl node info` lists those of a node",
+            "nvidia.com/gpu; `prismctl node info` lists the devices of a node",
             field=field,
         )
     return value

@@ -1,7 +1,8 @@
-"""The file in which a control node leaves an operator's token for its own machine.
+"""The file in which a control node stores an operator token for clients on its machine.
 
-It is in the data directory, and only the user of `prismd` and root can read it. A link in the
-settings of this user leads to it, so it is gone together with the data directory.
+The file is in the data directory, and only root and the user of `prismd` can read it. This user's
+configuration directory has a symbolic link to the file, so the token is deleted together with the
+data directory.
 """
 
 import json
@@ -15,7 +16,7 @@ from prism_contract.addresses import is_local
 from prism_contract.tokens import split_token
 
 FILE_NAME: Final = "operator.json"
-#: The control node of the Debian package has a user of its own, and no links.
+#: The file of the Debian package's control node, which runs as its own user and creates no link.
 _PACKAGE_FILE: Final = Path("/var/lib/prism") / FILE_NAME
 
 
@@ -63,10 +64,10 @@ def find(
     """Return the login of a control node of this machine, and the addresses that may get its token.
 
     Args:
-        addresses: Those that the client is to use.
-        checks_fingerprint: The client sends a token with a fingerprint only to servers of that
-            authority. Then such a token can be tried at any address, since machines have many
-            names.
+        addresses: The addresses to which the client wants to connect.
+        checks_fingerprint: Whether the client sends a token with a fingerprint only to servers of
+            that certificate authority. If so, such a token can be tried at any address, which helps
+            because a machine can have many names.
     """
     # Another user can listen on the IPv6 address of localhost.
     wanted = [

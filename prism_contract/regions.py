@@ -9,7 +9,7 @@ from prism_contract.names import shorten, validate_name
 
 #: Instead of a name: the cluster chooses among all regions.
 ANY: Final = "any"
-#: Instead of a name: the region that gets the call, whatever the policy of the project says.
+#: Instead of a name: the region that receives the call, whatever the project's placement policy is.
 HERE: Final = "here"
 
 _PATTERN: Final = re.compile(r"[a-z0-9-]*\*?[a-z0-9-]*")
@@ -23,7 +23,7 @@ def validate_region_name(name: str, field: str) -> str:
     """Return a name for a region; raise InvalidArgumentError if it is invalid."""
     if validate_name(name, field) in (ANY, HERE):
         raise InvalidArgumentError(
-            f"{field}: {name!r} has a meaning of its own in `--region {name}`: use another name",
+            f"{field}: {name!r} is a reserved word, as in `--region {name}`: use another name",
             field=field,
         )
     return name
@@ -48,7 +48,7 @@ def is_choice(region: str) -> bool:
 
 
 def matches(name: str, patterns: str) -> bool:
-    """Return whether a region fits one of some patterns. Without patterns, all regions fit."""
+    """Return whether a region matches one of the patterns. Without patterns, all regions match."""
     for pattern in patterns.split(","):
         start, star, end = pattern.partition("*")
         if pattern in ("", ANY, name) or (
@@ -64,7 +64,7 @@ def tag_of_region(name: str) -> str:
 
 
 def tag_of_sandbox(reference: str) -> str:
-    """Return the digits of a sandbox's id that stand for its region; "" if this is no whole id."""
+    """Return the region tag at the end of a sandbox id; "" if `reference` is not a complete id."""
     return reference[-_TAG_DIGITS:] if _SANDBOX_ID.fullmatch(reference) else ""
 
 

@@ -1,4 +1,4 @@
-"""What a copy of a sandbox gets from the spec of the original."""
+"""Derives the spec of a copy of a sandbox, such as a fork, from the spec of the original."""
 
 from typing import Final
 
@@ -7,24 +7,24 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.names import NODE_LABEL
 
-#: Begins the labels that make ports public.
+#: Prefix of the labels that make ports public.
 PUBLIC_PORT_LABEL: Final = "public.prism/"
 
 
 def inherit(
     original: pb.SandboxSpec, changes: pb.SandboxSpec, *, is_near: bool = False
 ) -> pb.SandboxSpec:
-    """Return the spec of a copy. It has no public ports of the original, and not its node.
+    """Return the spec of a copy. It inherits neither the original's public ports nor its node.
 
     Args:
         original: The spec of the original.
-        changes: What is to be different. Environment variables, labels, limits, volumes and secrets
-            are added to those of the original.
+        changes: The overrides. Environment variables, labels, limits, volumes and secrets are
+            merged with the original's.
         is_near: Whether the copy is placed near another sandbox.
     """
     spec = pb.SandboxSpec()
     spec.CopyFrom(original)
-    spec.without_memory = False  # that was about the snapshot of the original
+    spec.without_memory = False  # this applied only to the original's snapshot
     spec.node_selector.pop(NODE_LABEL, None)  # a snapshot outlives that node
     if NODE_LABEL in changes.node_selector or is_near:
         spec.ClearField("on_node_loss")  # the copy cannot start on another node
@@ -32,7 +32,7 @@ def inherit(
         if key.startswith(PUBLIC_PORT_LABEL):
             del spec.labels[key]
     for field, value in changes.ListFields():
-        # A time or a list of rules replaces the old one as a whole.
+        # A duration or a list of rules replaces the old value as a whole.
         if isinstance(value, Message) and field.name != "limits":
             spec.ClearField(field.name)  # type: ignore[arg-type]
     paths = {mount.path for mount in changes.volumes}

@@ -1,4 +1,4 @@
-"""The end of a token: the fingerprint of the authority of its cluster (see `rpc.trust`)."""
+"""The suffix of a token: the fingerprint of its cluster's certificate authority (`rpc.trust`)."""
 
 import re
 from typing import Final
@@ -9,11 +9,11 @@ _SUFFIX: Final = re.compile(rf"_({FINGERPRINT.pattern})\Z")
 
 
 def split_token(token: str) -> tuple[str, str]:
-    """Return the secret of a token, and its fingerprint; that is empty if it has none."""
+    """Return the secret of a token and its fingerprint, which is empty if the token has none."""
     found = _SUFFIX.search(token)
     return (token[: found.start()], found[1]) if found else (token, "")
 
 
 def with_fingerprint(token: str, fingerprint: str) -> str:
-    """Return a token that ends with a fingerprint. An empty one changes nothing."""
+    """Return the token with a fingerprint as its suffix. An empty fingerprint changes nothing."""
     return f"{split_token(token)[0]}_{fingerprint}" if fingerprint else token

@@ -1,4 +1,4 @@
-"""The current trace, as other processes get it: W3C Trace Context.
+"""Propagates the current trace to other processes, in the W3C Trace Context format.
 
 See https://www.w3.org/TR/trace-context/. OpenTelemetry keeps the current span in a context
 variable, so tasks inherit it.
@@ -16,7 +16,7 @@ VALID: Final = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
 
 
 def current() -> str:
-    """Return the current span, as other processes get it; empty if there is none.
+    """Return the current span as a `traceparent` value; empty if there is none.
 
     In a program that uses OpenTelemetry itself, this can be a span of that program.
     """
@@ -34,7 +34,7 @@ def current() -> str:
 def metadata() -> tuple[tuple[str, str], ...]:
     """Return the metadata with which a call continues the current trace.
 
-    Without a current span, the trace is that of the variable TRACEPARENT, which CI systems set.
+    Without a current span, the trace comes from the variable TRACEPARENT, which CI systems set.
     """
     span = current() or os.environ.get(TRACEPARENT.upper(), "")
     return ((TRACEPARENT, span),) if VALID.fullmatch(span) else ()

@@ -1,1 +1,1 @@
-"""What each daemon is built on: settings, logs, limits between clients, and who makes a call."""
+"""Code that all daemons share: settings, logs, fairness between clients, and authentication."""

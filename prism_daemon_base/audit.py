@@ -27,10 +27,10 @@ logger = logging.getLogger(__name__)
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
-#: Methods whose names begin so change nothing, and return no program's control.
+#: Prefixes of the methods that only read: they change nothing, and give no control over a program.
 _READS: Final = ("Get", "List", "Watch", "Read", "Stream", "Measure", "Stat", "Find")
 _REFUSED: Final = frozenset({grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED})
-#: The fields of requests that say on what a call works.
+#: The request fields that identify the target of a call.
 _TARGETS: Final = frozenset(
     {
         "sandbox", "name", "node", "image", "volume", "exec_id", "signal", "port", "path",
@@ -38,7 +38,7 @@ _TARGETS: Final = frozenset(
         "raft_address", "token", "role", "project", "node_id", "snapshot",
     }
 )  # fmt: skip
-#: The fields with messages that have such fields.
+#: The request fields with nested messages that can contain targets.
 _REQUEST_PARTS: Final = frozenset({"start", "register", "spec", "network"})
 #: The fields with network rules.
 _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
@@ -46,7 +46,8 @@ _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
 _CREATED: Final = frozenset({"id", "name", "exec_id"})
 _RESPONSE_PARTS: Final = frozenset({"started", "token"})
 _TEXT_LENGTH_MAX: Final = 300
-#: Refused calls cost an attacker nothing, so that they could fill the disk. More are only counted.
+#: Rate limit for lines about refused calls, with which an attacker could otherwise fill the disk.
+#: Refusals above the limit are only counted.
 _REFUSALS_PER_S: Final = 100
 
 
@@ -72,7 +73,7 @@ class AuditLog:
         self._skipped = 0
 
     def reopen(self) -> None:
-        """Open the file again, after it was renamed. If that fails, go on with the old one."""
+        """Reopen the file after log rotation. If that fails, keep writing to the old file."""
         if self._path == "-":
             return
         try:
@@ -80,7 +81,8 @@ class AuditLog:
         except StartupError as error:
             logger.error("%s", error.message)
             return
-        # The number stays the same, because a signal can interrupt a write.
+        # Keep the same file descriptor, because this runs in a signal handler and can interrupt a
+        # write.
         os.dup2(new, self._file, inheritable=False)
         os.close(new)
 
@@ -107,7 +109,7 @@ class AuditLog:
         return self.write(fields)
 
     def write(self, fields: dict[str, object]) -> bool:
-        """Write a line, and return whether that has worked."""
+        """Write a line, and return whether the write succeeded."""
         line = json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode(
             errors="replace"
         )
@@ -123,7 +125,7 @@ class AuditLog:
 
 
 class AuditRecord:
-    """What the audit log says about one call.
+    """The audit log entry of one call.
 
     Attributes:
         caller: The identity that makes the call; None until it is known.
@@ -148,7 +150,7 @@ class AuditRecord:
         self._certificate = b" ".join(names).decode(errors="replace")
 
     def watch(self, request: Any) -> Any:
-        """Take note of a request, and return it. It can also be an iterator of requests."""
+        """Record the targets of a request or of an iterator of requests, and return it."""
         if isinstance(request, Message):
             self._take(request)
             return request
@@ -168,7 +170,7 @@ class AuditRecord:
             _describe(request, self._target, _TARGETS, _REQUEST_PARTS)
 
     def add_response(self, response: Any, *, is_stream: bool = False) -> None:
-        """Take note of the first response. If more can follow, write that the call has started."""
+        """Record the first response. For a stream, also write a line that the call has started."""
         if self._has_response or not self._is_wanted:
             return
         self._has_response = True
@@ -183,11 +185,11 @@ class AuditRecord:
             self._log.write(self._fields("STARTED"))
 
     def add_error(self, error: PrismError | None) -> None:
-        """Take note of why the call has failed."""
+        """Record the reason why the call failed."""
         self._reason = error.reason if error is not None else ""
 
     def end(self, code: grpc.StatusCode) -> bool:
-        """Write the record if it is wanted. Return False if that has failed."""
+        """Write the entry if this call is audited. Return False if the write failed."""
         if code in _REFUSED:
             return self._log.write_refusal(self._fields(code.name))
         return not self._is_wanted or self._log.write(self._fields(code.name))
@@ -259,7 +261,7 @@ def _describe(
 
 
 def _rule_text(rule: Any) -> str:
-    """Return a network rule as prismctl writes it. Nothing has checked the rule yet."""
+    """Return a network rule as prismctl writes it. The rule has not been validated yet."""
     ports = ",".join(
         str(each.first) if each.last in (0, each.first) else f"{each.first}-{each.last}"
         for each in rule.ports[:PORT_RANGES_MAX]
@@ -276,11 +278,11 @@ def _to_text(field: Any, value: str | int) -> str | int:
         return value if known is None else str(known.name)
     if isinstance(value, int):
         return value
-    # Somebody may give a secret where a name belongs.
+    # A user may pass a token by mistake where a name belongs.
     return "(a token)" if value.startswith(tokens.PREFIX) else value[:_TEXT_LENGTH_MAX]
 
 
 def _to_address(peer: str) -> str:
-    """Return the address in a name that gRPC gives to a connection, such as ipv4:10.0.0.1:5000."""
+    """Return the address in a gRPC peer name, such as ipv4:10.0.0.1:5000."""
     kind, _, address = peer.partition(":")
     return unquote(address) if kind in ("ipv4", "ipv6") else peer

@@ -1,9 +1,9 @@
-"""Who makes the call that is being served: the connection, and the identity with its role.
+"""The caller of the current call: its connection, and its identity with its role.
 
 A client is one connection. Queues are fair between clients, and limits apply per client. A caller
 that claims to be another client gains no more than it would by opening another connection.
 
-An identity is a token, or a daemon. It decides what a call may do.
+An identity is a token or a daemon. It determines the permissions of a call.
 """
 
 import enum
@@ -41,7 +41,8 @@ VALID_ADDRESSES: Final = re.compile(r"[0-9A-Za-z:., _-]{1,100}")
 
 #: Key of gRPC's authentication context for the names that the peer's certificate is valid for.
 _NAMES: Final = "x509_subject_alternative_name"
-#: The cluster issues certificates for ID.admission.prism, so that it can refuse them later.
+#: Certificates that the cluster issues are also valid for ID.admission.prism. The cluster uses this
+#: admission id to refuse the certificate of a removed node.
 ADMISSIONS: Final = "admission.prism"
 
 
@@ -64,7 +65,7 @@ class Caller:
     """The identity that makes a call.
 
     Attributes:
-        name: Name of the token or the daemon, for people; empty if the cluster needs none.
+        name: Display name of the token or the daemon; empty if the cluster needs no tokens.
         role: What the call may do in `project`; an OPERATOR may do everything.
         project: Name of the project to which the call applies; empty: the default project.
         only_port: The id of the sandbox and the port that the call may reach; None: any.
@@ -81,13 +82,13 @@ class Caller:
         """Check that the call may reach a port of a sandbox of its project.
 
         Raises:
-            PermissionDeniedError: It is made with a ticket for another port.
+            PermissionDeniedError: The call is made with a ticket for another port.
         """
         if self.only_port not in (None, (sandbox_id, port)):
             raise PermissionDeniedError("the ticket is for another port")
 
 
-#: Makes a call that everybody may make, and has not proved who it is.
+#: The identity of an unauthenticated client, in a call that needs no authentication.
 ANONYMOUS: Final = Caller("(anybody)", Role.VIEWER)
 
 #: The client of the call that is being served; empty for work that no client asked for.
@@ -108,7 +109,7 @@ def accept_request_id(text: str) -> str:
 
 
 def agent_metadata() -> tuple[tuple[str, str], ...]:
-    """Return the metadata with which a control node sends the current call on to an agent."""
+    """Return the metadata with which a control node forwards the current call to an agent."""
     me = identity.get()
     pairs = (
         (ORIGIN, client.get()),
@@ -150,7 +151,7 @@ def is_local_socket(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
 
 
 def proves_role(context: grpc.aio.ServicerContext[Any, Any], *roles: PeerRole) -> bool:
-    """Return whether the caller's certificate proves one of some roles. Only with TLS."""
+    """Return whether the caller's certificate proves one of the roles. Works only with TLS."""
     names = context.auth_context().get(_NAMES, ())
     return any(role.certified_name.encode() in names for role in roles)
 
@@ -174,7 +175,7 @@ def certified_nodes(context: grpc.aio.ServicerContext[Any, Any]) -> list[str]:
 
 
 def certified_admission(context: grpc.aio.ServicerContext[Any, Any]) -> str:
-    """Return the admission in the caller's certificate; empty if an operator has issued it."""
+    """Return the admission id in the caller's certificate; empty if an operator issued it."""
     return next(iter(_names_below(context, ADMISSIONS)), "")
 
 
@@ -199,7 +200,7 @@ def require_node(context: grpc.aio.ServicerContext[Any, Any], name: str) -> bool
     nodes = certified_nodes(context)
     if nodes and name not in nodes:
         raise PermissionDeniedError(
-            f"this agent's certificate is for node {' or '.join(nodes)}, not for {name}; to rename "
+            f"this node's certificate is for node {' or '.join(nodes)}, not for {name}; to rename "
             "a node, make a certificate for both names: prismctl cert issue agent/OLD/NEW"
         )
     return bool(nodes)

@@ -41,7 +41,7 @@ async def join_thread(
 
     Args:
         work: From `run_in_executor`.
-        stop: Is called at a cancellation, to tell the thread to end soon.
+        stop: Called on cancellation, to ask the thread to end soon.
     """
     try:
         return await asyncio.shield(work)

@@ -1,4 +1,4 @@
-"""What a runtime can do. Agents report it, and everyone asks for it instead of a runtime's name."""
+"""The capabilities of runtimes. Agents report them, and code checks them, not runtime names."""
 
 from enum import StrEnum
 from typing import Final
@@ -61,7 +61,7 @@ FEATURES: Final = {
     Capability.PAUSE: "pause",
     Capability.MEMORY: "snapshots and forks with memory",
     Capability.PAUSED_FILES: "file calls on a paused sandbox",
-    Capability.SURVIVES_OOM: "a sandbox that goes on when a process has used up its memory",
+    Capability.SURVIVES_OOM: "a sandbox that keeps running when a process runs out of memory",
     Capability.SHOWS_LIMITS: "limits in `free`, `nproc` and `/sys/fs/cgroup`",
     Capability.LIVE_NETWORK: "a first network without a restart",
     Capability.LIVE_MEMORY_LIMIT: "a new memory limit without a restart",
@@ -72,7 +72,7 @@ FEATURES: Final = {
 def needed_capabilities(
     *, volumes: bool, secret_files: bool, devices: bool, privileged: bool, restores: bool
 ) -> tuple[Capability, ...]:
-    """Return what the runtime of a sandbox must have, by what the sandbox uses."""
+    """Return the capabilities that a runtime needs for a sandbox with these features."""
     if not (volumes or secret_files or devices or privileged or restores):  # nearly all sandboxes
         return ()
     uses = {
@@ -91,8 +91,8 @@ def can_resume(node_machine: str, saved_machine: str) -> bool:
 
 
 def explain_unsupported(runtime: str, capability: Capability, note: str = "") -> str:
-    """Return the text of an error for a runtime that lacks a capability, with its note on that."""
-    if capability is Capability.PRIVILEGED:  # no note of this runtime helps
+    """Return the error message for a runtime that lacks a capability. `note` says why."""
+    if capability is Capability.PRIVILEGED:  # the runtime's own note would not help
         note = "they need a node with virtual machines (prism-agent --vm-accelerator kvm)"
     why = f": {note}" if note else ""
     return f"the runtime {runtime} does not support {FEATURES[capability]}{why}"

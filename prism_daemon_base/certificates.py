@@ -1,4 +1,4 @@
-"""Creates authorities, and the certificates that they sign."""
+"""Creates certificate authorities, and the certificates that they sign."""
 
 import contextlib
 import ipaddress
@@ -18,7 +18,7 @@ SERVER: Final = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT: Final = ExtendedKeyUsageOID.CLIENT_AUTH
 #: A certificate is valid from this time before now, for machines whose clocks are slow.
 CLOCK_SKEW: Final = timedelta(hours=1)
-#: A daemon replaces a certificate that has less time left.
+#: A daemon renews its certificate when it expires within this time.
 RENEW_S: Final = 30 * 86_400.0
 
 _HOST: Final = re.compile(r"(\*\.)?([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z0-9-]{1,63}", re.I)
@@ -33,11 +33,11 @@ class Pair(NamedTuple):
     certificate: x509.Certificate
 
     def key_pem(self) -> bytes:
-        """Return the key as text. Nothing protects it."""
+        """Return the key in PEM, unencrypted."""
         return _key_pem(self.key)
 
     def certificate_pem(self) -> bytes:
-        """Return the certificate as text."""
+        """Return the certificate in PEM."""
         return self.certificate.public_bytes(serialization.Encoding.PEM)
 
 
@@ -51,23 +51,23 @@ class Validity(NamedTuple):
     """How long a certificate is valid.
 
     Attributes:
-        after: From now on.
-        before: And from this time before now, for machines whose clocks are slow.
+        after: How long the certificate is valid from now on.
+        before: How far the certificate is backdated, for machines whose clocks are slow.
     """
 
     after: timedelta
     before: timedelta
 
 
-#: Of the certificates that a cluster issues itself.
+#: Validity of the certificates that a cluster issues itself.
 DEFAULT_VALIDITY: Final = Validity(timedelta(days=90), CLOCK_SKEW)
 
 
 def read_pair(key: bytes, certificate: bytes) -> Pair:
-    """Return the pair in two texts.
+    """Parse a key and its certificate, both in PEM.
 
     Raises:
-        ValueError: A text cannot be read, or the key is of another kind.
+        ValueError: The PEM data is invalid, or the key is not an elliptic curve key.
     """
     parsed = serialization.load_pem_private_key(key, None)
     if not isinstance(parsed, ec.EllipticCurvePrivateKey):
@@ -76,10 +76,10 @@ def read_pair(key: bytes, certificate: bytes) -> Pair:
 
 
 def read_authority(key: bytes, certificates: bytes) -> Pair:
-    """Return the authority with this key. The other text can have the certificates of several.
+    """Return the certificate authority with this key. `certificates` can contain several.
 
     Raises:
-        ValueError: A text cannot be read, or none of the certificates belongs to the key.
+        ValueError: The PEM data is invalid, or none of the certificates belongs to the key.
     """
     parsed = serialization.load_pem_private_key(key, None)
     if isinstance(parsed, ec.EllipticCurvePrivateKey):
@@ -105,7 +105,7 @@ def host_name(host: str) -> x509.GeneralName:
 
 
 def create_request() -> tuple[bytes, bytes]:
-    """Return a new key, and a signing request for it, as texts."""
+    """Return a new key, and a certificate signing request for it, both in PEM."""
     key = ec.generate_private_key(ec.SECP256R1())
     request = x509.CertificateSigningRequestBuilder().subject_name(_name("agent"))
     return (
@@ -118,9 +118,9 @@ def create_authority(common_name: str, validity: Validity, hosts: Sequence[str] 
     """Return a new authority.
 
     Args:
-        common_name: Its name. Two authorities that a process trusts need different ones.
+        common_name: Name of the authority. Authorities that a process trusts need different names.
         validity: How long it is valid.
-        hosts: It can sign certificates for these hosts only; empty: for all.
+        hosts: The only hosts for which the authority can sign certificates; empty: all hosts.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(common_name)
@@ -133,7 +133,7 @@ def create_authority(common_name: str, validity: Validity, hosts: Sequence[str] 
 
 def create_cluster_authority(days: int) -> Pair:
     """Return a new authority for the daemons of a cluster."""
-    # A name of its own, because processes tell authorities apart by their names.
+    # The name must be unique, because processes distinguish authorities by their names.
     name = f"Prism authority {secrets.token_hex(8)}"
     return create_authority(name, Validity(timedelta(days=days), CLOCK_SKEW))
 
@@ -148,9 +148,9 @@ def issue(
     """Return a certificate with a new key.
 
     Args:
-        authority: Signs it.
-        common_name: Its name, for people.
-        names: The names and addresses that it proves.
+        authority: The certificate authority that signs the certificate.
+        common_name: Display name of the certificate.
+        names: The DNS names and IP addresses for which the certificate is valid.
         validity: How long it is valid.
         usages: `SERVER`, `CLIENT`, or both.
     """
@@ -166,7 +166,7 @@ def sign(
     validity: Validity,
     usages: Sequence[x509.ObjectIdentifier],
 ) -> x509.Certificate:
-    """Return a certificate for a key that somebody else has. The other arguments are as above."""
+    """Return a certificate for an existing public key. The other arguments are as for `issue`."""
     issuer_id = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key())
     return (
         _builder(

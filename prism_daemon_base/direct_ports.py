@@ -1,9 +1,9 @@
 """How a gateway connects to a port of a sandbox without a control node in between.
 
-The agent tells the gateway a secret over the control plane, which has checked the client. The
-gateway connects to the agent and sends a greeting that follows from the secret. The agent answers
-with a proof that it knows the secret and has connected to the program. All further data pass
-unchanged in both directions.
+The agent sends a secret to the gateway through the control plane, which has authenticated the
+client. The gateway connects to the agent, and sends a greeting that is derived from the secret. The
+agent responds with a proof that it knows the secret and has connected to the program. All further
+data is forwarded unchanged in both directions.
 
 In a cluster with TLS, the gateway checks the certificate of the agent, as for calls with gRPC.
 """
@@ -31,7 +31,7 @@ def new_secret() -> bytes:
 
 
 def greet(secret: bytes) -> bytes:
-    """Return what a gateway sends first.
+    """Return the greeting that a gateway sends first.
 
     It is a hash, because another service may listen at the address that an agent names. So the
     agent cannot choose what the gateway sends there.
@@ -40,10 +40,10 @@ def greet(secret: bytes) -> bytes:
 
 
 def prove(secret: bytes) -> bytes:
-    """Return the agent's answer to a greeting.
+    """Return the agent's response to a greeting.
 
-    Another service that listens at the address cannot know it. So a gateway never sends a request
-    to one, also if an agent names a wrong address.
+    Another service that listens at the address cannot know this value. So a gateway never sends a
+    request to such a service, even if an agent names a wrong address.
     """
     return hashlib.sha256(b"prism-port:" + secret).digest()[:PROOF_BYTES]
 
@@ -67,9 +67,9 @@ def is_agent_name(name: str) -> bool:
 
 
 def is_cut_off(connection: asyncio.BaseTransport) -> bool:
-    """Return whether a connection with TLS has ended without the message that ends TLS.
+    """Return whether a TLS connection has ended without a close_notify alert.
 
-    Everybody in the network can end a TCP connection, so the data may be incomplete.
+    Anybody in the network can end a TCP connection, so the data may be truncated.
     """
     encrypted: ssl.SSLObject | None = connection.get_extra_info("ssl_object")
     if encrypted is None:

@@ -1,4 +1,4 @@
-"""Keeps the secrets of a daemon from the agent and the sandboxes of its machine (ADR 178)."""
+"""Hides a daemon's secrets from the agent and the sandboxes on the same machine (ADR 178)."""
 
 import os
 import re
@@ -36,7 +36,7 @@ def check_private(path: str, flag: str) -> None:
 def agent_environment(*, has_object_store: bool) -> dict[str, str]:
     """Return the variables of this control node that an agent on its machine needs.
 
-    The other variables may be credentials, such as those with which node groups start machines.
+    The other variables may contain credentials, such as the cloud credentials of node groups.
     """
     return {
         name: value

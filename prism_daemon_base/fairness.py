@@ -1,4 +1,4 @@
-"""Keeps one client from using up what all clients share, or from delaying the others."""
+"""Prevents one client from exhausting shared resources, or from delaying other clients."""
 
 import asyncio
 import math
@@ -9,30 +9,31 @@ from typing import Final
 
 #: An owner that had no work for this time is not in the middle of a burst.
 _QUIET_S: Final = 0.01
-#: The rule applies if another owner had work within this time.
+#: Other owners count as busy if one of them had work within this time.
 _OTHERS_BUSY_S: Final = 0.1
-#: Owners that are remembered. Those that were forgotten count as quiet.
+#: Number of owners to remember. An owner that was forgotten counts as quiet.
 _OWNERS_MAX: Final = 1000
 
 
 def is_within_share(own: int, used: int, limit: int) -> bool:
-    """Return whether a client may use one more of something limited.
+    """Return whether a client may use one more unit of a limited resource.
 
-    It may use as much as it leaves for others: half if it is alone, and less the more others use.
+    A client may use as much as remains free: half of the limit if it is alone, and less if other
+    clients use some. For example, if others use 40 of 100, the client may use 30.
 
     Args:
-        own: What the client uses.
-        used: What all clients use, with this one.
-        limit: What they may use together.
+        own: Units that the client uses.
+        used: Units that all clients use, including this client.
+        limit: Units that all clients may use together.
     """
     return own < limit - used
 
 
 class SharedSlots:
-    """Limits how much work runs at the same time, also for each client as `is_within_share` says.
+    """A semaphore that gives each client only its fair share of the slots (see `is_within_share`).
 
     Args:
-        limit: Work of all clients at the same time. One client alone can have half of it.
+        limit: Total number of slots. A single client can use half of them.
     """
 
     def __init__(self, limit: int) -> None:
@@ -61,14 +62,15 @@ class SharedSlots:
 
 
 class QuietOwners:
-    """Tells whether an owner of work is quiet while others are busy.
+    """Detects work of an owner that was quiet while other owners are busy.
 
-    During a burst, requests wait some milliseconds for each other, at several places. This saves
-    CPU time. But the single request of another project would only wait (docs/adr/0022).
+    During a burst, requests are delayed by some milliseconds at several places, so that they can be
+    batched. This saves CPU time. But a single request of another project gains nothing from the
+    delay, and should skip it (docs/adr/0022).
     """
 
     def __init__(self) -> None:
-        #: When each owner had work last, the latest owner last.
+        #: When each owner last had work, ordered from the oldest to the most recent.
         self._last_s: dict[str, float] = {}
         self._latest: str | None = None
         self._latest_s = -math.inf
@@ -79,7 +81,7 @@ class QuietOwners:
         """Record new work of an owner.
 
         Returns:
-            Whether the owner had none shortly before, but another owner had.
+            Whether this owner had no recent work, but another owner had.
         """
         if owner != self._latest:
             self._latest, self._other_s = owner, self._latest_s

@@ -1,4 +1,4 @@
-"""Writes files so that a crash leaves no half of one."""
+"""Writes files atomically, so that a crash never leaves a partial file."""
 
 import os
 from pathlib import Path

@@ -1,20 +1,20 @@
-"""How strongly the runtimes isolate, and what that costs (docs/adr/0162)."""
+"""The isolation levels of the runtimes, and their memory overhead (docs/adr/0162)."""
 
 from typing import Final
 
 from prism_contract.limits import MIB
 
-#: What a project can demand, weakest first. All but the first are names of runtimes.
+#: The isolation levels that a project can require, weakest first. All but the first are runtimes.
 ANY_ISOLATION: Final = "any"
 ISOLATIONS: Final = (ANY_ISOLATION, "gvisor", "vm")
-#: What QEMU, its file servers and the bridge may use with KVM, beside the memory of the machine.
+#: Memory that QEMU, its file servers and the bridge may use with KVM, in addition to the guest's.
 MACHINE_OVERHEAD_BYTES: Final = 96 * MIB
 
 
 def is_isolated(runtime: str, isolation: str) -> bool:
-    """Return whether a runtime isolates at least as demanded. An empty isolation demands nothing.
+    """Return whether a runtime meets an isolation level. An empty level requires nothing.
 
-    A later release may know more isolations. Only the runtime of the same name meets such a one.
+    A later release may add levels. An unknown level is met only by the runtime of the same name.
     """
     if not isolation or runtime == isolation:
         return True
@@ -22,5 +22,5 @@ def is_isolated(runtime: str, isolation: str) -> bool:
 
 
 def overhead_bytes(runtime: str, is_privileged: bool) -> int:
-    """Return the memory that a node keeps for a sandbox, beside what the sandbox has reserved."""
+    """Return the memory that a node reserves for a sandbox in addition to its own reservation."""
     return MACHINE_OVERHEAD_BYTES if runtime == "vm" or is_privileged else 0

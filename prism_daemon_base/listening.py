@@ -81,8 +81,8 @@ def is_this_machine(host: str) -> bool:
 def own_host(peers: Iterable[Address] = ()) -> str:
     """Return the IP address at which other machines most likely reach this one. Blocking.
 
-    It is the source address for packets to the first peer on another machine, or else that of the
-    default route, or else any other one than loopback. No packet is sent.
+    This is the source address for packets to the first peer on another machine, or else the source
+    address of the default route, or else any address other than loopback. No packet is sent.
     """
     for host in (*(each.host for each in peers), _DEFAULT_ROUTE_PROBE):
         try:
@@ -116,8 +116,8 @@ def warn_if_expiring() -> None:
 def server_context() -> ssl.SSLContext | None:
     """Return the TLS settings for a port; None without TLS.
 
-    Daemons show a certificate, and clients none. Each handshake uses the certificate that is
-    current then.
+    Daemons present a client certificate, and users do not. Each handshake uses the server's current
+    certificate.
     """
     identity = tls.current_identity()
     if identity is None:

@@ -5,8 +5,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-#: Tasks of a crowd that are woken at once, and the pause after them. A task that looks for changes
-#: takes 0.1 ms, so a crowd leaves half of the event loop's time to others.
+#: Number of batched waiters that are woken at once, and the pause after each batch. A task that
+#: checks for changes takes 0.1 ms, so these tasks use at most half of the event loop's time.
 _BATCH_MAX: Final = 100
 _BATCH_PAUSE_S: Final = 0.01
 
@@ -26,12 +26,12 @@ class Notifier:
 
     def __init__(self) -> None:
         self._waiters: set[asyncio.Future[None]] = set()
-        #: Waiters of `wait_batched`, and those of them that are woken in the next turns.
+        #: Waiters of `wait_batched`, and those that were notified and wait for their batch.
         self._batched: set[asyncio.Future[None]] = set()
         self._due: deque[asyncio.Future[None]] = deque()
 
     def notify(self) -> None:
-        """Wake all tasks that are waiting now; a large crowd not at once."""
+        """Wake all tasks that are waiting now. Tasks in `wait_batched` are woken in batches."""
         waiters, self._waiters = self._waiters, set()
         for waiter in waiters:
             wake(waiter)
@@ -60,7 +60,7 @@ class Notifier:
             self._waiters.discard(waiter)
 
     async def wait_batched(self) -> None:
-        """Do the same as `wait`, for tasks of which clients can start thousands."""
+        """Like `wait`, but wake the tasks in batches. Use it if clients can start thousands."""
         waiter = asyncio.get_running_loop().create_future()
         self._batched.add(waiter)
         try:

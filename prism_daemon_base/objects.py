@@ -1,10 +1,10 @@
-"""References of objects: saved data that never changes, and has an id (docs/data.md).
+"""References of objects: immutable saved data that is identified by an id (docs/data.md).
 
 A lease is SERIES-NUMBERxSALT, and the objects that are saved under it have the ids @LEASE-PART. The
 random salt keeps a node from guessing an id, and from claiming a replica that it was never given.
 
-With its owner, an id has the place of a name: `evals.17//@…` or `snapshot://evals.17/@…`. No valid
-name begins with @, so clients cannot write such a reference.
+In a reference, the id takes the place of a name: `evals.17//@…` or `snapshot://evals.17/@…`. No
+valid name begins with @, so clients cannot write such a reference.
 """
 
 import contextlib
@@ -16,9 +16,9 @@ from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner, split_owner, without_owner
 
 _ID: Final = re.compile(r"@([0-9a-f]{12}-[1-9][0-9]{0,15}(?:x[0-9a-f]{16})?)-[0-9]{1,4}")
-#: Between the reference of a history and the number of the step whose files an agent is to read.
+#: Separates the reference of a history from the number of the step whose files an agent must read.
 STEP_SEPARATOR: Final = "#"
-#: Begins the names of the images that the catalogue does not know, and of such snapshots.
+#: Prefixes of the names under which users see images and snapshots that are not in the catalogue.
 _UNKNOWN_IMAGE, _UNKNOWN_SNAPSHOT = "localhost/prism/unknown:", f"{SNAPSHOT}unknown-"
 
 
@@ -60,9 +60,9 @@ def unknown_reference(name: str) -> str:
 
 
 def files_in_disk(subject: str) -> WrongStateError:
-    """Return the error for a sandbox or a snapshot whose files no node can read by itself."""
+    """Return the error for a sandbox or a snapshot whose files the node cannot read directly."""
     return WrongStateError(
-        f"the files of {subject} are in a disk that only a sandbox may read, as those of each "
+        f"the files of {subject} are in a disk that only a sandbox may read, as with every "
         "virtual machine: run `diff` or `git diff` in a sandbox. For the files of a snapshot, "
         "start one with `prismctl create --snapshot NAME --without-memory`",
         reason="FILES_IN_DISK",
@@ -70,16 +70,16 @@ def files_in_disk(subject: str) -> WrongStateError:
 
 
 def replaced_mount(name: str) -> WrongStateError:
-    """Return the error for a mount whose name means other data than its digest says."""
+    """Return the error for a mount whose name no longer resolves to the mount's digest."""
     return WrongStateError(
         f"{without_owner(name)} is not the data that the original of this sandbox had mounted: "
-        "to use what the name means now, mount it again at the same path",
+        "to use the data that has this name now, mount it again at the same path",
         reason="MOUNT_REPLACED",
     )
 
 
 def with_name(text: str, name: str) -> str:
-    """Return a message for users, with a name in the place of each id."""
+    """Return a message for users, in which each object id is replaced by `name`."""
     return _ID.sub(lambda _: without_owner(name).removeprefix(SNAPSHOT), text)
 
 

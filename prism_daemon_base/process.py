@@ -1,6 +1,6 @@
-"""What a daemon asks the kernel for: limits, fewer rights, priority, a lock.
+"""Sets up a daemon's process: resource limits, privileges, CPU priority and file locks.
 
-Also tells systemd that the daemon is ready, and ends the process.
+Also notifies systemd that the daemon is ready, and exits the process.
 """
 
 import atexit
@@ -24,11 +24,11 @@ logger = logging.getLogger(__name__)
 #: How long `take_lock` waits for another process, and how often it tries.
 _LOCK_WAIT_S: Final = 1.0
 _LOCK_INTERVAL_S: Final = 0.02
-#: The user and the group without rights.
+#: The id of the unprivileged user and group `nobody`.
 NOBODY: Final = 65534
 _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 1, 4, 38
 _CAPABILITY_VERSION: Final = 0x2008_0522
-#: Names the socket of systemd.
+#: The environment variable with the address of systemd's notification socket.
 _NOTIFY_VARIABLE: Final = "NOTIFY_SOCKET"
 #: The niceness of a control node, as for the command `nice`. If CPU time is short, it gets twice as
 #: much as a process with niceness 0.
@@ -50,9 +50,9 @@ def raise_open_files_limit() -> None:
 
 
 def forbid_core_files() -> None:
-    """Let the kernel write no core file of this process, because it would contain secrets.
+    """Disable core dumps of this process, because they would contain secrets.
 
-    If the machine gives core files to a program, the kernel ignores a limit of 0, but not one of 1.
+    If core dumps are piped to a program, the kernel ignores a limit of 0, but honours a limit of 1.
     """
     # Raising fails if the hard limit is 0, and this process is not root.
     with contextlib.suppress(ValueError, OSError):
@@ -60,10 +60,10 @@ def forbid_core_files() -> None:
 
 
 def drop_privileges() -> None:
-    """Continue as the user nobody if this process is root, and never get more rights again.
+    """Drop all privileges permanently. If this process is root, it becomes the user nobody.
 
-    It keeps no capability. Other processes of the user can no longer read the memory of this one.
-    Modules that are not yet imported may be out of reach. Call this before any thread starts.
+    The process keeps no capability, and other processes of the user can no longer read its memory.
+    Modules that are not yet imported may become unreadable. Call this before any thread starts.
     """
     if os.geteuid() == 0:
         os.setgroups([])
@@ -76,7 +76,7 @@ def drop_privileges() -> None:
 
 
 def hide_memory() -> None:
-    """Forbid other processes of this user to read the memory and the environment of this one."""
+    """Prevent other processes of this user from reading this process's memory and environment."""
     _prctl(_PR_SET_DUMPABLE, 0)
 
 
@@ -104,8 +104,8 @@ def _call(function: str, *arguments: int | bytes) -> None:
 def take_lock(file: int) -> None:
     """Lock an open file for this process.
 
-    Waits for up to a second. When a process is killed while it starts a program, the copy of the
-    process that becomes this program still has the lock for a moment.
+    Waits for up to a second: if the previous holder was killed between fork and exec, its child
+    still holds the lock for a moment.
 
     Raises:
         BlockingIOError: Another process has the lock.

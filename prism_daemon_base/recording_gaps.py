@@ -1,7 +1,7 @@
-"""The requests that a recording did not keep (docs/adr/0155).
+"""The gaps of a recording: requests that it did not store (docs/adr/0155).
 
-The configuration of each version's image lists them, so they survive an export. Sandboxes and
-imported files choose these texts.
+The image configuration of each version lists the gaps, so they survive an export. Their texts come
+from sandboxes and imported files, and are untrusted.
 """
 
 import re
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-#: The field of an image's configuration.
+#: The field of the image configuration that lists the gaps.
 FIELD: Final = "prism.gaps"
 #: Gaps of a recording, and the characters of each. A configuration can have 1 MiB.
 GAPS_MAX, _TEXT_MAX, _KEY_MAX = 500, 200, 64
@@ -20,18 +20,18 @@ _NOT_PRINTABLE: Final = re.compile(r"[^ -~]")
 
 
 class Gap(NamedTuple):
-    """Requests that a replay cannot answer.
+    """Requests for which a replay has no response.
 
     Attributes:
-        text: The host and the reason. Without a path, which can have a token.
-        key: The key of the answer that would fill the gap; empty: no answer can.
+        text: The host and the reason. The path is omitted, because it can contain a token.
+        key: The cache key of the response that would fill the gap; empty if no response can.
     """
 
     text: str
     key: str = ""
 
     def cleaned(self) -> "Gap":
-        """Return it with a short text that cannot control a terminal."""
+        """Return a copy whose text is truncated, and has no terminal control characters."""
         return Gap(_NOT_PRINTABLE.sub("?", self.text[:_TEXT_MAX]), self.key[:_KEY_MAX])
 
 

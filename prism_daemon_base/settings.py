@@ -201,7 +201,7 @@ def check_private_paths() -> None:
     """Check that sandboxes cannot read the secrets that the flags of this command name.
 
     Raises:
-        InvalidArgumentError: They could.
+        InvalidArgumentError: A path is in a directory that sandboxes can read.
     """
     flags = click.get_current_context().params
     for name in _PRIVATE_PATHS:
@@ -210,7 +210,7 @@ def check_private_paths() -> None:
 
 
 def hide_join_secrets() -> None:
-    """Keep the variables that admit machines from the programs that this daemon starts."""
+    """Remove the join secrets from the environment, so that child processes do not inherit them."""
     for name in _JOIN_SECRETS:
         os.environ.pop(f"{ENV_PREFIX}_{name.upper()}", None)
 
@@ -219,7 +219,7 @@ def check_join_token(text: str) -> str:
     """Return the value of --join-token, which may be empty.
 
     Raises:
-        InvalidArgumentError: It is no complete token.
+        InvalidArgumentError: The value is not a complete token.
     """
     text = text.strip()
     if text and not (tokens.is_token(text) and split_token(text)[1]):

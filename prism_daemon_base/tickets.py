@@ -1,8 +1,9 @@
-"""Tickets: each opens one port of one sandbox for a while, and can stand in a URL.
+"""Tickets: temporary credentials for one port of one sandbox, which can be put in a URL.
 
 A ticket is signed with the digest of a token and a key of the cluster. Every control node has both,
-so each of them can check it, and it is worthless as soon as its token is revoked. Nobody can derive
-the token from it, and nobody can make one from a backup, which does not have the key.
+so each of them can verify a ticket, and a ticket becomes invalid as soon as its token is revoked.
+Nobody can derive the token from a ticket, and nobody can forge a ticket from a backup, which does
+not contain the key.
 """
 
 import base64
@@ -24,7 +25,7 @@ _SECOND_HALF_CHARACTERS: Final = 22
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """What a ticket says. Only `is_signed_by` tells whether it is true.
+    """The claims of a ticket. Do not trust them until `is_signed_by` has verified the signature.
 
     Attributes:
         sandbox_id: Id of the sandbox.
@@ -66,6 +67,6 @@ class Ticket:
 
 
 def parse(text: str) -> Ticket | None:
-    """Return what a text says as a ticket; None if it is none."""
+    """Parse a ticket without verifying it; return None if the text is not a ticket."""
     found = _TICKET.fullmatch(text)
     return Ticket(found[1], int(found[2]), int(found[3]), found[4]) if found else None

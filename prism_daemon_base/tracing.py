@@ -1,6 +1,6 @@
-"""Traces of requests with OpenTelemetry. They are off, unless `configure` is called.
+"""Traces of requests with OpenTelemetry. Tracing is off unless `configure` is called.
 
-Each process adds spans to the trace of a request, and sends the trace on with its own calls
+Each process adds spans to the trace of a request, and propagates the trace with its own calls
 (`prism_contract/trace_context.py`).
 """
 
@@ -22,7 +22,7 @@ _LINKS_MAX: Final = 10_000
 _NOTHING: Final = nullcontext()
 
 _tracer: "Tracer | None" = None
-#: The name of this program, and what sends its spans.
+#: The service name of this program, and the processor that exports its spans.
 _exporter: "tuple[str, BatchSpanProcessor] | None" = None
 #: Sandbox id → span from which it was created, oldest first.
 _links: OrderedDict[str, str] = OrderedDict()
@@ -59,7 +59,7 @@ def configure(endpoint: str, service: str) -> None:
 
 
 def name_instance(instance: str) -> None:
-    """Set the name of this process among those of its program, for spans that begin from now on."""
+    """Set the instance name of this process (`service.instance.id`) for all later spans."""
     global _tracer
     if _exporter is None:
         return
@@ -91,7 +91,7 @@ class CallSpan:
         from opentelemetry import context, trace
 
         self._span = span
-        # The context belongs to this call, so nobody needs the earlier span again.
+        # The context belongs to this call, so the previous span need not be restored.
         context.attach(trace.set_span_in_context(span))
 
     def end(self, code: str) -> None:
@@ -108,7 +108,7 @@ def begin_call(name: str, parent: str, *, may_begin: bool = True) -> CallSpan | 
     """Begin the span of a call that this process serves; return None if the call is not traced.
 
     Args:
-        name: What is called, without ids and names of users.
+        name: Name of the operation. It must not contain ids or names that users chose.
         parent: The caller's span; empty if it has sent none.
         may_begin: Whether the call may begin a trace of its own.
     """
@@ -120,14 +120,14 @@ def begin_call(name: str, parent: str, *, may_begin: bool = True) -> CallSpan | 
 
 
 def span(name: str) -> AbstractContextManager[object]:
-    """Return a block that is recorded as a step of the current trace, if there is one."""
+    """Return a context manager that records a child span of the current span, if there is one."""
     if _tracer is None or not current():
         return _NOTHING
     return _tracer.start_as_current_span(name)
 
 
 def sandbox_span(name: str, sandbox_id: str) -> AbstractContextManager[object]:
-    """Return a block that is recorded as a step of the trace that `remember` has stored, if any."""
+    """Return a context manager that records a child of the span stored by `remember`, if any."""
     parent = _links.get(sandbox_id, "") if _links else ""
     if _tracer is None or not parent:
         return _NOTHING
@@ -148,7 +148,7 @@ def _context_of(parent: str) -> Any:
 
 
 def remember(sandbox_id: str, parent: str = "") -> None:
-    """Remember the current span, or another one, as the one from which a sandbox is created."""
+    """Store the span in which a sandbox is created: `parent`, or else the current span."""
     if _tracer is not None and (parent := parent or current()):
         _links[sandbox_id] = parent
         if len(_links) > _LINKS_MAX:
@@ -156,5 +156,5 @@ def remember(sandbox_id: str, parent: str = "") -> None:
 
 
 def forget(sandbox_id: str) -> str:
-    """Forget what was remembered for a sandbox, and return it; empty if there is nothing."""
+    """Remove and return the span that `remember` stored for a sandbox; empty if there is none."""
     return _links.pop(sandbox_id, "") if _links else ""

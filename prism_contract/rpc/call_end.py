@@ -1,4 +1,4 @@
-"""The status with which a server has ended a call that has a stream of requests."""
+"""Captures the status with which a server has ended a client-streaming call."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -11,7 +11,7 @@ from prism_contract.rpc.status import BROKEN_WRITE
 
 Result = TypeVar("Result")
 
-#: Limit for the wait for the status after a failed write. It mostly comes at the same time.
+#: How long to wait for the status after a failed write. It usually arrives at the same time.
 _STATUS_TIMEOUT_S: Final = 1.0
 
 

@@ -108,7 +108,7 @@ def open_channel(
         address: host:port.
         role: Role that the server's certificate must prove. Not checked without TLS.
         options: gRPC channel options.
-        node: Name of the node whose agent must answer; empty accepts the agent of any node.
+        node: Name of the node that must be at this address; empty accepts any node.
     """
     credentials = tls.channel_credentials(role)
     if credentials is None:
@@ -120,7 +120,7 @@ def open_channel(
 def open_without_certificate(
     address: str, authorities: Authorities, options: Sequence[tuple[str, Any]] = CHANNEL_OPTIONS
 ) -> grpc.aio.Channel:
-    """Return a channel to a control node that one of some authorities vouches for."""
+    """Return a channel to a control node whose certificate is signed by one of `authorities`."""
     secured = (*options, tls.target_name_option(PeerRole.CONTROL))
     return grpc.aio.secure_channel(address, authorities.channel_credentials(), options=secured)
 
@@ -139,7 +139,7 @@ class ChannelPool:
         self._role = role
         self._options = (*CHANNEL_OPTIONS, *options)
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
-        #: The certificate of these channels. They could not connect again after it has expired.
+        #: The certificate that these channels use. They could not reconnect after it has expired.
         self._certificate = tls.current_certificate()
         #: Channels with earlier certificates. Calls may still use them.
         self._earlier: list[grpc.aio.Channel] = []
@@ -149,7 +149,7 @@ class ChannelPool:
 
         Args:
             address: host:port.
-            node: Name of the node whose agent must answer; empty accepts the agent of any node.
+            node: Name of the node that must be at this address; empty accepts any node.
         """
         certificate = tls.current_certificate()
         if certificate is not self._certificate:

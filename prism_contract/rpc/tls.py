@@ -37,8 +37,8 @@ class PeerRole(enum.Enum):
 
     CONTROL = "control"
     AGENT = "agent"
-    #: A control node of another region. Its certificate is for control.prism, but has another
-    #: authority.
+    #: A control node of another region. Its certificate is for control.prism, but is signed by
+    #: another certificate authority.
     REGION = "region"
 
     @property
@@ -61,14 +61,15 @@ class Certificate:
     """A certificate with its key, and the authorities to trust, all in PEM.
 
     Attributes:
-        authorities: Those of this cluster.
-        authority: The one of them that vouches for this certificate.
+        authorities: The certificate authorities of this cluster.
+        authority: The certificate authority, among `authorities`, that signed this certificate.
         regions: The authorities of other regions.
-        server: For connections that this process accepts. Clients may have a certificate, too.
-        grpc_client: For gRPC connections that this process opens without grpcio.
+        server: TLS context for connections that this process accepts. Client certificates are
+            optional.
+        grpc_client: TLS context for gRPC connections that this process opens without grpcio.
         expire_time_s: When the certificate expires, in seconds since 1970.
         names: DNS names that the certificate is valid for.
-        own_issuers: Who issues the certificates of this cluster; see `issuer_of`.
+        own_issuers: The issuers of this cluster's certificates; see `issuer_of`.
     """
 
     certificate: bytes
@@ -93,9 +94,10 @@ class Certificate:
         return grpc.ssl_channel_credentials(trusted, self.key, self.certificate)
 
     def accepted_names(self, issuer: str, names: Sequence[bytes]) -> Sequence[bytes]:
-        """Return what the verified certificate of a client proves in this cluster.
+        """Return the names that a client's verified certificate proves in this cluster.
 
-        That of another region proves no role here, except that it is a control node there.
+        A certificate of another region proves only the role REGION, and only if it belongs to a
+        control node there.
         """
         if issuer in self.own_issuers:
             return names
@@ -104,13 +106,13 @@ class Certificate:
 
 
 class Identity:
-    """The certificate in some files. It follows changes of the files.
+    """The certificate of this process. It is reloaded when its files change.
 
-    Can be used by several threads, because gRPC asks for certificates in its own.
+    Thread-safe, because gRPC asks for certificates from its own threads.
 
     Args:
         role: Role that the certificate must prove.
-        files: The files.
+        files: Paths of the certificate, its key and the trusted certificate authorities.
 
     Raises:
         StartupError: A file cannot be read, or peers would refuse the certificate for this role.
@@ -239,7 +241,7 @@ def target_name_option(role: PeerRole, node: str = "") -> tuple[str, str]:
 
 
 def _version(files: CertificateFiles) -> tuple[tuple[int, int, int] | None, ...]:
-    """Return values that change with the files."""
+    """Return a fingerprint of the files' metadata, which changes when a file changes."""
     return tuple(_file_version(each) for each in (files.certificate, files.key, files.authorities))
 
 
@@ -290,10 +292,10 @@ def _read(flag: str, path: str) -> bytes:
 
 
 def _context(protocol: Any, files: CertificateFiles) -> ssl.SSLContext:
-    """Return settings of TLS with the contents of the files.
+    """Return a TLS context with the contents of the files.
 
     Raises:
-        StartupError: The key does not fit the certificate, or there is no authority.
+        StartupError: The key does not match the certificate, or there is no certificate authority.
     """
     context = ssl.SSLContext(protocol)
     context.set_alpn_protocols(["h2"])  # for gRPC; other clients name no protocol
@@ -342,7 +344,7 @@ def _trusting(authorities: bytes) -> ssl.SSLContext:
 
 
 def _verifies(authority: bytes, server: ssl.SSLContext, role: PeerRole) -> bool:
-    """Return whether a client that trusts only one authority accepts a server."""
+    """Return whether a client that trusts only this certificate authority accepts the server."""
     try:
         _handshake(server, _trusting(authority), role.certified_name)
     except ssl.SSLError:

@@ -1,8 +1,8 @@
-"""How a caller that has only a token learns which authority to trust (docs/adr/0122).
+"""How a client that has only a token learns which certificate authority to trust (docs/adr/0122).
 
 A token of a cluster with TLS ends with the fingerprint of the cluster's certificate authority. The
-caller downloads the authority's certificate without trusting anybody, and compares the two. Only
-then it sends the token. k3s and Docker Swarm do the same.
+client downloads the authority's certificate over an unverified connection, and compares it with the
+fingerprint. Only if they match does it send the token. k3s and Docker Swarm do the same.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ import grpc
 from prism_contract.addresses import parse_address
 from prism_contract.errors import PrismError
 
-#: Each port with TLS answers this request of HTTP/1 with the certificate of its authority.
+#: Each TLS port responds to this HTTP/1 request with the certificate of its certificate authority.
 AUTHORITY_REQUEST: Final = b"GET /ca.pem HTTP/1."
 _PEM: Final = re.compile(
     rb"-----BEGIN CERTIFICATE-----\r?\n[A-Za-z0-9+/=\r\n]+-----END CERTIFICATE-----"
@@ -28,7 +28,7 @@ _RESPONSE_BYTES_MAX: Final = 16 * 1024
 
 
 class UntrustedError(PrismError):
-    """A server does not use TLS, or has another authority than the expected one."""
+    """A server does not use TLS, or does not have the expected certificate authority."""
 
     reason = "NOT_TRUSTED"
 
@@ -64,18 +64,18 @@ class Authorities:
 
     @cached_property
     def context(self) -> ssl.SSLContext:
-        """The settings for connections without gRPC."""
+        """The TLS context for connections without gRPC."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.load_verify_locations(cadata=self.pem.decode())
         return context
 
 
 class ServerCertificates(NamedTuple):
-    """What a server shows to a stranger. Nothing of it is checked.
+    """The certificates that a server presents to any client. They are not verified.
 
     Attributes:
         authority: The certificate of its authority, in PEM.
-        certificate: Its own certificate, in DER. The server has the key of this one.
+        certificate: The server's own certificate, in DER. The handshake proved that it has the key.
     """
 
     authority: bytes
@@ -91,17 +91,17 @@ def fingerprint_of(certificate: bytes) -> str:
     """Return the fingerprint of one certificate in PEM.
 
     Raises:
-        ValueError: The text is no certificate.
+        ValueError: The text is not a certificate.
     """
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(certificate.decode())).hexdigest()[:32]
 
 
 async def fetch_certificates(address: str) -> ServerCertificates:
-    """Return the certificates that a server shows. The caller must limit the time.
+    """Return the certificates that a server presents. The caller must set a timeout.
 
     Raises:
         OSError: The server cannot be reached.
-        UntrustedError: It does not use TLS, or is no daemon of Prism.
+        UntrustedError: The server does not use TLS, or is not a Prism daemon.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
@@ -113,21 +113,21 @@ async def fetch_certificates(address: str) -> ServerCertificates:
     try:
         certificate = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
         writer.write(AUTHORITY_REQUEST + b"0\r\n\r\n")
-        answer = b""
-        while not (found := certificates_in(answer)) and len(answer) < _RESPONSE_BYTES_MAX:
+        response = b""
+        while not (found := certificates_in(response)) and len(response) < _RESPONSE_BYTES_MAX:
             if not (data := await reader.read(_RESPONSE_BYTES_MAX)):
                 break
-            answer += data
+            response += data
         fingerprint_of(found[0])
     except (IndexError, ValueError):
-        raise UntrustedError(f"{address} answers, but is no daemon of Prism") from None
+        raise UntrustedError(f"{address} responds, but is not a Prism daemon") from None
     finally:
         writer.transport.abort()
     return ServerCertificates(found[0], certificate)
 
 
 async def fetch_authority(address: str, fingerprint: str) -> Authorities:
-    """Return the authority with a fingerprint. The caller must limit the time.
+    """Download the certificate authority with a fingerprint. The caller must set a timeout.
 
     Raises:
         OSError: The server cannot be reached.

@@ -22,22 +22,22 @@ from prism_daemon_base.notifier import wake
 
 logger = logging.getLogger(__name__)
 
-#: Data of a call that waits in this process: to be read by its handler, or to be sent. When there
-#: is more, the client has to wait, or the handler.
+#: Buffer size of a call in each direction. If more received data is unread, the client must wait;
+#: if more data is unsent, the handler must wait (back-pressure).
 _WAITING_BYTES_MAX: Final = 256 * KIB
-#: Messages of a call up to this size together need no counting for the whole server.
+#: Unread messages of a call up to this total size do not count towards the server's memory limit.
 _UNCOUNTED_BYTES_MAX: Final = 16 * KIB
 #: Memory of a message besides its content.
 _MESSAGE_OVERHEAD_BYTES: Final = 64
-#: What zlib calls the formats of compressed messages.
+#: zlib's `wbits` value for each compression format.
 _ZLIB_BITS: Final = {"gzip": 31, "deflate": 15}
-#: What clients learn that have used another format.
+#: Trailer for a client that has used an unsupported compression format.
 _ACCEPTED_ENCODINGS: Final = b"grpc-accept-encoding\0identity,%b\0" % ",".join(_ZLIB_BITS).encode()
 _STREAM_END: Final = grpc.aio.EOF
 
 
 class Connection(Protocol):
-    """What a call needs of its client's connection. The numbers are those of calls."""
+    """The interface of a client's connection, as a call uses it. `number` identifies the call."""
 
     peer: str
     is_anonymous: bool
@@ -48,22 +48,22 @@ class Connection(Protocol):
         """What the client's certificate proves."""
 
     def admit(self) -> None:
-        """Give the client more rights to store data, because it has proved who it is."""
+        """Raise the client's memory limits, because it has authenticated."""
 
     def start(self, number: int, data: bytes) -> None:
-        """Send the headers of an answer."""
+        """Send the headers of a response."""
 
     def write(self, number: int, message: bytes, *, reports: bool) -> None:
-        """Send a message. With `reports`, `ServerCall.set_sent` is called after everything."""
+        """Send a message. With `reports`, call `ServerCall.set_sent` when all data is sent."""
 
     def finish(self, number: int, trailers: bytes) -> None:
         """End a call after its messages."""
 
     def count(self, change: int) -> bool:
-        """Count bytes that handlers have not read. Returns whether the client stores too much."""
+        """Adjust the count of unread bytes. Return whether the client exceeds its memory limit."""
 
     def hold(self, number: int, is_held: bool) -> None:
-        """Let the client send no more of a call, or let it go on."""
+        """Pause or resume the client's data for a call (flow control)."""
 
 
 class _Abort(grpc.aio.AbortError):
@@ -83,7 +83,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
     Args:
         connection: The client's connection.
         number: The number of the call in its connection.
-        request: What the headers say.
+        request: The parsed request headers.
         deadline_s: When the call must have ended, by the clock of the event loop; None: never.
         message_bytes_max: Size of a message, in both directions.
     """
@@ -101,9 +101,9 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         #: Whether the client has cancelled the call, or its connection was lost.
         self.is_closed = False
         self.task: asyncio.Task[None] | None = None
-        #: Changes each encoded answer before it is sent; None: the client gets it as it is.
+        #: Transforms each encoded response before it is sent; None: responses are sent unchanged.
         self.edit_response: Callable[[bytes], bytes] | None = None
-        #: Its number in `Deadlines`; 0: it has none.
+        #: The call's handle in `Deadlines`; 0: the call has no deadline.
         self.deadline = 0
         self._connection = connection
         self._number = number
@@ -111,30 +111,31 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         #: Messages that the handler has not read yet, and None at their end.
         self._messages: deque[bytes | None] = deque()
         self._waiting_bytes = 0
-        #: How many of them the connection has counted.
+        #: The part of `_waiting_bytes` that counts towards the connection's memory limit.
         self._counted_bytes = 0
         self._uncounted_bytes_max = 0 if connection.is_anonymous else _UNCOUNTED_BYTES_MAX
-        #: Whether the client may send only what fits into the window of HTTP/2. The calls of
-        #: strangers begin so.
+        #: Whether flow control pauses the client: it may only fill the current HTTP/2 window. Calls
+        #: of anonymous clients begin paused.
         self._is_held = connection.is_anonymous
         #: Done when a message arrives.
         self._arrival: asyncio.Future[None] | None = None
         self._serialize: Callable[[Any], bytes] | None = None
         self._deserialize: Callable[[bytes], Any] | None = None
-        #: Bytes that were written since everything was sent for certain.
+        #: Bytes written since the connection last confirmed that all data was sent.
         self._unsent_bytes = 0
         #: Done when everything was sent.
         self._sent: asyncio.Future[None] | None = None
         self._code: grpc.StatusCode | None = None
         self._details = ""
-        #: Trailing metadata. They are converted early, so that mistakes are the handler's errors.
+        #: Encoded trailing metadata. It is encoded when it is set, so that invalid metadata raises
+        #: an error in the handler.
         self._trailing_headers = b""
         self._callbacks: list[Callable[[Any], None]] = []
         self._is_done = False
         #: Size of a single request; 0: no limit of its own.
         self._request_bytes_max = 0
 
-    # ── What the connection reports ──
+    # ── Events from the connection ──
 
     def add_message(self, message: bytes | None, is_compressed: bool = False) -> None:
         """Give a message to the handler; None: the client has sent all messages."""
@@ -148,7 +149,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         wake(self._arrival)
 
     def _apply_back_pressure(self) -> bool:
-        """Let the client wait if too much is waiting here. If that is not enough, end the call."""
+        """Pause the client if too much is unread. Return False if the call has ended or fails."""
         if self._is_done or self.is_closed:
             return False
         change, self._counted_bytes = (
@@ -158,7 +159,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if self._connection.count(change):
             self.fail(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
-                "too many messages wait for their calls: retry later",
+                "the server has too many unread messages: retry later",
             )
             return False
         if self._waiting_bytes > _WAITING_BYTES_MAX and not self._is_held:
@@ -173,7 +174,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._counted_bytes = 0
 
     def _let_send(self) -> None:
-        """Let the client send more if the handler has read enough."""
+        """Resume the client if the handler has read enough."""
         if self._is_held and self._waiting_bytes <= _WAITING_BYTES_MAX // 2:
             self._is_held = False
             self._connection.hold(self._number, False)
@@ -221,7 +222,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             self.task.cancel()
 
     def set_sent(self) -> None:
-        """Let the handler write more: everything was sent."""
+        """Wake the handler, because all its data was sent."""
         self._unsent_bytes = 0
         wake(self._sent)
 
@@ -243,7 +244,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         except grpc.aio.AbortError:
             self._end(self._code or grpc.StatusCode.UNKNOWN, self._details)
         except asyncio.CancelledError:
-            # Without an earlier status, the server stops. Nobody awaits this task.
+            # If the call has no status yet, the server is stopping. Nobody awaits this task.
             self._end(grpc.StatusCode.UNAVAILABLE, "the server stops")
         except (Exception, BaseExceptionGroup) as error:
             if not is_end_of_call(error):
@@ -256,7 +257,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         handler = self._find_handler(handlers)
         self._deserialize = handler.request_deserializer
         self._serialize = handler.response_serializer
-        # The guard has made it so: it reads a single request after it has checked the caller.
+        # `CallGuard` turns each handler into one with a request stream, so that it can check the
+        # caller before it reads the request.
         requests = _Requests(self)
         if not handler.response_streaming:
             self._send(await handler.stream_unary(requests, self))
@@ -293,7 +295,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             callback(self)
 
     def _wake_others(self) -> None:
-        """Let other tasks than the handler go on that read or write, because the call has ended."""
+        """Wake other tasks than the handler that read or write, because the call has ended."""
         wake(self._arrival)
         wake(self._sent)
 
@@ -305,7 +307,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if len(data) > self._message_bytes_max:
             self._code = grpc.StatusCode.RESOURCE_EXHAUSTED
             self._details = (
-                f"the answer has {len(data)} bytes, which is more than {self._message_bytes_max}"
+                f"the response has {len(data)} bytes, which is more than {self._message_bytes_max}"
             )
             raise _Abort
         self._unsent_bytes += len(data)
@@ -318,10 +320,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
     async def read(self) -> Any:
         """Return the next message of the client, or `grpc.aio.EOF`."""
         if self._connection.is_anonymous:
-            await asyncio.sleep(0)  # others have their turn before the next message of a stranger
+            await asyncio.sleep(0)  # let other tasks run between messages of an anonymous client
         while not self._messages:
             if self._is_done or self.is_closed:
-                raise asyncio.CancelledError  # the handler goes on after it was cancelled
+                raise asyncio.CancelledError  # the handler has ignored its cancellation
             self._let_send()
             self._arrival = asyncio.get_running_loop().create_future()
             await self._arrival
@@ -332,7 +334,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if is_quick and type(message) is not _Compressed:
             taken = self._take(message)
         else:
-            # A handler that stops waiting for its turn loses no message.
+            # If the handler is cancelled while it waits for its turn, the message stays queued.
             taken = await self._connection.large_messages.decode(lambda: self._take(message))
         if taken is _FAILED:
             await asyncio.sleep(0)  # lets the cancellation arrive
@@ -340,7 +342,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         return taken
 
     def _take(self, message: bytes) -> Any:
-        """Remove the first message from those that wait, and return it decoded.
+        """Remove the first message from the queue, and return it decoded.
 
         Returns:
             `_FAILED` if it cannot be decompressed; the call has ended then.
@@ -377,11 +379,11 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         return request
 
     def leave_encoded(self) -> None:
-        """Return further messages of the client as bytes, for a handler that passes them on."""
+        """Return further messages of the client as bytes, for a handler that forwards them."""
         self._deserialize = None
 
     def admit_client(self) -> None:
-        """Give the client the limits of those that have proved who they are."""
+        """Give the client the limits of an authenticated client."""
         if self._connection.is_anonymous:
             self._connection.admit()
 
@@ -464,10 +466,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._callbacks.append(callback)
 
     def set_compression(self, compression: grpc.Compression) -> None:
-        """Do nothing: answers are not compressed."""
+        """Do nothing: responses are not compressed."""
 
     def disable_next_message_compression(self) -> None:
-        """Do nothing: answers are not compressed."""
+        """Do nothing: responses are not compressed."""
 
 
 class _Requests:

@@ -36,7 +36,7 @@ logger = logging.getLogger(__name__)
 #: Services whose calls begin no trace: members, agents and monitoring call them all the time.
 _INTERNAL = ("/grpc.", "/prism.raft.", "/prism.agent.")
 
-#: Who can forward the calls of clients.
+#: The roles that may forward the calls of clients.
 _FORWARDERS: Final = (PeerRole.CONTROL, PeerRole.REGION)
 #: The identity before the caller is checked.
 _ANYBODY: Final = Caller()
@@ -79,11 +79,11 @@ class CallMetrics:
         children[1].observe(seconds)
 
 
-#: Returns who makes a call of "/package.Service/Method"; raises an error if this identity may not
-#: make it.
+#: Authenticates the caller of "/package.Service/Method". Raises an error if the caller lacks the
+#: permission.
 Identify = Callable[[str, ServerCall], Awaitable[Caller]]
-#: Takes a method, its request or an iterator of its requests, the call and its handler. Returns
-#: the request, and what serves it.
+#: Takes a method, its request or an iterator of its requests, the call and its handler. Returns the
+#: request and the handler to use, which may forward the call.
 Route = Callable[[str, Any, ServerCall, Any], Awaitable[tuple[Any, Any]]]
 
 
@@ -96,9 +96,9 @@ class CallGuard:
     Args:
         metrics: Counts the calls.
         limiter: Limits the calls in progress.
-        identify: Checks who makes each call; None: all callers are equal.
+        identify: Authenticates and authorizes each call; None: all callers are equal.
         audit: Records the calls; None: they are not recorded.
-        route: Finds calls that others serve; None: there are none.
+        route: Forwards calls that another server must serve; None: nothing is forwarded.
     """
 
     def __init__(
@@ -139,7 +139,7 @@ class CallGuard:
             if handler.response_streaming
             else (self._wrap_unary, grpc.stream_unary_rpc_method_handler)
         )
-        # Also a single request is read here, because the caller must be checked before.
+        # The wrapper also reads a single request itself, because the caller must be checked first.
         return make(
             wrap(behaviour, path, callers, has_one_request=not handler.request_streaming),
             request_deserializer=handler.request_deserializer,
@@ -155,9 +155,10 @@ class CallGuard:
         *,
         has_one_request: bool,
     ) -> Caller:
-        """Return who makes a call, if this identity may make it.
+        """Return the caller of a call, after checking that it has the permission.
 
-        Nothing that the client has sent is decompressed or parsed before, except the headers.
+        Until this check has passed, only the headers are parsed; no message is decompressed or
+        decoded.
         """
         try:
             if callers:
@@ -291,7 +292,7 @@ class CallGuard:
 
 
 def _limit_key(me: Caller) -> str:
-    """Return whose limit a call uses. Strangers must not use up that of the default project."""
+    """Return the project whose limits a call uses. Anonymous clients have separate limits."""
     return me.name if me is caller.ANONYMOUS else me.project
 
 
@@ -353,8 +354,8 @@ def _serializer_of(handler: Any) -> Callable[[Any], bytes] | None:
 def _client_of(context: grpc.aio.ServicerContext[Any, Any]) -> str:
     """Return the client of a call, and store it in `caller.client` for the code that serves it.
 
-    With TLS, only control nodes can forward calls. Others would invent clients, for more turns in
-    queues and for other addresses in the audit log.
+    With TLS, only control nodes can forward calls. Other callers could invent clients to get more
+    turns in queues, or to forge addresses in the audit log.
     """
     client = caller.client.get()
     if not client or (tls.is_enabled() and not caller.proves_role(context, *_FORWARDERS)):
@@ -377,7 +378,7 @@ def _as_prism_error(error: BaseException) -> PrismError | None:
             "the call did not finish before its deadline: retry with a longer timeout"
         )
     if isinstance(error, DecodeError):
-        return InvalidArgumentError("a message of the client is damaged, or of another type")
+        return InvalidArgumentError("a message of the client is damaged, or has the wrong type")
     if isinstance(error, NotImplementedError):  # from the generated code
         return NotServedError("this call")
     return None

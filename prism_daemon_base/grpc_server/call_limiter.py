@@ -1,4 +1,4 @@
-"""Limits how many calls, and how many request bytes, may be in progress at once."""
+"""Admission control: limits how many calls and request bytes may be in progress at once."""
 
 import random
 from collections.abc import Iterator
@@ -22,9 +22,9 @@ class _Usage:
 class CallLimiter:
     """Counts the calls in progress and their request bytes: by client, by project and in total.
 
-    A client is one connection. The limits per client leave room for other clients in every queue
-    behind the API; the total limits keep the memory of the process bounded. A project has the part
-    of them that `limits.project_limit` gives it, however many connections it opens.
+    A client is one connection. The limits per client leave capacity for other clients in every
+    queue behind the API; the total limits keep the memory of the process bounded. A project may use
+    the share of the totals that `limits.project_limit` gives it, however many connections it opens.
 
     Args:
         calls_per_client_max: Calls in progress of one client.

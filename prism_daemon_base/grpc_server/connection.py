@@ -32,54 +32,55 @@ logger = logging.getLogger(__name__)
 #: Calls that a client may have in progress, as HTTP/2 limits them. A client that reaches this limit
 #: waits, but one that reaches the lower limit of `CallLimiter` gets an error that says so.
 _CALLS_MAX: Final = 2 * limits.CALLS_PER_CLIENT_MAX
-#: Calls of all clients, also of those that may not make them. The fewer are left, the fewer one
-#: connection may have. Clients with permission reach the limits of `CallLimiter` first.
+#: Calls of all clients, including calls that will be refused. The closer the total is to this
+#: limit, the fewer calls one connection may have. Authorized clients reach the limits of
+#: `CallLimiter` first.
 _ALL_CALLS_MAX: Final = limits.CALLS_MAX + limits.CALLS_PER_CLIENT_MAX
-#: Clients that have not proved yet who they are, also those in their TLS handshake. A new one
-#: replaces the oldest one. With TLS, each needs 60 KiB of memory.
+#: Anonymous clients (not authenticated yet), including clients in their TLS handshake. At the
+#: limit, a new client evicts the oldest. With TLS, each needs 60 KiB of memory.
 ANONYMOUS_CLIENTS_MAX: Final = 2048
-#: When such a client has so many calls in progress, the server reads no others.
+#: When an anonymous client has this many calls in progress, the server reads no more calls from it.
 _ANONYMOUS_CALLS_MAX: Final = 100
-#: What all these clients may store.
+#: Memory that all anonymous clients may use together.
 _ANONYMOUS_BYTES_MAX: Final = 64 * limits.MIB
-#: When they store more than this, some are ended until they store the second number. So there is
-#: always room for the next one, also if others want to keep it out.
+#: High and low watermarks: above the first, anonymous clients are evicted until they use no more
+#: than the second. So a new client can always connect, even during an attack.
 _ANONYMOUS_BYTES_HIGH, _ANONYMOUS_BYTES_LOW = 48 * limits.MIB, 32 * limits.MIB
 _TOO_MANY_CALLS: Final = headers.status(
     grpc.StatusCode.RESOURCE_EXHAUSTED, "too many calls are in progress: retry later"
 )
-#: What clients read that do not speak gRPC, such as browsers and curl.
+#: Response body for clients that do not speak gRPC, such as browsers and curl.
 _NO_GRPC: Final = b"This port serves gRPC. For the REST API, use the address of prism-gateway.\n"
 #: The HTTP status that gRPC's protocol asks for. With 200, such a client would see a success.
 _UNSUPPORTED_MEDIA_TYPE: Final = b":status\x00415\0content-type\0text/plain\0"
-#: The answer to HTTP/1.
+#: The response to an HTTP/1 request.
 _UNSUPPORTED_VERSION: Final = (
     b"HTTP/1.1 505 HTTP Version Not Supported\r\nContent-Type: text/plain\r\n"
     b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
 ) % (len(_NO_GRPC), _NO_GRPC)
-#: The answer to `AUTHORITY_REQUEST`.
+#: The response to `AUTHORITY_REQUEST`.
 _AUTHORITY: Final = (
     b"HTTP/1.1 200 OK\r\nContent-Type: application/x-pem-file\r\n"
     b"Content-Length: %d\r\nConnection: close\r\n\r\n%b"
 )
-#: After this time, clients are asked to make their next calls over a new connection. So they use
-#: control nodes that joined later, also behind a load balancer. Calls in progress go on.
+#: After this time, clients are asked to make their next calls over a new connection. So they also
+#: reach control nodes that joined later, even behind a load balancer. Calls in progress continue.
 _AGE_MAX_S: Final = 3600.0
-#: Time that clients get to learn that the server stops, before it accepts no more calls.
+#: Time that clients get to acknowledge that the server is stopping, before it refuses new calls.
 _NOTICE_S: Final = 0.5
-#: Time that clients get to read the last answers when the server stops.
+#: Time that clients get to read the last responses when the server stops.
 _CLOSE_S: Final = 1.0
-#: Headers that were parsed before. Most calls of a client have the same ones.
+#: Limits of the cache of parsed headers. Most calls of a client have the same headers.
 _KNOWN_HEADERS_MAX: Final = 4096
 _KNOWN_HEADER_BYTES_MAX: Final = 1024
 _KNOWN_HEADERS_PER_CALL_MAX: Final = 32
 
 
 class Clients:
-    """The connections of a server, and what they share.
+    """The client connections of a server, and the state that they share.
 
     Args:
-        handlers: Serve the calls.
+        handlers: The handlers that serve the calls.
         message_bytes_max: Size of a message, in both directions.
     """
 
@@ -88,13 +89,13 @@ class Clients:
         self.message_bytes_max = message_bytes_max
         #: The oldest first.
         self.connections: dict[ClientConnection, None] = {}
-        #: Calls of all connections that are not over, also those that wait for their request, or
-        #: whose client has not read the answer.
+        #: Number of open calls on all connections, including calls that wait for their request, or
+        #: whose response the client has not read.
         self.calls = 0
-        #: Clients that have not proved yet who they are, the oldest first. Some have no connection
-        #: yet, because their TLS handshake has not ended.
+        #: Clients that have not authenticated yet, the oldest first. Some are not in `connections`,
+        #: because their TLS handshake has not ended.
         self.anonymous_clients: dict[ClientConnection, None] = {}
-        #: What the strangers store, and what all others do.
+        #: Memory used for anonymous clients, and for authenticated clients.
         self.anonymous_bytes = StoredBytes()
         self.stored_bytes = StoredBytes()
         self.large_messages = LargeMessages()
@@ -104,7 +105,7 @@ class Clients:
         self._known: dict[bytes, headers.Request] = {}
 
     def parse(self, data: bytes, *, is_anonymous: bool) -> headers.Request:
-        """Return the request with these headers. Those of strangers are not remembered."""
+        """Parse the headers of a request. Headers of anonymous clients are not cached."""
         request = self._known.get(data)
         if request is None:
             request = headers.parse(data)
@@ -129,7 +130,7 @@ class Clients:
         return True
 
     def evict_anonymous(self) -> bool:
-        """End the oldest connection on which nobody has proved who he is, if there is one."""
+        """Close the oldest anonymous connection. Returns whether there was one."""
         oldest = next(iter(self.anonymous_clients), None)
         if oldest is None:
             return False
@@ -138,9 +139,10 @@ class Clients:
         return True
 
     def evict_for_memory(self) -> None:
-        """If the strangers store too much, end those that have stored most for longest.
+        """If anonymous clients use too much memory, evict those with the highest `eviction_score`.
 
-        A client with permission is a stranger for a few milliseconds, and has only one call.
+        A legitimate client is anonymous for only a few milliseconds, and has only one call
+        meanwhile.
         """
         if self.anonymous_bytes.value <= _ANONYMOUS_BYTES_HIGH:
             return
@@ -169,7 +171,7 @@ class Clients:
             task.cancel()
         while self.tasks:
             await asyncio.wait(self.tasks)
-        # Each connection ends when its client has got all answers.
+        # Each connection ends when its client has received all responses.
         await self._wait_until_lost()
         for each in tuple(self.connections):
             each.abort()
@@ -185,7 +187,7 @@ class ClientConnection(PreAuthProtocol):
     """A connection that the server has accepted.
 
     Args:
-        server: Serves the calls.
+        server: The state that all connections of the server share.
         peer: The client's address, from `peer_of`.
     """
 
@@ -199,7 +201,7 @@ class ClientConnection(PreAuthProtocol):
         self.stopped: asyncio.Future[None] = self._loop.create_future()
         self.large_messages = server.large_messages
         self._server = server
-        #: Accepts the connection, and makes the TLS handshake.
+        #: The task that accepts the connection and does the TLS handshake.
         self.opening: asyncio.Task[None] | None = None
         self._calls: dict[int, ServerCall] = {}
         self._accepted_s = self._loop.time()
@@ -225,12 +227,14 @@ class ClientConnection(PreAuthProtocol):
         if encryption is not None:
             self._certificate = _read_certificate(encryption)
         self._server.connections[self] = None
-        # Not all at the same time, if the server was restarted.
+        # Jitter, so that clients do not all reconnect at the same time after a restart of the
+        # server.
         age_s = random.uniform(0.9, 1.1) * _AGE_MAX_S  # noqa: S311
         self._aging = self._loop.call_later(age_s, self.announce_stop)
         if self._server.is_stopping:
             self.stop()
-        # Otherwise the client begins. One that speaks HTTP/1 could not read the server's settings.
+        # The server sends nothing before the client does: an HTTP/1 client could not read the
+        # server's HTTP/2 settings.
 
     def _refuse(self, data: bytes, error: ProtocolError) -> None:
         if self._has_received or b" HTTP/1." not in data or self._transport is None:
@@ -276,7 +280,7 @@ class ClientConnection(PreAuthProtocol):
         super().abort()
 
     def admit(self) -> None:
-        """Give the client the limits of those that have proved who they are."""
+        """Give the client the limits of an authenticated client."""
         self._server.anonymous_clients.pop(self, None)
         if self._transport is not None:
             self._http2.admit(STORED_BYTES_MAX, self._server.stored_bytes)
@@ -296,14 +300,14 @@ class ClientConnection(PreAuthProtocol):
         self._server.evict_for_memory()
 
     def eviction_score(self, now_s: float) -> float:
-        """Return how much the connection stores, multiplied by its age."""
+        """Return the connection's memory use multiplied by its age."""
         stored_bytes = 0 if self._transport is None else self._http2.stored_bytes
         return stored_bytes * (now_s - self._accepted_s)
 
     def announce_stop(self) -> None:
-        """Ask the client to make its next calls elsewhere. When it knows, `stop` follows.
+        """Ask the client to make its next calls elsewhere. `stop` follows when it acknowledges.
 
-        So calls that are on their way are served. Many proxies could not repeat them.
+        So calls that are already in flight are still served. Many proxies could not retry them.
         """
         if self._transport is None:
             return
@@ -315,14 +319,14 @@ class ClientConnection(PreAuthProtocol):
         self._flush()
 
     def stop(self) -> None:
-        """Accept no more calls of this client. It can safely make them again elsewhere.
+        """Accept no more calls from this client. It can safely retry them elsewhere.
 
-        The connection ends after the last answer.
+        The connection ends after the last response.
         """
         if not self.stopped.done():
             self.stopped.set_result(None)
             self._http2.stop()
-            # At once: the client is told which call was the last that the server has accepted.
+            # Flush immediately, so that the client learns which call was the last one accepted.
             self._flush()
 
     # ── Calls ──
@@ -382,10 +386,10 @@ class ClientConnection(PreAuthProtocol):
         if deadline_s is not None:
             call.deadline = server.deadlines.add(deadline_s, call.fail_deadline)
 
-    # ── What calls send ──
+    # ── Output of calls ──
 
     def start(self, number: int, data: bytes) -> None:
-        """Send the headers of an answer."""
+        """Send the headers of a response."""
         if self._transport is not None:
             self._http2.start(number, data)
             self._schedule_flush()
@@ -401,16 +405,16 @@ class ClientConnection(PreAuthProtocol):
         if self._transport is not None:
             self._http2.finish(number, trailers)
             if len(self._calls) == 1:
-                # No other answer can join this one, so it does not wait for the other tasks.
+                # No other response can be batched with this one, so send it immediately.
                 self._write_output()
             self._schedule_flush()
 
     def count(self, change: int) -> bool:
-        """Count bytes that handlers have not read. Returns whether the client stores too much."""
+        """Adjust the count of unread bytes. Return whether the client exceeds its memory limit."""
         return self._transport is not None and self._http2.count(change)
 
     def hold(self, number: int, is_held: bool) -> None:
-        """Let the client send no more of a call, or let it go on."""
+        """Pause or resume the client's data for a call (flow control)."""
         if self._transport is not None:
             self._http2.hold(number, is_held)
             self._schedule_flush()
@@ -419,7 +423,8 @@ class ClientConnection(PreAuthProtocol):
 def peer_of(family: int, address: Any) -> str:
     """Return the address of an accepted socket as gRPC writes it.
 
-    Clients of Unix sockets are trusted (`tls.is_local_socket`), so only the family decides.
+    Clients of Unix sockets are trusted (`caller.is_local_socket`), so only the address family
+    decides whether a client counts as one.
     """
     if family == socket.AF_UNIX:
         return "unix:"

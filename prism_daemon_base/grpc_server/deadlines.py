@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar
 
-#: Deadlines are checked at most so often. The calls that are late then end together.
+#: Minimum time between two checks of the deadlines. Calls that have expired by then end together.
 _INTERVAL_S: Final = 0.01
-#: The same for each deadline. A check needs a fraction of this, so clients that make calls with
-#: short deadlines cannot use up the CPU time.
+#: With many deadlines, the interval is this time multiplied by their number. A check needs a
+#: fraction of that, so clients that make calls with short deadlines cannot use up the CPU time.
 _INTERVAL_PER_DEADLINE_S: Final = 2e-6
 
 T = TypeVar("T")
@@ -26,7 +26,8 @@ class Deadlines:
         #: No check before this time.
         self._next_check_s = 0.0
         self._timer: asyncio.Handle | None = None
-        #: When the timer calls. uvloop's handles do not say it if that is now.
+        #: When the timer fires. uvloop's handles do not report the time of a timer that is due
+        #: immediately.
         self._timer_s = 0.0
 
     def add(self, time_s: float, on_late: Callable[[], None]) -> int:
@@ -35,7 +36,7 @@ class Deadlines:
         With more than 5,000 deadlines it can be later.
 
         Returns:
-            A number for `remove`.
+            A handle for `remove`.
         """
         self._last += 1
         self._late[self._last] = (time_s, on_late)

@@ -20,7 +20,8 @@ OK: Final = b"grpc-status\x000\x00"
 _TRANSPORT: Final = frozenset(
     ("te", "content-type", "grpc-encoding", "grpc-accept-encoding", "accept-encoding")
 )
-#: Such as "application/grpc+proto". But "application/grpc-web" is another protocol.
+#: Matches a content type such as "application/grpc+proto", but not "application/grpc-web", which is
+#: another protocol.
 _GRPC: Final = re.compile(r"application/grpc($|[+;])", re.IGNORECASE)
 #: Everything that can be printed, except the percent sign.
 _MESSAGE_SAFE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
@@ -30,14 +31,14 @@ Metadata = tuple[tuple[str, str | bytes], ...]
 
 
 class Request(NamedTuple):
-    """What the headers of a call say. It has the attributes of `grpc.HandlerCallDetails`.
+    """The parsed headers of a call. It has the attributes of `grpc.HandlerCallDetails`.
 
     Attributes:
         method: Path of the method, /package.Service/Method.
         invocation_metadata: Metadata of the call.
         encoding: Compression of its compressed messages: "gzip", "deflate" or "identity".
         is_grpc: Whether it is a gRPC call at all.
-        is_head: Whether the answer must have no content, only headers.
+        is_head: Whether this is a HEAD request, whose response must have no body.
     """
 
     method: str
@@ -48,7 +49,7 @@ class Request(NamedTuple):
 
 
 class Status(NamedTuple):
-    """The end of a call, as its trailers say it."""
+    """The final status of a call, parsed from its trailers."""
 
     code: grpc.StatusCode
     message: str
@@ -71,14 +72,14 @@ def parse(headers: bytes) -> Request:
 
 
 def parse_status(headers: bytes) -> Status | None:
-    """Return the status in the headers of an answer; None: the answer goes on."""
+    """Return the status in the headers of a response; None if the response continues."""
     pairs = _split(headers)
     values = dict(pairs)
     number = values.get("grpc-status")
     if number is None:
         if values.get(":status", "200") == "200":
             return None
-        text = f"the server answered with HTTP status {values[':status']}"
+        text = f"the server responded with HTTP status {values[':status']}"
         return Status(grpc.StatusCode.UNAVAILABLE, text, ())
     metadata = tuple((name, _decode(value)) for name, value in pairs if name.endswith(_BINARY))
     code = code_from_number(int(number)) if number.isdecimal() else grpc.StatusCode.UNKNOWN

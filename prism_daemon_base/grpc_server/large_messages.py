@@ -1,4 +1,4 @@
-"""Decodes large messages one after the other, so that they leave time for everything else."""
+"""Decodes large messages one at a time, with pauses, so that they do not starve the event loop."""
 
 import asyncio
 import time
@@ -17,9 +17,9 @@ _PAUSE_MIN_S: Final = 0.005
 class LargeMessages:
     """Lets the large messages of all clients of a server take turns.
 
-    A message of 4 MiB can consist of a million fields. To decode it takes half a second, in which
-    the event loop does nothing else. Without turns, several such messages in a row would silence a
-    control node for so long that the others elect another leader.
+    A message of 4 MiB can consist of a million fields. Decoding it blocks the event loop for half a
+    second. Without pauses, several such messages in a row would delay a control node's heartbeats
+    for so long that the others elect another leader.
     """
 
     def __init__(self) -> None:

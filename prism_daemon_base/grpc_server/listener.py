@@ -22,7 +22,7 @@ _HANDSHAKE_S: Final = 10.0
 _BACKLOG: Final = 4096
 #: Connections that are accepted before the event loop does something else.
 _ACCEPTED_AT_ONCE_MAX: Final = 64
-#: Pause after the system had no file or memory for a connection.
+#: Pause before the next accept, after the system has run out of file descriptors or memory.
 _RETRY_S: Final = 1.0
 #: Pause between two warnings that there are too many connections.
 _WARNING_INTERVAL_S: Final = 60.0
@@ -31,16 +31,16 @@ _WARNING_INTERVAL_S: Final = 60.0
 class Listener:
     """Accepts connections at one socket.
 
-    Clients get at most half of the files that this process may open. When there are more, new ones
-    replace those that have made no call for longest, or have not finished their TLS handshake.
+    Clients get at most half of the file descriptors that this process may open. At this limit, a
+    new connection evicts the oldest idle connection, or else the oldest anonymous one.
 
-    The servers of event loops have no such limit, and asyncio's logs thousands of errors at once
-    when it cannot open more files.
+    The servers of event loops have no such limit, and asyncio's server logs thousands of errors at
+    once when it runs out of file descriptors.
 
     Args:
         bound: The socket. The listener closes it.
-        clients: Serve the connections.
-        encryption: Settings of TLS; None: the connections are not encrypted.
+        clients: The connections of the server, to which new ones are added.
+        encryption: The TLS context; None: the connections are not encrypted.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class Listener:
             task.add_done_callback(self._opening.pop)
 
     def _has_room(self) -> bool:
-        """Return whether there may be one more connection. If necessary, end another one."""
+        """Return whether one more connection is allowed. If necessary, evict another connection."""
         if len(self._clients.anonymous_clients) >= ANONYMOUS_CLIENTS_MAX:
             return self._clients.evict_anonymous()
         files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -130,6 +130,7 @@ class Listener:
             logger.debug("%s has disconnected: %s", peer, error)
             connection.connection_lost(error)
         except asyncio.CancelledError:
-            # uvloop closes the socket, but does not tell the connection, which may have begun.
+            # uvloop closes the socket, but does not notify the protocol, which may already have
+            # started.
             connection.connection_lost(None)
             raise

@@ -1,4 +1,4 @@
-"""Which user of this machine has opened a TCP connection over the loopback interface.
+"""Finds the local user who has opened a TCP connection over the loopback interface.
 
 The kernel knows the user who created a socket, and nobody else can change that. So without TLS,
 daemons on one machine can recognise each other.
@@ -25,7 +25,7 @@ _REQUEST: Final = struct.Struct("=BBBBI")
 _SOCKET_ID: Final = struct.Struct("!HH16s16s12s")
 _ANY_INTERFACE_AND_COOKIE: Final = bytes(4) + b"\xff" * 8
 _ALL_STATES: Final = 0xFFFFFFFF
-#: Offset of the user id in an response: header, four bytes, socket id, three numbers.
+#: Offset of the user id in a response: header, four bytes, socket id, three numbers.
 _USER_OFFSET: Final = _HEADER.size + 4 + _SOCKET_ID.size + 12
 _RESPONSE_BYTES_MAX: Final = 4096
 
@@ -78,7 +78,7 @@ def user_of_connection(client: Address, server: Address) -> int | None:
     if (source_port, destination_port) != (client.port, server.port):
         return None
     user, inode = struct.unpack_from("=II", response, _USER_OFFSET)
-    # The kernel names root as the user of each socket that its process has closed.
+    # The kernel reports uid 0 for a socket that its process has closed. Such a socket has no inode.
     return int(user) if inode else None
 
 

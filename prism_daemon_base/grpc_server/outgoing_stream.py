@@ -21,13 +21,13 @@ from prism_daemon_base.notifier import Notifier
 
 #: How often the connection is checked. A dead one ends after three to four checks.
 _CHECK_INTERVAL_S: Final = 2.0
-#: Time for finding the addresses of a server. The C library waits 5 s for a name server that is
+#: Timeout for resolving the name of a server. The C library waits 5 s for a name server that is
 #: down before it asks the next one.
 _LOOKUP_TIMEOUT_S: Final = 20.0
 
 
 class OutgoingStream(Http2Protocol):
-    """A call with a connection of its own. `open_stream` makes it.
+    """An outgoing call with its own connection. Create it with `open_stream`.
 
     Args:
         peer: host:port of the server.
@@ -93,7 +93,7 @@ class OutgoingStream(Http2Protocol):
             elif kind == EventType.HEADERS:
                 self._status = self._status or headers.parse_status(data)
             elif kind == EventType.TOO_LONG:
-                self._end("the answer is too long")
+                self._end("the response is too long")
             elif kind in (EventType.END, EventType.CLOSED):
                 self._end("the server has ended the call without a status")
         self._changed.notify()
@@ -114,7 +114,7 @@ class OutgoingStream(Http2Protocol):
             await self._changed.wait()
 
     def write_now(self, message: bytes) -> None:
-        """Send a message; only if `is_ready`, so that little waits for the server.
+        """Send a message without waiting. Call this only if `is_ready`, to bound the buffer.
 
         Nothing happens if the call has ended: `read` says why.
         """
@@ -168,7 +168,7 @@ async def open_stream(
                 server.host, server.port, type=socket.SOCK_STREAM
             )
     except (OSError, PrismError) as error:
-        text = str(error) or "the name servers do not answer"
+        text = str(error) or "the name servers do not respond"
         raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {text}") from None
     failures = []
     for *_, target in found:
@@ -200,12 +200,12 @@ async def _connect(stream: OutgoingStream, host: str, port: int, role: PeerRole)
             )
     except TimeoutError:
         stream.connection_lost(None)
-        raise _error(grpc.StatusCode.UNAVAILABLE, "the connection takes too long") from None
+        raise _error(grpc.StatusCode.UNAVAILABLE, "the connection attempt timed out") from None
     except OSError as error:
         text = error.reason if isinstance(error, ssl.SSLError) else str(error)
         raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {text}") from None
     except asyncio.CancelledError:
-        # uvloop closes the socket, but does not tell the stream, which may have begun.
+        # uvloop closes the socket, but does not notify the stream, which may already have started.
         stream.connection_lost(None)
         raise
 

@@ -1,4 +1,4 @@
-"""Limits what the process keeps for a client that has not proved yet who it is."""
+"""Limits the memory that the server uses for a client that has not authenticated yet."""
 
 import asyncio
 from abc import abstractmethod
@@ -14,34 +14,36 @@ from prism_daemon_base.grpc_server.http2.protocol import (
 
 #: Data that is processed at once. It can contain 250 calls.
 _PIECE_BYTES: Final = 4 * KIB
-#: Answers that wait in the socket's buffer. Most are errors.
+#: Size of the socket's write buffer for an anonymous client. Most responses to it are errors.
 _RESPONSE_BYTES_MAX: Final = 16 * KIB
 
 
 class PreAuthProtocol(Http2Protocol):
-    """A connection whose client is a stranger until `_lift_limits`.
+    """A connection whose client is anonymous (unauthenticated) until `_lift_limits` is called.
 
-    The data of a stranger are processed in small pieces, and the handlers run between them. So the
-    first call of a burst proves who the client is, and only then the others take memory. While a
-    stranger has too many calls, or does not read the answers, nothing is read from it.
+    The data of an anonymous client is processed in small pieces, and the handlers run between the
+    pieces. So the first call of a burst authenticates the client before the other calls use memory.
+    While an anonymous client has too many calls, or does not read its responses, nothing is read
+    from it.
     """
 
     def __init__(self, peer: str) -> None:
         super().__init__(peer)
         self.is_anonymous = True
         self._output_bytes = _RESPONSE_BYTES_MAX
-        #: What has arrived and was not processed. The transport reads nothing more meanwhile.
+        #: Received data that is not processed yet. While there is any, reading from the socket is
+        #: paused.
         self._early = b""
         self._is_reading_early = False
 
     @property
     @abstractmethod
     def _may_read(self) -> bool:
-        """Whether a stranger may make more calls."""
+        """Whether an anonymous client may make more calls."""
 
     @abstractmethod
     def _evict_for_memory(self) -> None:
-        """End connections of strangers, perhaps this one, if all of them store too much."""
+        """If anonymous clients use too much memory, close some of them, perhaps this one."""
 
     def _open(self, transport: asyncio.BaseTransport, http2: Http2Connection) -> None:
         super()._open(transport, http2)
@@ -49,7 +51,7 @@ class PreAuthProtocol(Http2Protocol):
             self._transport.set_write_buffer_limits(_RESPONSE_BYTES_MAX)
 
     def _lift_limits(self) -> None:
-        """Trust the client from now on."""
+        """Lift the limits for anonymous clients, because the client has authenticated."""
         self.is_anonymous = False
         self._output_bytes = OUTPUT_BYTES
         if self._transport is not None:
@@ -57,7 +59,7 @@ class PreAuthProtocol(Http2Protocol):
         self._read_more()
 
     def data_received(self, data: bytes) -> None:
-        """Process data of the client, or let it wait."""
+        """Process data from the client, or buffer it for later."""
         if not self.is_anonymous and not self._early:
             super().data_received(data)
             return
@@ -76,7 +78,7 @@ class PreAuthProtocol(Http2Protocol):
         self._read_more()
 
     def _read_more(self) -> None:
-        """Process what has arrived, after the handlers that are ready now."""
+        """Schedule the processing of buffered data, after the handlers that are ready now."""
         if self._early and not self._is_reading_early:
             self._is_reading_early = True
             self._loop.call_soon(self._read_early)
@@ -88,7 +90,7 @@ class PreAuthProtocol(Http2Protocol):
         size = len(self._early)
         if self.is_anonymous:
             if self._is_paused or not self._may_read:
-                return  # `resume_writing` or the end of a call goes on
+                return  # `resume_writing` or the end of a call resumes the processing
             self._evict_for_memory()
             if self._transport is None:
                 return
@@ -100,6 +102,6 @@ class PreAuthProtocol(Http2Protocol):
             self._transport.resume_reading()
 
     def resume_writing(self) -> None:
-        """Go on: the client has read."""
+        """Resume sending and reading, because the client has read its responses."""
         super().resume_writing()
         self._read_more()

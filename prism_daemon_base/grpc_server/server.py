@@ -29,8 +29,8 @@ from prism_daemon_base.grpc_server.http2.connection import load_library
 from prism_daemon_base.grpc_server.listener import Listener
 from prism_daemon_base.listening import listen, server_context
 
-#: How often connections are checked. One that was silent for `KEEPALIVE_S` gets a ping, and is
-#: closed if it does not answer until the next check.
+#: Interval of keepalive checks. A connection that was silent for `KEEPALIVE_S` gets a ping, and is
+#: closed if the client has not responded by the next check.
 _CHECK_INTERVAL_S: Final = limits.KEEPALIVE_S / 2
 
 
@@ -45,9 +45,9 @@ class RpcServer:
         metrics: Counts the calls.
         message_bytes_max: Maximum size of one message, in both directions.
         limiter: Limits the calls in progress; by default a new `CallLimiter`.
-        identify: Checks who makes each call; None: all callers are equal.
+        identify: Authenticates and authorizes each call; None: all callers are equal.
         audit: Records the calls; None: they are not recorded.
-        route: Finds calls that others serve; None: there are none.
+        route: Forwards calls that another server must serve; None: nothing is forwarded.
 
     Raises:
         StartupError: The HTTP/2 library is missing.
@@ -75,7 +75,7 @@ class RpcServer:
         self._guard = CallGuard(metrics, self._limiter, identify, audit, route)
         self._callers: tuple[PeerRole, ...] = ()
         self._handlers: list[grpc.GenericRpcHandler] = []
-        load_library()  # an error must end the start, not a connection
+        load_library()  # fail at startup, and not at the first connection
         self._clients = Clients(self._handlers, message_bytes_max)
         self._sockets: list[socket.socket] = []
         self._listeners: list[Listener] = []
@@ -98,7 +98,7 @@ class RpcServer:
             servicer: Implements the service.
             callers: Roles that may call the service if TLS is enabled; none allows every
                 caller, also without a certificate.
-            limiter: A limiter of its own, for a service that must answer even if clients have
+            limiter: A separate limiter, for a service that must respond even if clients have
                 reached the server's limits. None uses the server's limiter.
         """
         self._callers = callers
@@ -164,7 +164,7 @@ class RpcServer:
         self._check_connections()
 
     def _check_connections(self) -> None:
-        """End connections whose client has gone without a word."""
+        """Close connections whose client no longer responds to pings."""
         for each in tuple(self._clients.connections):
             each.check_alive()
         self._keepalive = asyncio.get_running_loop().call_later(

@@ -1,1 +1,1 @@
-"""Directory trees as tar archives, in a stream, between two sides that do not trust each other."""
+"""Streams directory trees as tar archives between two sides that do not trust each other."""

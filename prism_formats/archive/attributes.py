@@ -1,8 +1,8 @@
 """Extended attributes of files: which ones are copied, and how an archive contains them.
 
-An archive has the attributes `user.*`, ACLs and file capabilities. The last two contain ids of
-users. In the archive, these are the ids in the sandbox, as those of owners are. Without
-`Owners.are_kept`, only `user.*` is written, because the others give rights to other users.
+An archive has the attributes `user.*`, ACLs and file capabilities. The last two contain user ids.
+Like the ids of owners, they are stored in the archive as the sandbox sees them. Without
+`Owners.are_kept`, only `user.*` is written, because the others grant permissions to other users.
 """
 
 import contextlib
@@ -57,7 +57,7 @@ def read_attributes(
     Args:
         file: Descriptor of the file, opened for reading.
         id_of: Returns the id in the archive for an id on this machine.
-        is_kept: Chooses the attributes by their names.
+        is_kept: Returns whether to include the attribute with a given name.
 
     Raises:
         OSError: They cannot be read, or are too large.
@@ -108,7 +108,7 @@ def write_attributes(
 
 
 def _translate(name: bytes, value: bytes, id_of: _IdMap, *, is_reading: bool) -> bytes:
-    """Return the value of an attribute with the ids of the other side."""
+    """Return the value of an attribute with its ids translated by `id_of`."""
     if name in _ACLS:
         return _ACL_HEADER.pack(_ACL_VERSION) + b"".join(_acl_entries(value, id_of))
     if name != _CAPABILITY:

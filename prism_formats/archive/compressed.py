@@ -1,4 +1,4 @@
-"""Reads files that can be compressed. Whoever has made them may want to use up the memory."""
+"""Reads files that may be compressed, with limits against decompression bombs."""
 
 import gzip
 import zlib
@@ -9,7 +9,8 @@ from prism_contract.limits import KIB, MIB
 
 #: Memory to decompress a file of `xz -9` is 65 MiB. A file can ask for up to 4 GiB.
 _XZ_MEMORY_BYTES_MAX: Final = 128 * MIB
-#: Not more: after each stream, lzma copies the rest. A file can have a stream in each 32 bytes.
+#: Keep this small: after each xz stream, lzma copies the rest of the input, and a file can start a
+#: new stream every 32 bytes.
 _READ_BYTES: Final = 16 * KIB
 
 
@@ -22,7 +23,8 @@ class CompressedFile:
 
     Args:
         file: The file, which is read from its beginning.
-        size_bytes_max: Limit for the content: a thousand times more than the file is possible.
+        size_bytes_max: Limit for the decompressed content, which can be a thousand times larger
+            than the file.
 
     Raises:
         OSError: The file cannot be read.
@@ -97,7 +99,7 @@ class XzFile:
             try:
                 found: bytes = self._stream.decompress(data, size)
             except self._lzma.LZMAError as error:
-                # The module has no other sign for this.
+                # lzma reports the memory limit only in the message.
                 kind = TooLargeError if "Memory usage limit" in str(error) else ValueError
                 raise kind(str(error)) from None
             if found:

@@ -14,7 +14,8 @@ from prism_formats.archive.system import system
 _OPEN_MAX: Final = 16
 _FLAGS: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
-#: Gets the descriptor and the status of a file or directory, and raises if it must not be used.
+#: Takes the descriptor and the status of a file or directory, and raises an error if it must not be
+#: used.
 Check: TypeAlias = Callable[[int, os.stat_result], None]
 
 
@@ -26,7 +27,7 @@ def no_check(_descriptor: int, _status: os.stat_result) -> None:
 class _Level:
     device: int
     inode: int
-    #: -1: closed for now.
+    #: -1 if the descriptor is temporarily closed.
     descriptor: int
 
 
@@ -127,7 +128,7 @@ class DirectoryWalk:
 
 
 def path_of(descriptor: int) -> str:
-    """Return a path that means exactly the file of a descriptor, for calls that need a path."""
+    """Return a path that refers to exactly the file of a descriptor, for calls that need a path."""
     return f"/proc/self/fd/{descriptor}"
 
 

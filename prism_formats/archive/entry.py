@@ -48,12 +48,12 @@ class Entry:
         uid: User id of the owner.
         gid: Group id of the owner.
         modified_ns: Modification time in nanoseconds since 1970.
-        size: Size of the file in bytes, with its holes.
+        size: Size of the file in bytes, including its holes.
         target: Target of a symbolic link; path in the archive of the other name of a hard link.
         attributes: Extended attributes of a file or directory, by name; see `attributes`.
-        areas: For a file with holes: offset and size of each area with data, one after the other.
-            None: the file has no holes.
-        type_flag: What a reader has found in the header, if the kind is OTHER.
+        areas: For a sparse file: offset and size of each data extent, as a flat array. None: the
+            file has no holes.
+        type_flag: The type flag in the header, if the kind is OTHER.
         device: Major and minor number, if it is a device.
     """
 
@@ -150,7 +150,7 @@ def _is_utf8(value: bytes) -> bool:
 def _ustar(
     path: bytes, kind: bytes, mode: int, uid: int, gid: int, size: int, seconds: int, target: bytes
 ) -> bytes:
-    """Return a header block. Values that do not fit are cut: a pax record has them too."""
+    """Return a header block. Values that do not fit are truncated; pax records have them too."""
     header = HEADER.pack(
         path[:_NAME_MAX],
         b"%07o\0" % mode,

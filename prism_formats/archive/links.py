@@ -1,7 +1,7 @@
 """Symbolic links that sandboxes have put on the user's machine (docs/adr/0175).
 
-Such a link can lead to any file of the user, and a later command can name a path through it. So
-each one gets a mark before it gets its name, and `resolve` follows no link with the mark.
+Such a link can point to any file of the user, and a later command can name a path through it. So
+each link is marked before it gets its final name, and `resolve` refuses to follow marked links.
 """
 
 import contextlib
@@ -11,8 +11,8 @@ import stat
 import sys
 from typing import AnyStr, Final
 
-#: The mark is this modification time, 1999-09-09 09:09:08 UTC. Links can have no extended
-#: attributes of users, and some file systems keep only even seconds.
+#: The mark is this modification time, 1999-09-09 09:09:08 UTC. Symbolic links cannot have `user.*`
+#: extended attributes, and some file systems store only even seconds.
 MARK_NS: Final = 936_868_148 * 10**9
 #: Links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
@@ -21,7 +21,8 @@ _LINKS_MAX: Final = 40
 def place_marked(new: AnyStr, name: AnyStr, directory: int | None = None) -> None:
     """Rename a file from a sandbox. If it is a symbolic link, mark it first.
 
-    A link that has this name and target already stays as it is, because it may be the user's own.
+    An existing link with the same name and target is left unchanged, because it may be the user's
+    own.
     """
     try:
         if stat.S_ISLNK(os.lstat(new, dir_fd=directory).st_mode):
@@ -62,7 +63,8 @@ def _walk(path: str) -> str:
                 raise
             found = step
             continue
-        # After the target was read, so that a sandbox cannot replace the link in between.
+        # Check the mark after reading the target, so that a sandbox cannot replace the link in
+        # between.
         status = os.lstat(step)
         if status.st_mtime_ns == MARK_NS or not stat.S_ISLNK(status.st_mode):
             raise PermissionError(

@@ -1,4 +1,4 @@
-"""Archives of files on this machine. Other systems than Linux use `portable`."""
+"""Packs and unpacks archives of local files. Systems other than Linux use `portable`."""
 
 import os
 import sys
@@ -15,7 +15,7 @@ if sys.platform == "linux":
     from prism_formats.archive.problems import EntryError
     from prism_formats.archive.unpack import Owners, Unpacker
 
-    #: The kernel takes the next number as "do not change the owner".
+    #: The largest valid id. The kernel interprets the next number as "do not change the owner".
     _ID_MAX: Final = 2**32 - 2
 
     def pack(path: str, name: bytes) -> Generator[Part, None, None]:

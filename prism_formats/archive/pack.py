@@ -20,11 +20,11 @@ from prism_formats.archive.system import system
 
 #: Smaller files are sent with their holes.
 _SPARSE_MIN: Final = 64 * KIB
-#: Files with several names whose first name is remembered, and the length of these names. Further
-#: ones are sent as single files.
+#: Limits for tracking hard links: the number of files whose first path is remembered, and the total
+#: length of these paths. Beyond the limits, hard links are sent as separate files.
 _LINKED_FILES_MAX, _LINKED_BYTES_MAX = 100_000, 16 * MIB
-#: Memory for the names of directories that are still to be read: 250,000 with short names. They are
-#: those next to the directories on the way to the current one.
+#: Memory for the names of directories that are still to be read, which are the siblings of the
+#: current directory and of its ancestors. Enough for 250,000 short names.
 _WAITING_BYTES_MAX: Final = 16 * MIB
 _NAME_OVERHEAD_BYTES: Final = 48
 
@@ -38,11 +38,11 @@ class Packer(PartBuilder):
         check: Raises PrismError or OSError for the descriptor of a file or directory that must not
             be read, such as /proc.
         owner_of: Returns the user and group id that the archive gives to a file.
-        id_of: The same for a single id, as in an ACL.
+        id_of: Maps a single user or group id to the id in the archive, as needed for an ACL.
 
     Attributes:
-        data_bytes: Bytes of files that were read until now.
-        total_bytes: The same at the end; None if it is not known.
+        data_bytes: Bytes of file data that were read so far.
+        total_bytes: The final value of `data_bytes`; None if it is not known.
     """
 
     #: Whether the archive has the holes of files, in the sparse format of GNU tar.
@@ -66,7 +66,7 @@ class Packer(PartBuilder):
         self._check = check
         self._owner_of = owner_of
         self._id_of = id_of
-        #: First name of files with several names, and how many names are still to come.
+        #: For each file with hard links: its first path, and the number of links not seen yet.
         self._linked: dict[tuple[int, int], tuple[bytes, int]] = {}
         self._linked_bytes = 0
         self._waiting_bytes = 0
@@ -76,7 +76,7 @@ class Packer(PartBuilder):
 
         Raises:
             OSError: The file or directory itself cannot be read.
-            PrismError: The copy cannot go on.
+            PrismError: The copy cannot continue.
         """
         status = system.fstat(self._root)
         if stat.S_ISDIR(status.st_mode):
@@ -140,7 +140,7 @@ class Packer(PartBuilder):
             return {}
 
     def _pack_directory(self, directory: int, prefix: bytes) -> Generator[Part, None, list[bytes]]:
-        """Pack what is in a directory, except its directories, and return their names.
+        """Pack all entries of a directory except its subdirectories, and return their names.
 
         The listing is not kept in memory: a hostile directory can have millions of names.
 
@@ -182,8 +182,7 @@ class Packer(PartBuilder):
         self._waiting_bytes += len(name) + _NAME_OVERHEAD_BYTES
         if self._waiting_bytes > _WAITING_BYTES_MAX:
             raise WrongStateError(
-                "there are too many directories next to each other: pack them with tar, and copy "
-                "that file",
+                "there are too many sibling directories: pack them with tar, and copy that file",
                 reason="TOO_MANY_DIRECTORIES",
             )
 
@@ -251,7 +250,7 @@ class Packer(PartBuilder):
             system.close(descriptor)
 
     def _is_linked(self, entry: Entry, status: os.stat_result) -> bool:
-        """Return whether the archive has the file already; then make the entry a link to it."""
+        """If the archive already has this file, turn `entry` into a hard link and return True."""
         key = (status.st_dev, status.st_ino)
         first, left = self._linked.get(key, (b"", 0))
         if not first:

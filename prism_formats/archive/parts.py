@@ -9,7 +9,7 @@ from prism_contract.errors import PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_formats.archive.problems import Problem, reason
 
-#: A part is sent after this time, even if it is small: the receiver sees that the sender works.
+#: A part is sent after this time even if it is small, so that the receiver sees progress.
 _PART_S: Final = 0.5
 
 
@@ -19,7 +19,7 @@ class Part:
 
     Attributes:
         data: Up to 1 MiB.
-        problems: What was left out since the last part.
+        problems: The files that were left out since the last part.
         is_damaged: The rest of the current file cannot be read, and zeros follow instead. The
             receiver must discard the file.
     """

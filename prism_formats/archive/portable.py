@@ -1,8 +1,7 @@
 """Reads and writes archives on macOS and Windows, with what Python offers on every system.
 
-Unlike on Linux, holes in files are copied as zeros, a file with several names becomes several files
-in an upload, directories do not get the times of the originals, and extended attributes are left
-out.
+Unlike on Linux, holes in files are copied as zeros, hard links become separate files in an upload,
+directories do not keep their timestamps, and extended attributes are left out.
 """
 
 import contextlib
@@ -20,10 +19,11 @@ from prism_formats.archive.parts import Part, PartBuilder
 from prism_formats.archive.problems import EntryError, Problem
 from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceable
 
-#: Nobody else may write, and no rights of other users. Windows gives everybody all permissions.
+#: Windows reports all permissions for everybody, so there the write permission of group and others
+#: is removed.
 _MODE_MASK: Final = 0o755 if sys.platform == "win32" else 0o7777
 _SET_ID_BITS: Final = 0o6000
-#: A directory of Windows that is a link to another one.
+#: The reparse tag of a Windows junction: a directory that is a link to another directory.
 _JUNCTION: Final = 0xA0000003
 _WINDOWS_CHARACTERS: Final = frozenset('<>:"/\\|?*') | set(map(chr, range(32)))
 _WINDOWS_DEVICES: Final = frozenset(
@@ -238,7 +238,7 @@ class PortableUnpacker(ArchiveWriter):
                 _check_directory(path)
             path = os.path.join(path, _local_name(name))
         if not stat.S_ISREG(os.lstat(path).st_mode):
-            raise EntryError("skipped: it is a link to something else than a file")
+            raise EntryError("skipped: it is a link to something other than a file")
         return path
 
 
@@ -283,6 +283,6 @@ def _give_name(temporary: str, path: str, rename: Callable[[str, str], None] = o
         check_replaceable(path)
         rename(temporary, path)
     finally:
-        # It is still there after an error, and if both are names of the same file.
+        # The temporary name remains after an error, or if both names are links to the same file.
         with contextlib.suppress(OSError):
             os.unlink(temporary)

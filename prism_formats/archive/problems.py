@@ -1,4 +1,4 @@
-"""What can go wrong with single files of a copy."""
+"""Errors and warnings about single files of a copy."""
 
 import errno
 import os
@@ -9,12 +9,12 @@ from prism_contract.errors import WrongStateError
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Something that was not copied.
+    """A file that was not copied, or not completely.
 
     Attributes:
-        path: The path, relative to what is copied; empty: that itself.
-        message: Why.
-        is_warning: Whether the copy is as complete as it can be.
+        path: Path of the file, relative to the root of the copy; empty for the root itself.
+        message: Why the file was not copied.
+        is_warning: True if this is not a failure: the copy is as complete as it can be.
     """
 
     path: bytes
@@ -27,13 +27,13 @@ class EntryError(Exception):
 
 
 class MovedError(WrongStateError):
-    """A directory was moved while the walk was below it, so the walk cannot go on."""
+    """A directory was moved while the walk was inside it, so the walk cannot continue."""
 
     reason = "FILE_MOVED"
 
 
 def reason(error: OSError) -> str:
-    """Return what went wrong, for people."""
+    """Return a human-readable description of an error."""
     if error.errno in (errno.ENOTDIR, errno.ELOOP):
         return "it is not a directory"
     return os.strerror(error.errno) if error.errno else str(error)

@@ -18,7 +18,7 @@ from prism_formats.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind
 HEADER_BYTES_MAX: Final = 1 * MIB
 #: Length of a path. Each directory on the way to a file takes memory.
 PATH_BYTES_MAX: Final = 256 * KIB
-#: Areas with data in a file with holes. They are kept in memory, in 16 bytes each.
+#: Data extents of a sparse file. They are kept in memory, in 16 bytes each.
 AREAS_MAX: Final = 65_536
 #: The largest file size in the kernel.
 _FILE_SIZE_MAX: Final = 2**63 - 1
@@ -54,7 +54,7 @@ class ArchiveError(InvalidArgumentError):
 
 
 class EntryHandler(Protocol):
-    """Receives what an archive contains."""
+    """Receives the entries of an archive, and their data."""
 
     def begin(self, entry: Entry) -> None:
         """Start an entry. For a file, `write` follows, and then `end`."""
@@ -81,7 +81,7 @@ class ArchiveReader:
         self._handler = handler
         self._data = memoryview(b"")
         self._fed_bytes = 0
-        #: What the additional headers of the next entry may still have.
+        #: Remaining budget for the additional headers of the next entry, in bytes.
         self._header_bytes = HEADER_BYTES_MAX
         self._steps = self._read_archive()
         next(self._steps)
@@ -96,7 +96,7 @@ class ArchiveReader:
 
         Raises:
             ArchiveError: The archive is invalid.
-            Exception: What the handler raised. No more data may follow then.
+            Exception: Any error of the handler. After that, `feed` must not be called again.
         """
         if self.is_complete or not data:
             return
@@ -105,7 +105,7 @@ class ArchiveReader:
         next(self._steps, None)
 
     def close(self) -> None:
-        """Free all data. Otherwise it stays until Python looks for reference cycles."""
+        """Free all buffered data. Otherwise it stays until the next garbage collection."""
         self._steps.close()
         self._data = memoryview(b"")
 

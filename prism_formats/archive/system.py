@@ -1,7 +1,7 @@
-"""The system calls with which a thread reaches files: those of `os`, unless it was given others.
+"""A thread-local replacement for `os`, with which a thread's file system calls can be redirected.
 
-An agent reads and writes the files of a virtual machine with the same code as all others. The
-thread of such a call makes its system calls in the machine (docs/adr/0160).
+An agent uses the same code for the files of a virtual machine as for all other files. For a virtual
+machine, the thread's system calls are executed in the guest (docs/adr/0160).
 """
 
 import contextlib
@@ -28,13 +28,13 @@ else:
 
 
 def redirect(calls: object) -> None:
-    """Let `system` be an object with functions like those of `os`, for the rest of this thread."""
+    """Redirect `system` to an object with the functions of `os`, for the rest of this thread."""
     _system.calls = calls
 
 
 @contextlib.contextmanager
 def redirected(calls: object) -> Iterator[None]:
-    """Do the same as `redirect`, but only during a block."""
+    """Like `redirect`, but only for the duration of a `with` block."""
     before, _system.calls = _system.calls, calls
     try:
         yield

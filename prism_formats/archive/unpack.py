@@ -34,14 +34,14 @@ _ATTRIBUTES_BYTES_MAX: Final = 16 * MIB
 
 @dataclass(frozen=True, slots=True)
 class Owners:
-    """Whom the files belong to.
+    """Determines the owners of unpacked files.
 
     Attributes:
         owner_of: Returns the user and group id for an entry; None: leave the file as created. It
             may raise PrismError.
-        are_kept: Whether these are the owners of the original files. Otherwise files lose their
-            set-user-id and set-group-id bits, ACLs and capabilities, which would give rights to, or
-            of, another user.
+        are_kept: Whether files keep the owners of the originals. Otherwise they lose their
+            set-user-id and set-group-id bits, ACLs and capabilities, which would grant privileges
+            to the wrong users.
         id_of: Returns the id on this machine for a single id, as in an ACL. It may raise
             PrismError.
     """
@@ -51,7 +51,7 @@ class Owners:
     id_of: Callable[[int], int] = lambda number: number
 
     def write_attributes(self, file: int | str, attributes: Mapping[bytes, bytes]) -> str:
-        """Set the extended attributes of a file. Return why one was left out; empty: none was."""
+        """Set the extended attributes of a file. Return an error message, or empty on success."""
         try:
             write_attributes(file, attributes, self.id_of, keep_privileges=self.are_kept)
         except OSError as error:
@@ -63,7 +63,7 @@ class Owners:
 
 @dataclass(slots=True)
 class _Directory:
-    """A directory on the way to the current one, and what it gets when it is complete."""
+    """An open directory of the walk, and the metadata to set on it when it is complete."""
 
     is_new: bool
     owner: tuple[int, int] | None = None
@@ -84,7 +84,7 @@ class Unpacker(ArchiveWriter):
         directory: O_PATH descriptor of the directory. The caller closes it.
         name: The archive must have one top-level entry, which gets this name. Empty: all entries
             keep their names.
-        owners: Whom the files belong to.
+        owners: Determines the owners of the files.
         check: Raises PrismError or OSError for the descriptor of a directory that must not be
             entered, such as /proc.
         on_first: Is called with the first entry, before anything is written.
@@ -119,7 +119,7 @@ class Unpacker(ArchiveWriter):
     # ── Paths ──
 
     def _go_to(self, names: list[bytes]) -> None:
-        """Go to a directory, and create what is missing of it."""
+        """Go to a directory, and create it and its parents if they are missing."""
         while self._walk.depth > self._walk.common_depth(names):
             self._leave()
         for name in names[self._walk.depth :]:
@@ -151,7 +151,7 @@ class Unpacker(ArchiveWriter):
         self._attributes_bytes += directory.attributes_bytes
 
     def _prepare(self, entry: Entry | None, status: os.stat_result, *, is_new: bool) -> _Directory:
-        """Make the current directory writable, and return what it gets when it is complete.
+        """Make the current directory writable, and return the metadata to set when it is complete.
 
         Existing directories, such as /tmp, keep owner and permissions unless the owners are kept.
         """
@@ -301,7 +301,7 @@ class _NewFile(NewFile):
         name: Its name.
         temporary: Its name until it is complete.
         entry: Its attributes.
-        owners: Whom it belongs to.
+        owners: Determines the owner of the file.
         warn: Is called with a message if an extended attribute is left out.
     """
 

@@ -1,4 +1,4 @@
-"""What the unpackers of all platforms have in common."""
+"""Base classes of the unpackers of all platforms."""
 
 import contextlib
 import errno
@@ -15,12 +15,12 @@ from prism_formats.archive.problems import EntryError, MovedError, Problem, reas
 from prism_formats.archive.reader import ArchiveReader
 from prism_formats.archive.system import system
 
-#: These errors concern all further files too.
+#: These errors would affect all further files too, so they end the copy.
 _FATAL: Final = frozenset(
     {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
 )
-#: Problems that are kept, and the size of their texts, which must fit in one message of gRPC. The
-#: number of all is in `failures`.
+#: Number of problems that are kept, and the size of their texts, which must fit in one gRPC
+#: message. `failures` has the total number.
 _PROBLEMS_MAX, _PROBLEM_BYTES_MAX = 1000, 2 * MIB
 #: Size of a problem in such a message, without its texts.
 _PROBLEM_BYTES: Final = 32
@@ -72,9 +72,10 @@ class ArchiveWriter(ABC):
     Attributes:
         files: Files and links that were written.
         data_bytes: Bytes of files that were written.
-        problems: What was not written: the first 1,000 problems.
+        problems: The files that were not written: the first 1,000 problems.
         failures: The number of all problems, without warnings.
-        marks_links: Set it if the archive is from a sandbox, and this is the user's machine.
+        marks_links: Whether to mark symbolic links as untrusted (see `links`). Set it when an
+            archive from a sandbox is unpacked on the user's machine.
     """
 
     def __init__(self, name: bytes, on_first: Callable[[Entry], None]) -> None:
@@ -89,7 +90,7 @@ class ArchiveWriter(ABC):
         #: in an archive of the contents of a directory.
         self._top: bytes | None = None
         self._on_first: Callable[[Entry], None] | None = on_first
-        #: A directory that could not be made. What is in it is left out.
+        #: The path of a directory that could not be created. Its contents are skipped.
         self._unusable: list[bytes] | None = None
         #: The names that lead to the current entry.
         self._names: list[bytes] = []
@@ -111,7 +112,7 @@ class ArchiveWriter(ABC):
         self._reader.feed(data)
 
     def discard_file(self) -> None:
-        """Do not keep the file whose data arrives at the moment."""
+        """Discard the file whose data is currently arriving."""
         if self._file is not None:
             self._file.close()
             self._file = None
@@ -124,7 +125,7 @@ class ArchiveWriter(ABC):
     # ── The handler of the reader ──
 
     def begin(self, entry: Entry) -> None:
-        """Create what an entry describes."""
+        """Create the file, directory or link of an entry."""
         if self._on_first is not None:
             self._on_first(entry)
             self._on_first = None
@@ -156,7 +157,7 @@ class ArchiveWriter(ABC):
                 self._fail_file(error)
 
     def end(self) -> None:
-        """Give the file its name."""
+        """Complete the current file, and rename it to its final name."""
         if self._file is None:
             return
         try:
@@ -200,7 +201,7 @@ class ArchiveWriter(ABC):
         """
 
     def _place(self, path: bytes) -> list[bytes]:
-        """Return the names that lead from the directory to the place of an entry.
+        """Return the path components of an entry's destination, relative to the directory.
 
         Args:
             path: A path in the archive. An absolute path counts as relative, as in tar.

@@ -1,1 +1,1 @@
-"""Dockerfiles: their instructions, their words with variables, and what they change in an image."""
+"""Parses Dockerfiles, expands their variables, and applies them to image configurations."""

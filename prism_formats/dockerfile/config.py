@@ -1,4 +1,4 @@
-"""What the instructions of a Dockerfile change in the configuration of an image."""
+"""Applies the instructions of a Dockerfile to the configuration of an image."""
 
 import posixpath
 import re
@@ -15,13 +15,13 @@ INSTRUCTIONS: Final = (
     "STOPSIGNAL", "USER", "VOLUME", "WORKDIR",
 )  # fmt: skip
 _DEFAULT_SHELL: Final = ("/bin/sh", "-c")
-#: Docker ignores an address and a port of the host before the port.
+#: Docker ignores a host address and a host port in front of the port.
 _PORT: Final = re.compile(r"(?:.*:)?([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp)?)?")
 _PORT_MAX: Final = 65535
 _DURATION: Final = re.compile(
     r"0|(?:(?:[0-9]{1,9}\.?|[0-9]{0,9}\.[0-9]{1,9})(?:h|ms|us|ns|m|s)){1,9}"
 )
-#: The signals of Linux, which the machine of a client need not know.
+#: The signal names of Linux. They are listed here because the client may run on another system.
 _SIGNAL: Final = re.compile(
     r"0*[1-9][0-9]*|(?:SIG)?(?:ABRT|ALRM|BUS|CH?LD|CONT|FPE|HUP|ILL|INT|IOT?|KILL|PIPE|POLL|PROF|PWR"
     r"|QUIT|SEGV|STKFLT|STOP|SYS|TERM|TRAP|TSTP|TTIN|TTOU|URG|USR[12]|VTALRM|WINCH|XCPU|XFSZ"
@@ -81,7 +81,7 @@ def apply(
         except WordError as error:
             raise change.error(error.message) from None
         if change.name == "ENTRYPOINT" and not has_command:
-            # The command of the image below was meant for its own entrypoint.
+            # The base image's command was meant for the base image's entrypoint.
             config.pop("Cmd", None)
         has_command |= change.name == "CMD"
 
@@ -161,7 +161,7 @@ def _read_ports(change: Instruction, words: Iterable[str]) -> Iterator[str]:
         if not found or not first <= last <= _PORT_MAX:
             raise change.error("use PORT, PORT/tcp, PORT/udp or FIRST-LAST")
         count += last - first + 1
-        if count > 2 * _PORT_MAX:  # a short text would take much time
+        if count > 2 * _PORT_MAX:  # otherwise a short instruction could take a long time
             raise change.error("it has too many ports")
         yield from (f"{port}/{found[3] or 'tcp'}" for port in range(first, last + 1))
 

@@ -44,9 +44,9 @@ class Heredoc:
     """A file whose content is in the Dockerfile.
 
     Attributes:
-        name: The word that ends it.
+        name: The delimiter that ends the heredoc.
         content: Its lines.
-        is_literal: Whether variables in it stay as they are.
+        is_literal: Whether variables in the content are left unexpanded.
         word: The word of the instruction that stands for it, such as <<-"EOF".
     """
 
@@ -62,10 +62,10 @@ class Instruction:
 
     Attributes:
         name: Such as RUN.
-        text: What follows the name and the flags, without continuations of lines.
+        text: The text after the name and the flags, with continuation lines joined.
         line: Number of its first line, from 1.
         flags: Options such as `--from=build`, in their order; the value of `--link` is empty.
-        heredocs: The files in it.
+        heredocs: The heredocs of the instruction.
         escape: The character that escapes others: a backslash, or a backtick.
     """
 
@@ -81,7 +81,7 @@ class Instruction:
         """The text as a list, if it has the form ["one", "two"].
 
         Raises:
-            DockerfileError: The list has other items than texts.
+            DockerfileError: The list has items that are not strings.
         """
         if not self.text.startswith("["):
             return None
@@ -98,7 +98,7 @@ class Instruction:
         return next((value for key, value in reversed(self.flags) if key == name), "")
 
     def has_flag(self, name: str) -> bool:
-        """Return whether an option that is on or off is on."""
+        """Return whether a boolean option is enabled."""
         return any(key == name and value.lower() in ("", "true") for key, value in self.flags)
 
     def error(self, why: str) -> DockerfileError:
@@ -176,7 +176,7 @@ def _may_have_heredocs(name: str, text: str, line: int) -> bool:
 
 
 def _read_heredoc(word: re.Match[str], lines: list[str], number: int) -> tuple[Heredoc, int]:
-    """Return a heredoc, and the line after it. That is beyond the lines if none ends it."""
+    """Return a heredoc and the index of the next line, which is out of range if it has no end."""
     name, content = _unquote(word[2]), []
     while number < len(lines):
         line = lines[number].lstrip("\t") if word[1] else lines[number]
@@ -195,7 +195,7 @@ def _unquote(word: str) -> str:
 
 
 def copy_words(step: Instruction) -> list[str | Heredoc]:
-    """Return the words of COPY or ADD between their spaces; a heredoc stands for its word."""
+    """Split the arguments of COPY or ADD into words. A heredoc replaces its `<<NAME` word."""
     if (listed := step.list_or_none) is not None:
         return [*listed]
     heredocs = {each.word: each for each in step.heredocs}
@@ -223,7 +223,8 @@ def _read_escape(lines: list[str]) -> str:
 
 def _split_flags(name: str, text: str) -> tuple[tuple[tuple[str, str], ...], str]:
     flags, end = [], 0
-    # The text of the others can begin with `--`. That of HEALTHCHECK has options before CMD.
+    # Only some instructions have flags; the text of other instructions can begin with `--`.
+    # HEALTHCHECK has its flags before CMD.
     while name in _WITH_FLAGS and (found := _FLAG.match(text, end)):
         end = found.end()
         if not found[1]:

@@ -9,8 +9,8 @@ from prism_formats.dockerfile.parser import DockerfileError
 
 _NAME: Final = re.compile(r"\d+|[-@*#?$!]|\w+")
 _SPACE: Final = " \t"
-#: Length of the values of all variables in a word. `$A$A$A…` in the value of a variable that is
-#: used again and again grows exponentially.
+#: Total length of the variable values in a word. Without a limit, repeated assignments such as
+#: `A=$A$A$A` would grow exponentially.
 _LENGTH_MAX: Final = 1 << 20
 #: `${A:-${B:-…}}`: each level takes a level of Python's stack.
 _DEPTH_MAX: Final = 50
@@ -98,7 +98,7 @@ class _Expander:
         self._escape = escape
         self._position = 0
         self._depth = 0
-        #: What the values of variables may still add.
+        #: Remaining budget for the values of variables, in characters.
         self._left = _LENGTH_MAX
 
     def expand(self, end: str = "", *, is_pattern: bool = False) -> str:
@@ -137,7 +137,7 @@ class _Expander:
         """Return the value of the variable after a `$`, and count it."""
         self._depth += 1
         if self._depth > _DEPTH_MAX:
-            raise WordError(f"more than {_DEPTH_MAX} variables are in each other")
+            raise WordError(f"variables are nested more than {_DEPTH_MAX} levels deep")
         value = self._find_value()
         self._depth -= 1
         return self._count(value)
@@ -199,7 +199,7 @@ class _Expander:
         return word if value is None else value
 
     def _without_pattern(self, operator: str, value: str) -> str:
-        """Return a value without what a pattern matches, as `${A#x*}`, `${A%x}` or `${A/x/y}`."""
+        """Remove or replace the match of a pattern, as in `${A#x*}`, `${A%x}` or `${A/x/y}`."""
         if is_double := self._text.startswith(operator, self._position):
             self._position += 1
         text = self.expand("/" if operator == "/" else "}", is_pattern=True)
@@ -233,6 +233,6 @@ def _translate(pattern: list[str], is_longest: bool) -> str:
     first, *others = parts
     if not others:
         return first
-    # All but the last star can match as little as possible, without another try.
+    # Each star except the last can match as little as possible, without backtracking.
     middle = "".join(f"(?>.*?{part})" for part in others[:-1])
     return f"{first}{middle}.*{'' if is_longest else '?'}{others[-1]}"

@@ -1,1 +1,1 @@
-"""HTTP/2 connections without input and output."""
+"""HTTP/2 connections as state machines, and the protocol that connects them to sockets."""

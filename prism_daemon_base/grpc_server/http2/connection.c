@@ -29,32 +29,32 @@ enum {
     FRAME_BYTES_MAX = 256 * 1024,
     /* Every server must accept frames of this size. */
     FRAME_BYTES_MIN = 16 * 1024,
-    /* What a call of a stranger counts besides its headers: the memory of its task. The number of the other
-     * calls is limited in Python. */
+    /* Memory that is counted for a call of an anonymous client, besides its headers: its task. The number of
+     * calls of authenticated clients is limited in Python. */
     CALL_BYTES = 16 * 1024,
     /* Larger buffers are not kept for later. */
     KEPT_BYTES = 8 * 1024 * 1024,
     /* Clients cancel many calls when they end. More than this is an attack (CVE-2023-44487). */
     RESETS_MAX = 20 * 1000,
     RESETS_PER_SECOND = 2000,
-    /* Frames that wait to be sent. The answers to calls that the client has cancelled are among them. */
+    /* Frames that wait to be sent. The responses to calls that the client has cancelled are among them. */
     FRAMES_MAX = 200 * 1000,
 };
 
-/* The client answers this ping after it has read that the server stops. */
+/* The client acknowledges this ping after it has read that the server is stopping. */
 static const uint8_t STOP_PING[8] = "stopping";
 
 enum event_type {
-    EVENT_HEADERS,  /* of a new call, or of an answer; value: timeout in microseconds, -1: none; data: headers */
+    EVENT_HEADERS,  /* of a new call, or of a response; value: timeout in microseconds, -1: none; data: headers */
     EVENT_MESSAGE,  /* value: 1 if the message is compressed; data: the message */
     EVENT_TOO_LONG, /* a message is longer than allowed; the rest of the call's data is ignored */
     EVENT_END,      /* the other side has sent all messages */
     EVENT_SENT,     /* everything was sent after a write with `report` */
     EVENT_CLOSED,   /* value: HTTP/2 error code; nothing follows for this call */
-    EVENT_STOP_ACKED,     /* the client knows that the server stops; `call` is 0 */
+    EVENT_STOP_ACKED,     /* the client has acknowledged that the server is stopping; `call` is 0 */
 };
 
-/* Precedes its data. */
+/* The header of an event, which precedes the event's data. */
 struct event {
     uint32_t type;
     int32_t call;
@@ -75,7 +75,7 @@ struct call {
     struct buffer out;
     size_t sent;
     struct buffer trailers;
-    /* What the call counts for its headers and itself. */
+    /* Memory that is counted for the call and its headers. */
     size_t counted;
     /* What has arrived while the window had this size, and what the client may not send again yet. */
     size_t window, received, held;
@@ -87,21 +87,21 @@ struct connection {
     struct call *calls;
     struct buffer events, headers;
     int64_t timeout;
-    /* Of the call whose headers arrive: their size, as clients count it. */
+    /* Size of the headers that are currently arriving, as clients count it. */
     size_t headers_size;
     /* The output is taken in pieces of about this size. */
     size_t wanted;
     size_t message_max;
-    /* What the other side makes this process keep: headers of open calls, incomplete messages, messages that no
-     * handler has read, and answers that were not sent completely. `stored_by_all` counts it for all connections
+    /* Bytes kept in memory for the peer: headers of open calls, incomplete messages, messages that no
+     * handler has read, and responses that were not sent completely. `stored_by_all` counts it for all connections
      * with the same limit. */
     size_t stored, *stored_by_all, stored_max;
     bool is_client;
-    /* The client has not proved yet who it is. */
+    /* The client has not authenticated yet. */
     bool is_anonymous;
 };
 
-/* What Python reads now. The connections use this memory in turn: if each had its own, thousands of them would
+/* The events or output that Python reads now. The connections use this memory in turn: if each had its own, thousands of them would
  * keep gigabytes after long messages. */
 static _Thread_local struct buffer output, reported;
 
@@ -162,7 +162,7 @@ static int report(
         *events = reported;
         reported = (struct buffer){0};
     }
-    /* Python also reads the events before an error, so there must be no half ones. */
+    /* Python also reads the events before an error, so no event may be incomplete. */
     if (!reserve(events, sizeof event + size))
         return NGHTTP2_ERR_CALLBACK_FAILURE;
     append(events, &event, sizeof event);
@@ -186,7 +186,7 @@ static struct call *add_call(struct connection *connection) {
     if (call == NULL)
         return NULL;
     call->window = WINDOW_BYTES;
-    /* Until somebody reads the messages of a stranger, it may send only what fits into the window. */
+    /* Until a handler reads the messages of an anonymous client, the client may only fill the window. */
     call->is_held = connection->is_anonymous;
     call->next = connection->calls;
     call->link = &connection->calls;
@@ -266,7 +266,7 @@ static int on_header(
     return NGHTTP2_ERR_CALLBACK_FAILURE;
 }
 
-/* Report the headers of a call or an answer. If they are too long, or the client stores too much, end the call, so
+/* Report the headers of a call or a response. If they are too long, or the client stores too much, end the call, so
  * that its client learns why. */
 static int take_headers(struct connection *connection, struct call *call, int32_t id) {
     static const uint8_t too_long[] = "grpc-status\0008\0grpc-message\0the headers of the call are too long";
@@ -358,7 +358,7 @@ static int cut(struct connection *connection, struct call *call, int32_t id, con
         if (!is_too_long)
             widen(connection, call, id, PREFIX_BYTES + length);
         if (!is_too_long && in->size < PREFIX_BYTES + length)
-            continue; /* Memory for the rest is taken when it arrives: a prefix alone may be a lie. */
+            continue; /* Memory for the rest is taken when it arrives: the size in a prefix is untrusted. */
         int error = is_too_long ? report(connection, EVENT_TOO_LONG, id, 0, NULL, 0)
                                 : report(connection, EVENT_MESSAGE, id, in->data[0] & 1, in->data + PREFIX_BYTES, length);
         call->is_ignored = is_too_long;
@@ -459,7 +459,7 @@ static ssize_t read_output(
     }
     if (left <= size && call->is_finished) {
         *flags |= NGHTTP2_DATA_FLAG_EOF;
-        if (call->trailers.size > 0) { /* clients have none, and answers to requests without gRPC */
+        if (call->trailers.size > 0) { /* clients have none, nor have responses to requests without gRPC */
             nghttp2_nv trailers[HEADERS_MAX];
             size_t count = parse_headers(call->trailers.data, call->trailers.size, trailers, 0);
             *flags |= NGHTTP2_DATA_FLAG_NO_END_STREAM;
@@ -480,7 +480,7 @@ static int send_output(
     if (!append(&output, header, FRAME_HEADER_BYTES) || !append(&output, call->out.data + call->sent, size))
         return NGHTTP2_ERR_CALLBACK_FAILURE;
     call->sent += size;
-    /* Otherwise nghttp2 would go on as long as the client's window allows. */
+    /* Otherwise nghttp2 would continue as long as the client's window allows. */
     int result = output.size < connection->wanted ? 0 : NGHTTP2_ERR_PAUSE;
     if (call->sent < call->out.size)
         return result;
@@ -534,7 +534,7 @@ void prism_http2_close(struct connection *connection) {
         free_call(connection, connection->calls);
     release(&connection->events);
     release(&connection->headers);
-    /* What Python has counted. */
+    /* The bytes that Python has counted. */
     count(connection, 0, connection->stored);
     free(connection);
 }
@@ -589,7 +589,7 @@ struct connection *prism_http2_open(
     return connection;
 }
 
-/* Give a stranger other limits, because it has proved who it is. */
+/* Give a client higher limits, because it has authenticated. */
 int prism_http2_admit(struct connection *connection, size_t stored_max, size_t *stored_by_all) {
     /* A higher number of calls would come too late: grpcio notices it only when a call ends. */
     nghttp2_settings_entry setting = {NGHTTP2_SETTINGS_MAX_FRAME_SIZE, FRAME_BYTES_MAX};
@@ -682,7 +682,7 @@ int32_t prism_http2_call(struct connection *connection, const uint8_t *headers, 
     return id;
 }
 
-/* Send the headers of an answer. Functions with an id do nothing if the call has ended. */
+/* Send the headers of a response. Functions with an id do nothing if the call has ended. */
 int prism_http2_start(struct connection *connection, int32_t id, const uint8_t *headers, size_t size) {
     struct call *call = find(connection, id);
     if (call == NULL || call->is_started)
@@ -729,8 +729,8 @@ int prism_http2_finish(struct connection *connection, int32_t id, const uint8_t 
     return resume(connection, call, id);
 }
 
-/* Answer a request that is not a gRPC call. `headers` contains the HTTP status. The rest of the request is
- * ignored: curl does not show the answer if it is asked to stop. */
+/* Respond to a request that is not a gRPC call. `headers` contains the HTTP status. The rest of the request is
+ * ignored: curl does not show the response if it is asked to stop. */
 int prism_http2_refuse(
     struct connection *connection, int32_t id, const uint8_t *headers, size_t size, const uint8_t *text,
     size_t text_size) {
@@ -752,7 +752,7 @@ size_t prism_http2_stored(const struct connection *connection) {
     return connection->stored;
 }
 
-/* Stop the other side from sending more of a call than its window allows, or let it go on. */
+/* Stop the other side from sending more of a call than its window allows, or resume it. */
 int prism_http2_hold(struct connection *connection, int32_t id, int is_held) {
     struct call *call = find(connection, id);
     if (call == NULL)
@@ -765,12 +765,12 @@ int prism_http2_hold(struct connection *connection, int32_t id, int is_held) {
     return nghttp2_session_consume_stream(connection->session, id, held);
 }
 
-/* Ask a silent client or server for a sign of life. */
+/* Ping a silent peer to check that it is alive. */
 int prism_http2_ping(struct connection *connection) {
     return nghttp2_submit_ping(connection->session, NGHTTP2_FLAG_NONE, NULL);
 }
 
-/* Ask the client to make no more calls here. Those that are on their way are still accepted. EVENT_STOP_ACKED
+/* Ask the client to make no more calls here. Calls in flight are still accepted. EVENT_STOP_ACKED
  * follows. */
 int prism_http2_announce_stop(struct connection *connection) {
     return nghttp2_submit_shutdown_notice(connection->session);

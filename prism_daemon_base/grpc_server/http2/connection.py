@@ -20,7 +20,8 @@ STORED_BYTES_MAX: Final = 1 * GIB
 class EventType(enum.IntEnum):
     """What happened to a call; `enum event_type` in connection.c."""
 
-    #: The headers of a new call, with its timeout in microseconds or -1; or those of an answer.
+    #: The headers of a new call, with its timeout in microseconds or -1; or the headers of a
+    #: response.
     HEADERS = 0
     #: A message. The value is 1 if it is compressed.
     MESSAGE = 1
@@ -32,7 +33,7 @@ class EventType(enum.IntEnum):
     SENT = 4
     #: The call is over. The value is an HTTP/2 error code. Nothing follows for this call.
     CLOSED = 5
-    #: The client knows that the server stops. The number of the call is 0.
+    #: The client has acknowledged that the server is stopping. The number of the call is 0.
     STOP_ACKED = 6
 
 
@@ -41,7 +42,7 @@ Event = tuple[int, int, int, bytes]
 
 
 class ProtocolError(PrismError):
-    """The other side breaks the protocol, or there is no memory: the connection must end."""
+    """The peer has violated the protocol, or memory is exhausted. The connection must end."""
 
 
 @functools.cache
@@ -94,7 +95,7 @@ _READ_ONLY: Final = 0x100
 
 
 class StoredBytes(ctypes.c_size_t):
-    """Counts what the connections of one server store."""
+    """Counts the bytes that the connections of one server keep in memory."""
 
 
 class Http2Connection:
@@ -105,13 +106,13 @@ class Http2Connection:
     Args:
         calls_max: Calls that the client may have in progress; 0: this is the client's side.
         message_bytes_max: Size of a message from the other side.
-        stored_bytes_max: What all connections may store: headers of open calls, messages that are
-            incomplete or were not read, and answers that were not sent completely. One connection
-            may have at most half of it. The less is left, the less it may have, so something is
-            left for each other one. A call that exceeds this is refused or reset.
+        stored_bytes_max: Memory limit for all connections together: headers of open calls, messages
+            that are incomplete or unread, and responses that are not completely sent. One
+            connection may use at most half of it, and less if little is free, so that memory always
+            remains for other connections. A call that exceeds the limit is refused or reset.
         stored: Counts these bytes for all connections with the same limit; None: for this one only.
-        is_anonymous: Whether the client must still prove who it is. Until `admit`, each of its calls
-            counts more, and it can send only the beginning of long messages.
+        is_anonymous: Whether the client has yet to authenticate. Until `admit`, each of its calls
+            counts more towards the limit, and it can send only the beginning of long messages.
     """
 
     def __init__(
@@ -139,7 +140,7 @@ class Http2Connection:
         self._connection = None
 
     def admit(self, stored_bytes_max: int, stored: StoredBytes) -> None:
-        """Give a stranger these limits, because it has proved who it is."""
+        """Give a client these limits, because it has authenticated."""
         self._library.prism_http2_admit(self._connection, stored_bytes_max, stored)
         self._stored = stored  # it must exist as long as the connection
 
@@ -149,11 +150,11 @@ class Http2Connection:
 
     @property
     def stored_bytes(self) -> int:
-        """What is stored for this connection."""
+        """The number of bytes that this connection keeps in memory."""
         return int(self._library.prism_http2_stored(self._connection))
 
     def receive(self, data: bytes) -> None:
-        """Process what the other side has sent.
+        """Process data from the peer.
 
         Raises:
             ProtocolError: The connection must end.
@@ -162,7 +163,7 @@ class Http2Connection:
             raise ProtocolError("the other side does not follow the protocol")
 
     def events(self) -> list[Event]:
-        """Return what has happened since the last time."""
+        """Return the events since the last call of this method."""
         size = self._library.prism_http2_events(self._connection, self._into)
         events: list[Event] = []
         if not size:
@@ -180,7 +181,7 @@ class Http2Connection:
         return events
 
     def output(self, wanted: int) -> bytes:
-        """Return what must be sent now: at least `wanted` bytes if there are so many.
+        """Return the data to send now: at least `wanted` bytes, if that many are pending.
 
         Raises:
             ProtocolError: The connection must end.
@@ -207,7 +208,7 @@ class Http2Connection:
         return number
 
     def start(self, call: int, headers: bytes) -> None:
-        """Send the headers of the answer, in addition to those of every answer."""
+        """Send the headers of the response, in addition to the standard headers."""
         self._library.prism_http2_start(self._connection, call, headers, len(headers))
 
     def write(self, call: int, message: bytes, *, reports: bool = False) -> None:
@@ -219,21 +220,21 @@ class Http2Connection:
         self._library.prism_http2_finish(self._connection, call, trailers, len(trailers))
 
     def refuse(self, call: int, headers: bytes, text: bytes) -> None:
-        """Answer a request that is not a gRPC call. The headers contain the HTTP status."""
+        """Respond to a request that is not a gRPC call. The headers contain the HTTP status."""
         self._library.prism_http2_refuse(
             self._connection, call, headers, len(headers), text, len(text)
         )
 
     def hold(self, call: int, is_held: bool) -> None:
-        """Let the other side send no more of a call than its window allows, or let it go on."""
+        """Pause or resume the peer's data for a call. If paused, it can only fill its window."""
         self._library.prism_http2_hold(self._connection, call, is_held)
 
     def ping(self) -> None:
-        """Ask the other side for a sign of life."""
+        """Send a PING frame to check that the peer is alive."""
         self._library.prism_http2_ping(self._connection)
 
     def announce_stop(self) -> None:
-        """Ask the client to make no more calls here, but accept those that are on their way."""
+        """Ask the client to make no more calls here, but accept calls that are in flight."""
         self._library.prism_http2_announce_stop(self._connection)
 
     def stop(self) -> None:

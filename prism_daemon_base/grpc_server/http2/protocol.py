@@ -10,11 +10,11 @@ from prism_daemon_base.grpc_server.http2.connection import Http2Connection, Prot
 
 logger = logging.getLogger(__name__)
 
-#: Checks without a sign of life before a ping.
+#: Number of keepalive checks without activity of the peer after which a ping is sent.
 _SILENT_CHECKS_MAX: Final = 2
 #: Data that waits in the socket's buffer. When there is more, calls have to wait.
 BUFFER_BYTES_MAX: Final = 1 * limits.MIB
-#: Time that the other side has to close a connection itself after the last answer.
+#: Time that the peer has to close the connection itself after the last response.
 _LINGER_S: Final = 0.2
 #: Data that is taken from HTTP/2 at once.
 OUTPUT_BYTES: Final = 256 * limits.KIB
@@ -36,7 +36,8 @@ class Http2Protocol(asyncio.Protocol):
         #: Exists while there is a transport. After a failed TLS handshake nobody would free it.
         self._http2: Http2Connection
         self._transport: asyncio.Transport | None = None
-        #: Checks since something has arrived, or since the other side has read if it has to.
+        #: Number of keepalive checks since data arrived, or, while writing is paused, since the
+        #: peer last read data.
         self._silent_checks = 0
         #: Data in the socket's buffer at the last check.
         self._unsent_bytes = 0
@@ -79,16 +80,16 @@ class Http2Protocol(asyncio.Protocol):
         self.abort()
 
     def pause_writing(self) -> None:
-        """Send nothing more for now: the other side does not read."""
+        """Pause sending, because the peer does not read."""
         self._is_paused = True
 
     def resume_writing(self) -> None:
-        """Go on: the other side has read."""
+        """Resume sending, because the peer has read."""
         self._is_paused = False
         self._flush()
 
     def check_alive(self) -> None:
-        """Ask a silent peer for a sign of life, and end the connection if none has come."""
+        """Ping a silent peer, and close the connection if it did not respond to the last ping."""
         if self._transport is None:
             return
         unsent = self._transport.get_write_buffer_size()
@@ -120,11 +121,12 @@ class Http2Protocol(asyncio.Protocol):
         if not self._transport.can_write_eof():
             self._transport.close()  # TLS has messages for this, and waits
             return
-        # nginx takes an answer for incomplete if the end of the connection arrives with it.
+        # nginx treats a response as incomplete if the end of the connection arrives together with
+        # it.
         self._loop.call_later(_LINGER_S, self._send_end)
 
     def _send_end(self) -> None:
-        """Say that nothing follows."""
+        """Shut down the sending side of the connection."""
         if self._transport is None or self._transport.is_closing():
             return
         try:
@@ -133,7 +135,7 @@ class Http2Protocol(asyncio.Protocol):
             self.abort()
 
     def _schedule_flush(self) -> None:
-        """Send what is waiting, after the handlers that are ready now have added their messages."""
+        """Schedule a flush, after the handlers that are ready now have added their messages."""
         if not self._is_flushing:
             self._is_flushing = True
             self._loop.call_soon(self._flush)
@@ -147,7 +149,7 @@ class Http2Protocol(asyncio.Protocol):
             self._close_transport()
 
     def _write_output(self) -> bool:
-        """Pass what is waiting to the socket. Returns whether the connection can go on."""
+        """Write pending output to the socket. Returns whether the connection is still usable."""
         transport = self._transport
         if transport is None or self._is_ending:
             return False

@@ -46,7 +46,7 @@ def test_variables_that_grow_take_little_memory(text: str) -> None:
 
 
 def test_variables_in_each_other_are_limited() -> None:
-    with pytest.raises(DockerfileError, match="in each other"):
+    with pytest.raises(DockerfileError, match="are nested"):
         expand("${A:-" * 5000 + "}" * 5000, {})
 
 
