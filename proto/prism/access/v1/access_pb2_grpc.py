@@ -8,7 +8,8 @@ from prism.access.v1 import access_pb2 as prism_dot_access_dot_v1_dot_access__pb
 
 
 class AccessServiceStub(object):
-    """Manages tokens. An admin manages the tokens of one project, and an operator those of all.
+    """Manages tokens. An admin manages the tokens of one project, and an operator those of all
+    projects.
     """
 
     def __init__(self, channel):
@@ -55,7 +56,8 @@ class AccessServiceStub(object):
 
 
 class AccessServiceServicer(object):
-    """Manages tokens. An admin manages the tokens of one project, and an operator those of all.
+    """Manages tokens. An admin manages the tokens of one project, and an operator those of all
+    projects.
     """
 
     def CreateToken(self, request, context):
@@ -80,16 +82,17 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RevokeToken(self, request, context):
-        """Removes a token. All control nodes refuse it within a second, and end its calls. It can be a
-        token of another region, also of one that is away: that region removes it when it is back.
+        """Revokes a token. Within a second, all control nodes refuse the token and end its calls. The
+        token can belong to another region. If that region is unreachable, it removes the token when it
+        reconnects.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def EndLogin(self, request, context):
-        """Removes the token that makes this call, if it comes from a login with the identity provider.
-        Other tokens stay, because several programs may use them.
+        """Revokes the caller's token if it comes from a login with the identity provider. Other tokens
+        are not revoked, because several programs may use them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -103,8 +106,8 @@ class AccessServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CreatePortTicket(self, request, context):
-        """Creates a ticket, which opens one port of a sandbox for a while. It can stand in a URL. It is
-        worthless as soon as the token of this call is revoked.
+        """Creates a ticket: a temporary credential for one port of a sandbox, which can be put in a URL.
+        The ticket becomes invalid as soon as the caller's token is revoked.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -157,7 +160,8 @@ def add_AccessServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class AccessService(object):
-    """Manages tokens. An admin manages the tokens of one project, and an operator those of all.
+    """Manages tokens. An admin manages the tokens of one project, and an operator those of all
+    projects.
     """
 
     @staticmethod

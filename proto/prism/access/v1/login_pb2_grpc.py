@@ -38,21 +38,22 @@ class LoginServiceServicer(object):
     """
 
     def GetLoginProvider(self, request, context):
-        """Returns the identity provider with which people can log in.
+        """Returns the identity provider with which users can log in.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StartLogin(self, request, context):
-        """Begins a login. The response has the page of the provider that the person must open.
+        """Begins a login. The response has the URL of the provider's page, which the user must open.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FinishLogin(self, request, context):
-        """Ends a login: creates a token, with the role that the provider's claims give to the person.
+        """Completes a login, and creates a token. The token's role follows from the user's claims at the
+        provider.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -43,8 +43,8 @@ class _DesiredStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DesiredS
     DESIRED_STATE_PAUSED: _DesiredState.ValueType  # 4
     """The processes of the sandbox are frozen. Their memory and files are kept."""
     DESIRED_STATE_SAVED: _DesiredState.ValueType  # 5
-    """The sandbox has no processes, but its memory is saved with its files. If that fails, the processes
-    go on, and the agent reports the reason PAUSE_FAILED.
+    """The sandbox has no processes, but its memory is saved with its files. If saving fails, the
+    processes keep running, and the agent reports the reason PAUSE_FAILED.
     """
 
 class DesiredState(_DesiredState, metaclass=_DesiredStateEnumTypeWrapper):
@@ -61,8 +61,8 @@ DESIRED_STATE_DELETED: DesiredState.ValueType  # 3
 DESIRED_STATE_PAUSED: DesiredState.ValueType  # 4
 """The processes of the sandbox are frozen. Their memory and files are kept."""
 DESIRED_STATE_SAVED: DesiredState.ValueType  # 5
-"""The sandbox has no processes, but its memory is saved with its files. If that fails, the processes
-go on, and the agent reports the reason PAUSE_FAILED.
+"""The sandbox has no processes, but its memory is saved with its files. If saving fails, the
+processes keep running, and the agent reports the reason PAUSE_FAILED.
 """
 Global___DesiredState: _TypeAlias = DesiredState  # noqa: Y015
 
@@ -123,7 +123,7 @@ class CheckPeerRequest(_message.Message):
     NAMES_FIELD_NUMBER: _builtins.int
     ADMISSION_FIELD_NUMBER: _builtins.int
     admission: _builtins.str
-    """The admission in that certificate. Empty if an operator has issued it."""
+    """The admission id in that certificate. Empty if an operator issued the certificate."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names of the node in the other agent's certificate."""
@@ -172,7 +172,7 @@ class RenewCertificateRequest(_message.Message):
 
     REQUEST_FIELD_NUMBER: _builtins.int
     request: _builtins.bytes
-    """A signing request (PKCS #10) in PEM. Only its key counts."""
+    """A certificate signing request (PKCS #10) in PEM. Only its public key is used."""
     def __init__(
         self,
         *,
@@ -317,18 +317,20 @@ class OfferedDisk(_message.Message):
     because no sandbox has started with it.
     """
     image: _builtins.str
-    """For a sandbox: digest of its image, or "host". Empty if the spec says which one it is."""
+    """For a sandbox: digest of its image, or "host". Empty if the spec identifies the image."""
     connections_blob: _builtins.str
-    """For a sandbox: id of the blob with its log of connections. Empty if the log is."""
+    """For a sandbox: id of the blob with its connection log. Empty if the log is empty."""
     authority: _builtins.bytes
-    """For a saved sandbox: key and certificate of the authority that its programs trust for its proxy."""
+    """For a saved sandbox: key and certificate of the certificate authority that its programs trust
+    for its proxy.
+    """
     began_with_disk: _builtins.bool
     """For a sandbox: whether its new disk had files of the snapshot that these layers lack."""
     map_blob: _builtins.str
     """For a virtual machine with `layers`: id of the blob that says which blocks its own disk has."""
     @_builtins.property
     def layers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """For a sandbox: ids of the layers of a snapshot on which its disk lies, the lowest first."""
+        """For a sandbox: ids of the snapshot layers on which its disk is based, the lowest first."""
 
     def __init__(
         self,
@@ -358,7 +360,7 @@ class OfferedImage(_message.Message):
     CONFIG_FIELD_NUMBER: _builtins.int
     LAYER_BLOBS_FIELD_NUMBER: _builtins.int
     config: _builtins.bytes
-    """Its configuration."""
+    """The configuration of the image."""
     @_builtins.property
     def layer_blobs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of the blobs of its layers, the lowest first."""
@@ -416,7 +418,7 @@ class ReceiveMoveRequest(_message.Message):
 
     @_builtins.property
     def offer(self) -> Global___OfferMoveResponse:
-        """What that node has answered."""
+        """The source node's response to OfferMove."""
 
     @_builtins.property
     def sandboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___MovedSandbox]:
@@ -452,7 +454,7 @@ class MovedSandbox(_message.Message):
     ASSIGNMENT_FIELD_NUMBER: _builtins.int
     RUNTIME_FIELD_NUMBER: _builtins.int
     runtime: _builtins.str
-    """The runtime that it has had."""
+    """The runtime in which the sandbox last ran."""
     @_builtins.property
     def assignment(self) -> Global___Assignment:
         """Its assignment, with the spec."""
@@ -509,13 +511,14 @@ class Assignment(_message.Message):
     project: _builtins.str
     """Project of the sandbox; empty: the default project. Projects start their sandboxes in turn."""
     resumes: _builtins.bool
-    """Whether this start goes on with saved memory. If not, the agent drops the memory that it has saved."""
+    """Whether this start resumes from saved memory. If not, the agent discards any saved memory."""
     pin: _builtins.str
-    """Set with `spec` if the sandbox starts from an object: its reference. Then `spec.image` is only for
-    messages, and says whether it is a snapshot and which project has the sandbox.
+    """Set with `spec` if the sandbox starts from a catalogue object: the reference of that object.
+    `spec.image` is then only used in messages, and to determine whether the object is a snapshot
+    and which project owns the sandbox.
     """
     next_step: _builtins.int
-    """The lowest number that no step in the catalogue has."""
+    """The first step number that is not yet used in the catalogue."""
     @_builtins.property
     def spec(self) -> _sandbox_pb2.SandboxSpec:
         """Properties and limits of the sandbox. Set only if `desired` is RUNNING or PAUSED."""
@@ -536,7 +539,7 @@ class Assignment(_message.Message):
 
     @_builtins.property
     def recovery(self) -> Global___Recovery:
-        """Set if this generation goes on from a step of an earlier one."""
+        """Set if this generation continues from a step of an earlier generation."""
 
     @_builtins.property
     def mounted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -573,7 +576,7 @@ Global___Assignment: _TypeAlias = Assignment  # noqa: Y015
 
 @_typing.final
 class Recovery(_message.Message):
-    """Why a sandbox has gone back to a step."""
+    """Describes why a sandbox was restored to a step of its history."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -587,12 +590,12 @@ class Recovery(_message.Message):
     cause: _builtins.str
     """Stable code of the cause, such as NODE_LOST."""
     message: _builtins.str
-    """The cause for people."""
+    """Human-readable description of the cause."""
     count: _builtins.int
-    """How often the sandbox has gone back, with this time."""
+    """Number of times that the sandbox was restored, including this time."""
     @_builtins.property
     def earlier_steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The `step` of the last times before, the oldest first."""
+        """The `step` of the most recent earlier recoveries, the oldest first."""
 
     def __init__(
         self,
@@ -613,7 +616,7 @@ Global___Recovery: _TypeAlias = Recovery  # noqa: Y015
 
 @_typing.final
 class Restore(_message.Message):
-    """The snapshot whose files a sandbox is to get."""
+    """The snapshot to which a sandbox must be restored."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -664,19 +667,23 @@ class SandboxReport(_message.Message):
     reason: _builtins.str
     """Stable code for the cause of the state, such as OUT_OF_MEMORY, START_FAILED or TTL_EXPIRED."""
     message: _builtins.str
-    """Explanation of `reason` for people."""
+    """Human-readable explanation of `reason`."""
     runtime: _builtins.str
     """Runtime that isolates the sandbox."""
     start_count: _builtins.int
     """The `start_count` of the last start that the agent has made."""
     memory_format: _builtins.str
-    """The `memory_format` of a runtime that can go on with its programs. Empty: they cannot be saved."""
+    """The `memory_format` that a runtime needs to resume the sandbox's programs. Empty if they cannot
+    be saved.
+    """
     image_digest: _builtins.str
-    """Digest of its image, when the node has found that. Empty for "host"."""
+    """Digest of the sandbox's image, once the node has resolved it. Empty for "host"."""
     restored_start: _builtins.int
     """The `start_count` of the last restore that the agent has carried out. 0: there was none."""
     restore_failure: _builtins.str
-    """Why the agent has not carried out the restore of `start_count`. Then it has not made that start either."""
+    """Why the agent did not carry out the restore of `start_count`. In that case it has not made that
+    start either.
+    """
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """When the sandbox entered this state."""
@@ -804,7 +811,7 @@ class Register(_message.Message):
 
     @_builtins.property
     def total(self) -> _node_pb2.ResourceAmounts:
-        """What the machine has."""
+        """The physical resources of the machine."""
 
     @_builtins.property
     def inventory(self) -> Global___Inventory:
@@ -982,7 +989,9 @@ class Heartbeat(_message.Message):
     load_per_core: _builtins.float
     """Load average over one minute, divided by the number of cores."""
     shortage: _builtins.str
-    """Why the node takes no new sandboxes now, such as too little free disk space. Empty: it takes them."""
+    """Why the node currently accepts no new sandboxes, such as too little free disk space. Empty if
+    it accepts them.
+    """
     @_builtins.property
     def used(self) -> _node_pb2.ResourceAmounts:
         """Resources in use on the node."""
@@ -993,17 +1002,17 @@ class Heartbeat(_message.Message):
 
     @_builtins.property
     def usage(self) -> Global___NodeUsage:
-        """What the sandboxes have used, if it has changed since the last message with usage. Sent about once
-        a minute, and with the first heartbeat of a session.
+        """The resource usage of the sandboxes, if it has changed since the last message with usage. Sent
+        about once a minute, and with the first heartbeat of a session.
         """
 
     @_builtins.property
     def due_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of up to 1,000 sandboxes whose histories have steps that the catalogue should get."""
+        """Ids of up to 1,000 sandboxes whose histories have new steps to commit to the catalogue."""
 
     @_builtins.property
     def urgent_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The same for those for which something waits."""
+        """Like `due_histories`, for histories whose commit a caller is waiting for."""
 
     def __init__(
         self,
@@ -1027,14 +1036,14 @@ Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
 @_typing.final
 class NodeUsage(_message.Message):
-    """What the sandboxes on a node have used, for bills."""
+    """The resource usage of the sandboxes on a node, for billing."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
     LEDGER_ID_FIELD_NUMBER: _builtins.int
     TOTALS_FIELD_NUMBER: _builtins.int
     ledger_id: _builtins.str
-    """Random id of the node's ledger. A node that has lost its data begins another one."""
+    """Random id of the node's usage ledger. A node that has lost its data starts a new ledger."""
     @_builtins.property
     def totals(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageTotal]:
         """The totals of the projects that have changed. With the first heartbeat of a session: all."""
@@ -1055,8 +1064,8 @@ Global___NodeUsage: _TypeAlias = NodeUsage  # noqa: Y015
 
 @_typing.final
 class UsageTotal(_message.Message):
-    """What the sandboxes of one project have used on a node since its ledger has begun. No number ever
-    falls, so a message may be lost or repeated.
+    """The resource usage of one project's sandboxes on a node since the node's ledger began. All
+    counters are monotonic, so a message may be lost or repeated.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1197,10 +1206,10 @@ class Welcome(_message.Message):
     cluster_id: _builtins.str
     """Id of the cluster. An agent refuses to change to another cluster."""
     leadership_id: _builtins.str
-    """A random id, which is new each time that a control node begins to lead."""
+    """A random id, which is new each time that a control node becomes the leader."""
     start_index: _builtins.int
-    """Index of the last entry that the state had at that moment. If the agent has got a higher index
-    under another `leadership_id`, the control plane has lost writes.
+    """Index of the last entry that the state had when this leadership began. If the agent has
+    received a higher index under another `leadership_id`, the control plane has lost writes.
     """
     @_builtins.property
     def heartbeat_interval(self) -> _duration_pb2.Duration:
@@ -1280,8 +1289,8 @@ class AssignmentBatch(_message.Message):
 
     @_builtins.property
     def traces(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Id of a sandbox to the span from which it was created, as W3C Trace Context writes it. Empty
-        unless the control nodes send traces.
+        """Maps the id of a sandbox to the span in which it was created, in the W3C Trace Context format.
+        Empty unless the control nodes send traces.
         """
 
     def __init__(
@@ -1401,8 +1410,8 @@ class RegistryCredentialsList(_message.Message):
 
     @_builtins.property
     def owners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The projects that have credentials of their own, named as in ProjectCredentials. The agent removes
-        those of all others.
+        """The projects that have their own credentials, named as in ProjectCredentials. The agent removes
+        the credentials of all other projects.
         """
 
     def __init__(
@@ -1421,8 +1430,8 @@ Global___RegistryCredentialsList: _TypeAlias = RegistryCredentialsList  # noqa: 
 
 @_typing.final
 class ProjectCredentials(_message.Message):
-    """The credentials of one project for image registries. The node uses them before those of the cluster,
-    and only for images of the project.
+    """The credentials of one project for image registries. They take precedence over the cluster's
+    credentials, and are used only for images of the project.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1465,14 +1474,14 @@ class VolumeList(_message.Message):
     """Index of the last entry in the leader's state."""
     @_builtins.property
     def volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of all of them, also of those that are moving to the node. The agent removes the files of all
-        other volumes that it has when it receives this message.
+        """Ids of all volumes on the node, including volumes that are moving to the node. When the agent
+        receives this message, it removes the files of all other volumes that it has.
         """
 
     @_builtins.property
     def shared_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of all shared volumes, on any node. The agent removes the files of others that it was the last
-        one to use.
+        """Ids of all network volumes, on any node. The agent removes the files of any other network
+        volume that it was the last to use.
         """
 
     @_builtins.property
@@ -1487,8 +1496,8 @@ class VolumeList(_message.Message):
 
     @_builtins.property
     def cancelled_move_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of the moves that were cancelled since the last message. The agent deletes the sandboxes that
-        these have brought.
+        """Ids of the moves that were cancelled since the last message. The agent deletes the sandboxes
+        that it received in these moves.
         """
 
     def __init__(
@@ -1660,7 +1669,9 @@ class WriteFolderResponse(_message.Message):
     NEEDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def needs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The other folders that have some of the chunks. They must stay as long as this copy."""
+        """The other folders that hold some of the chunks. They must be kept for as long as this folder
+        exists.
+        """
 
     def __init__(
         self,

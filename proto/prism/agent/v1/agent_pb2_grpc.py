@@ -62,7 +62,8 @@ class AgentGatewayServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def CheckPeer(self, request, context):
-        """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers.
+        """Checks whether a peer agent that calls this agent still belongs to the cluster. Only the leader
+        serves this call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1141,8 +1142,9 @@ class AgentService(object):
 
 
 class MoveServiceStub(object):
-    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
-    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node.
+    Both calls wait until the agent's session has announced the move, and fail when the move or the
+    session ends.
     """
 
     def __init__(self, channel):
@@ -1164,8 +1166,9 @@ class MoveServiceStub(object):
 
 
 class MoveServiceServicer(object):
-    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
-    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node.
+    Both calls wait until the agent's session has announced the move, and fail when the move or the
+    session ends.
     """
 
     def OfferMove(self, request, context):
@@ -1176,8 +1179,8 @@ class MoveServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ReceiveMove(self, request, context):
-        """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
-        the leader assigns it to the node.
+        """Fetches the data of a move. When the call returns, the data is verified and on disk. The agent
+        deletes it again unless the leader assigns it to the node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -1205,8 +1208,9 @@ def add_MoveServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class MoveService(object):
-    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
-    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node.
+    Both calls wait until the agent's session has announced the move, and fail when the move or the
+    session ends.
     """
 
     @staticmethod
@@ -1265,7 +1269,7 @@ class MoveService(object):
 
 
 class ObjectStoreServiceStub(object):
-    """Served by each agent, for the leader, which decides what the object store has.
+    """Served by each agent, for the leader, which decides what is stored in the object store.
     """
 
     def __init__(self, channel):
@@ -1287,7 +1291,7 @@ class ObjectStoreServiceStub(object):
 
 
 class ObjectStoreServiceServicer(object):
-    """Served by each agent, for the leader, which decides what the object store has.
+    """Served by each agent, for the leader, which decides what is stored in the object store.
     """
 
     def WriteFolder(self, request, context):
@@ -1326,7 +1330,7 @@ def add_ObjectStoreServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ObjectStoreService(object):
-    """Served by each agent, for the leader, which decides what the object store has.
+    """Served by each agent, for the leader, which decides what is stored in the object store.
     """
 
     @staticmethod

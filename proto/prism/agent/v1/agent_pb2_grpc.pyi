@@ -52,7 +52,9 @@ class AgentGatewayStub:
     UNIMPLEMENTED if the control node has no key for that.
     """
     CheckPeer: _grpc.UnaryUnaryMultiCallable[_agent_pb2.CheckPeerRequest, _agent_pb2.CheckPeerResponse]
-    """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers."""
+    """Checks whether a peer agent that calls this agent still belongs to the cluster. Only the leader
+    serves this call.
+    """
 
 @_typing.type_check_only
 class AgentGatewayAsyncStub(AgentGatewayStub):
@@ -74,7 +76,9 @@ class AgentGatewayAsyncStub(AgentGatewayStub):
     UNIMPLEMENTED if the control node has no key for that.
     """
     CheckPeer: _aio.UnaryUnaryMultiCallable[_agent_pb2.CheckPeerRequest, _agent_pb2.CheckPeerResponse]  # type: ignore[assignment]
-    """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers."""
+    """Checks whether a peer agent that calls this agent still belongs to the cluster. Only the leader
+    serves this call.
+    """
 
 class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
     """Served by each control node, for agents.
@@ -111,7 +115,9 @@ class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
         request: _agent_pb2.CheckPeerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_agent_pb2.CheckPeerResponse, _abc.Awaitable[_agent_pb2.CheckPeerResponse]]:
-        """Says whether another agent, which calls this one, still belongs to the cluster. Only the leader answers."""
+        """Checks whether a peer agent that calls this agent still belongs to the cluster. Only the leader
+        serves this call.
+        """
 
 def add_AgentGatewayServicer_to_server(servicer: AgentGatewayServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
@@ -393,8 +399,9 @@ class AgentServiceServicer(metaclass=_abc_1.ABCMeta):
 def add_AgentServiceServicer_to_server(servicer: AgentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class MoveServiceStub:
-    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
-    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node.
+    Both calls wait until the agent's session has announced the move, and fail when the move or the
+    session ends.
     """
 
     @_typing.overload
@@ -404,27 +411,29 @@ class MoveServiceStub:
     OfferMove: _grpc.UnaryUnaryMultiCallable[_agent_pb2.OfferMoveRequest, _agent_pb2.OfferMoveResponse]
     """Lets the target of a move read the data with ChunkService, until the move ends."""
     ReceiveMove: _grpc.UnaryUnaryMultiCallable[_agent_pb2.ReceiveMoveRequest, _empty_pb2.Empty]
-    """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
-    the leader assigns it to the node.
+    """Fetches the data of a move. When the call returns, the data is verified and on disk. The agent
+    deletes it again unless the leader assigns it to the node.
     """
 
 @_typing.type_check_only
 class MoveServiceAsyncStub(MoveServiceStub):
-    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
-    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node.
+    Both calls wait until the agent's session has announced the move, and fail when the move or the
+    session ends.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     OfferMove: _aio.UnaryUnaryMultiCallable[_agent_pb2.OfferMoveRequest, _agent_pb2.OfferMoveResponse]  # type: ignore[assignment]
     """Lets the target of a move read the data with ChunkService, until the move ends."""
     ReceiveMove: _aio.UnaryUnaryMultiCallable[_agent_pb2.ReceiveMoveRequest, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
-    the leader assigns it to the node.
+    """Fetches the data of a move. When the call returns, the data is verified and on disk. The agent
+    deletes it again unless the leader assigns it to the node.
     """
 
 class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node. Both calls
-    wait until the agent's session has named the move, and fail when the move or the session ends.
+    """Served by each agent, for the leader: copies volumes and stopped sandboxes from node to node.
+    Both calls wait until the agent's session has announced the move, and fail when the move or the
+    session ends.
     """
 
     @_abc_1.abstractmethod
@@ -441,14 +450,14 @@ class MoveServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _agent_pb2.ReceiveMoveRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Gets the data. It is checked and on the disk when the call returns. The agent drops it again unless
-        the leader assigns it to the node.
+        """Fetches the data of a move. When the call returns, the data is verified and on disk. The agent
+        deletes it again unless the leader assigns it to the node.
         """
 
 def add_MoveServiceServicer_to_server(servicer: MoveServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class ObjectStoreServiceStub:
-    """Served by each agent, for the leader, which decides what the object store has."""
+    """Served by each agent, for the leader, which decides what is stored in the object store."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
@@ -461,7 +470,7 @@ class ObjectStoreServiceStub:
 
 @_typing.type_check_only
 class ObjectStoreServiceAsyncStub(ObjectStoreServiceStub):
-    """Served by each agent, for the leader, which decides what the object store has."""
+    """Served by each agent, for the leader, which decides what is stored in the object store."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     WriteFolder: _aio.UnaryUnaryMultiCallable[_agent_pb2.WriteFolderRequest, _agent_pb2.WriteFolderResponse]  # type: ignore[assignment]
@@ -470,7 +479,7 @@ class ObjectStoreServiceAsyncStub(ObjectStoreServiceStub):
     """Removes all objects of a folder, if it has any."""
 
 class ObjectStoreServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Served by each agent, for the leader, which decides what the object store has."""
+    """Served by each agent, for the leader, which decides what is stored in the object store."""
 
     @_abc_1.abstractmethod
     def WriteFolder(

@@ -64,15 +64,17 @@ class FindAnswerRequest(_message.Message):
     node_id: _builtins.str
     """The node that asks."""
     sandbox_id: _builtins.str
-    """Its sandbox that wants the answer."""
+    """The node's sandbox that made the HTTP request."""
     key: _builtins.str
     """Digest of the HTTP request. Empty: only return the versions of the sandbox's recording."""
     ticket: _builtins.str
-    """Random name under which other nodes can read the answer from this one."""
+    """Random name under which other nodes can read the response from this node."""
     failed_ticket: _builtins.str
-    """Ticket of an answer that is out of date, or could not be read."""
+    """Ticket of a response that is stale, or could not be read."""
     settle: _builtins.bool
-    """First wait some seconds for the sandboxes of the recording that are ending, and so for their answers."""
+    """First wait a few seconds for the recording's sandboxes that are ending, so that their responses
+    are included.
+    """
     def __init__(
         self,
         *,
@@ -104,10 +106,10 @@ class FindAnswerResponse(_message.Message):
     ticket: _builtins.str
     """The ticket for that node."""
     is_incomplete: _builtins.bool
-    """Whether the recording has more answers, on nodes that are lost."""
+    """Whether the recording has more responses on nodes that are lost."""
     @_builtins.property
     def source(self) -> _image_pb2.Neighbour:
-        """The node from which to read. Not set: the caller downloads the answer."""
+        """The node from which to read the response. If not set, the caller downloads the response itself."""
 
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordingVersion]:
@@ -140,7 +142,7 @@ class SaveRecordingRequest(_message.Message):
     node_id: _builtins.str
     """The node that asks."""
     sandbox_id: _builtins.str
-    """One of its sandboxes that record."""
+    """One of the node's sandboxes that write to the recording."""
     def __init__(
         self,
         *,
@@ -164,7 +166,9 @@ class SaveRecordingResponse(_message.Message):
     VERSIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordingVersion]:
-        """As in FindAnswerResponse. They have the answers that the node had when it asked."""
+        """As in FindAnswerResponse. The versions include all responses that the node had when it made the
+        call.
+        """
 
     def __init__(
         self,
@@ -236,12 +240,12 @@ class ExtendRecordingRequest(_message.Message):
     reference: _builtins.str
     """Reference for the new version, with the owner."""
     size_bytes_max: _builtins.int
-    """What the quota of the project leaves for it; 0: no limit."""
+    """The project's remaining quota for the new version, in bytes. 0: no limit."""
     recording: _builtins.str
     """Name of the recording."""
     @_builtins.property
     def bases(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordingVersion]:
-        """The versions whose answers it must have, the oldest first."""
+        """The versions whose responses the new version must include, the oldest first."""
 
     def __init__(
         self,
@@ -268,7 +272,9 @@ class ExtendRecordingResponse(_message.Message):
     IMAGE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def image(self) -> _image_pb2.Image:
-        """The digests and the size of the new version. Not set if the only base has all answers."""
+        """The digests and the size of the new version. Not set if there is only one base, and it already
+        has all responses.
+        """
 
     def __init__(
         self,

@@ -33,14 +33,16 @@ class DownloadServiceServicer(object):
     """
 
     def FindAnswer(self, request, context):
-        """Returns a node that has an answer or is getting it. If there is none, the caller downloads it.
+        """Returns a node that has the cached HTTP response ("answer"), or is downloading it. If there is
+        no such node, the caller downloads the response itself.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SaveRecording(self, request, context):
-        """Lets the caller add its new answers to a recording, with ExtendRecording, and commits the result.
+        """Lets the caller add its new responses to a recording, with ExtendRecording, and commits the
+        result.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -148,7 +150,7 @@ class AnswerServiceServicer(object):
     """
 
     def ReadAnswer(self, request, context):
-        """Sends the head of an answer, and then its body while that arrives.
+        """Sends the head of a cached HTTP response, and then streams its body as it arrives.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -224,7 +226,8 @@ class RecorderServiceServicer(object):
     """
 
     def ExtendRecording(self, request, context):
-        """Stores a new version of a recording: the answers of earlier versions, and the new ones of the node.
+        """Stores a new version of a recording: the responses of earlier versions, and the node's new
+        responses.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -34,9 +34,13 @@ class DownloadServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DownloadServiceAsyncStub: ...
     FindAnswer: _grpc.UnaryUnaryMultiCallable[_downloads_pb2.FindAnswerRequest, _downloads_pb2.FindAnswerResponse]
-    """Returns a node that has an answer or is getting it. If there is none, the caller downloads it."""
+    """Returns a node that has the cached HTTP response ("answer"), or is downloading it. If there is
+    no such node, the caller downloads the response itself.
+    """
     SaveRecording: _grpc.UnaryUnaryMultiCallable[_downloads_pb2.SaveRecordingRequest, _downloads_pb2.SaveRecordingResponse]
-    """Lets the caller add its new answers to a recording, with ExtendRecording, and commits the result."""
+    """Lets the caller add its new responses to a recording, with ExtendRecording, and commits the
+    result.
+    """
 
 @_typing.type_check_only
 class DownloadServiceAsyncStub(DownloadServiceStub):
@@ -44,9 +48,13 @@ class DownloadServiceAsyncStub(DownloadServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     FindAnswer: _aio.UnaryUnaryMultiCallable[_downloads_pb2.FindAnswerRequest, _downloads_pb2.FindAnswerResponse]  # type: ignore[assignment]
-    """Returns a node that has an answer or is getting it. If there is none, the caller downloads it."""
+    """Returns a node that has the cached HTTP response ("answer"), or is downloading it. If there is
+    no such node, the caller downloads the response itself.
+    """
     SaveRecording: _aio.UnaryUnaryMultiCallable[_downloads_pb2.SaveRecordingRequest, _downloads_pb2.SaveRecordingResponse]  # type: ignore[assignment]
-    """Lets the caller add its new answers to a recording, with ExtendRecording, and commits the result."""
+    """Lets the caller add its new responses to a recording, with ExtendRecording, and commits the
+    result.
+    """
 
 class DownloadServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by the leader, for agents. A node may ask only for its own sandboxes."""
@@ -57,7 +65,9 @@ class DownloadServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _downloads_pb2.FindAnswerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_downloads_pb2.FindAnswerResponse, _abc.Awaitable[_downloads_pb2.FindAnswerResponse]]:
-        """Returns a node that has an answer or is getting it. If there is none, the caller downloads it."""
+        """Returns a node that has the cached HTTP response ("answer"), or is downloading it. If there is
+        no such node, the caller downloads the response itself.
+        """
 
     @_abc_1.abstractmethod
     def SaveRecording(
@@ -65,7 +75,9 @@ class DownloadServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _downloads_pb2.SaveRecordingRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_downloads_pb2.SaveRecordingResponse, _abc.Awaitable[_downloads_pb2.SaveRecordingResponse]]:
-        """Lets the caller add its new answers to a recording, with ExtendRecording, and commits the result."""
+        """Lets the caller add its new responses to a recording, with ExtendRecording, and commits the
+        result.
+        """
 
 def add_DownloadServiceServicer_to_server(servicer: DownloadServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
@@ -77,7 +89,7 @@ class AnswerServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AnswerServiceAsyncStub: ...
     ReadAnswer: _grpc.UnaryStreamMultiCallable[_downloads_pb2.ReadAnswerRequest, _downloads_pb2.ReadAnswerResponse]
-    """Sends the head of an answer, and then its body while that arrives."""
+    """Sends the head of a cached HTTP response, and then streams its body as it arrives."""
 
 @_typing.type_check_only
 class AnswerServiceAsyncStub(AnswerServiceStub):
@@ -85,7 +97,7 @@ class AnswerServiceAsyncStub(AnswerServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ReadAnswer: _aio.UnaryStreamMultiCallable[_downloads_pb2.ReadAnswerRequest, _downloads_pb2.ReadAnswerResponse]  # type: ignore[assignment]
-    """Sends the head of an answer, and then its body while that arrives."""
+    """Sends the head of a cached HTTP response, and then streams its body as it arrives."""
 
 class AnswerServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by each agent, for other agents."""
@@ -96,7 +108,7 @@ class AnswerServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _downloads_pb2.ReadAnswerRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_downloads_pb2.ReadAnswerResponse], _abc.AsyncIterator[_downloads_pb2.ReadAnswerResponse]]:
-        """Sends the head of an answer, and then its body while that arrives."""
+        """Sends the head of a cached HTTP response, and then streams its body as it arrives."""
 
 def add_AnswerServiceServicer_to_server(servicer: AnswerServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
@@ -108,7 +120,9 @@ class RecorderServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> RecorderServiceAsyncStub: ...
     ExtendRecording: _grpc.UnaryUnaryMultiCallable[_downloads_pb2.ExtendRecordingRequest, _downloads_pb2.ExtendRecordingResponse]
-    """Stores a new version of a recording: the answers of earlier versions, and the new ones of the node."""
+    """Stores a new version of a recording: the responses of earlier versions, and the node's new
+    responses.
+    """
 
 @_typing.type_check_only
 class RecorderServiceAsyncStub(RecorderServiceStub):
@@ -116,7 +130,9 @@ class RecorderServiceAsyncStub(RecorderServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ExtendRecording: _aio.UnaryUnaryMultiCallable[_downloads_pb2.ExtendRecordingRequest, _downloads_pb2.ExtendRecordingResponse]  # type: ignore[assignment]
-    """Stores a new version of a recording: the answers of earlier versions, and the new ones of the node."""
+    """Stores a new version of a recording: the responses of earlier versions, and the node's new
+    responses.
+    """
 
 class RecorderServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by each agent, for the leader."""
@@ -127,6 +143,8 @@ class RecorderServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _downloads_pb2.ExtendRecordingRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_downloads_pb2.ExtendRecordingResponse, _abc.Awaitable[_downloads_pb2.ExtendRecordingResponse]]:
-        """Stores a new version of a recording: the answers of earlier versions, and the new ones of the node."""
+        """Stores a new version of a recording: the responses of earlier versions, and the node's new
+        responses.
+        """
 
 def add_RecorderServiceServicer_to_server(servicer: RecorderServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

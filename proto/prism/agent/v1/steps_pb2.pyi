@@ -69,11 +69,13 @@ class SaveHistoriesRequest(_message.Message):
     ROOM_BYTES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def names(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the id of a sandbox: the name for its object."""
+        """Maps the id of a sandbox to the name for its history object."""
 
     @_builtins.property
     def room_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """By project: what its quota leaves for new files, in bytes. The others of these sandboxes have no limit."""
+        """Maps a project to its remaining quota for new files, in bytes. Projects that are not listed
+        have no limit.
+        """
 
     def __init__(
         self,
@@ -98,7 +100,7 @@ class SavedHistory(_message.Message):
     SNAPSHOT_FIELD_NUMBER: _builtins.int
     GENERATION_FIELD_NUMBER: _builtins.int
     generation: _builtins.int
-    """The placement of its sandbox."""
+    """The generation of the sandbox."""
     @_builtins.property
     def snapshot(self) -> _snapshot_pb2.Snapshot:
         """The object, without `spec`."""
@@ -170,7 +172,9 @@ class ConfirmHistoriesRequest(_message.Message):
     REFUSALS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def refusals(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """By the id of a sandbox: why the catalogue does not take its last object. Empty: it has taken it."""
+        """Maps the id of a sandbox to the reason why the catalogue refused its last object. Empty if the
+        object was accepted.
+        """
 
     def __init__(
         self,
@@ -220,9 +224,9 @@ class FlushHistoryResponse(_message.Message):
     PROBLEM_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
     problem: _builtins.str
-    """Why the catalogue lacks steps. Empty: it does not."""
+    """Why steps are missing from the catalogue. Empty if no steps are missing."""
     gap: _builtins.str
-    """Why the last step has no files to go back to. Empty: it has."""
+    """Why the last step has no files to restore. Empty if it has files."""
     def __init__(
         self,
         *,

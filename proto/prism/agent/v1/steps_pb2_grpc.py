@@ -58,14 +58,14 @@ class StepServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ConfirmHistories(self, request, context):
-        """Says what has become of those objects.
+        """Tells the agent whether the catalogue accepted the objects of SaveHistories.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FlushHistory(self, request, context):
-        """Waits until the catalogue has all steps of a sandbox that have ended.
+        """Waits until the catalogue has all completed steps of a sandbox.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -39,9 +39,9 @@ class StepServiceStub:
     SaveHistories: _grpc.UnaryUnaryMultiCallable[_steps_pb2.SaveHistoriesRequest, _steps_pb2.SaveHistoriesResponse]
     """Stores the present state of some histories as objects."""
     ConfirmHistories: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ConfirmHistoriesRequest, _empty_pb2.Empty]
-    """Says what has become of those objects."""
+    """Tells the agent whether the catalogue accepted the objects of SaveHistories."""
     FlushHistory: _grpc.UnaryUnaryMultiCallable[_steps_pb2.FlushHistoryRequest, _steps_pb2.FlushHistoryResponse]
-    """Waits until the catalogue has all steps of a sandbox that have ended."""
+    """Waits until the catalogue has all completed steps of a sandbox."""
     ListSteps: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListStepsRequest, _history_pb2.ListStepsResponse]
     """Reads the steps of one object. The request has its name as `sandbox`, and no `page_token`."""
     SaveStep: _grpc.UnaryUnaryMultiCallable[_steps_pb2.SaveStepRequest, _snapshot_pb2.Snapshot]
@@ -55,9 +55,9 @@ class StepServiceAsyncStub(StepServiceStub):
     SaveHistories: _aio.UnaryUnaryMultiCallable[_steps_pb2.SaveHistoriesRequest, _steps_pb2.SaveHistoriesResponse]  # type: ignore[assignment]
     """Stores the present state of some histories as objects."""
     ConfirmHistories: _aio.UnaryUnaryMultiCallable[_steps_pb2.ConfirmHistoriesRequest, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Says what has become of those objects."""
+    """Tells the agent whether the catalogue accepted the objects of SaveHistories."""
     FlushHistory: _aio.UnaryUnaryMultiCallable[_steps_pb2.FlushHistoryRequest, _steps_pb2.FlushHistoryResponse]  # type: ignore[assignment]
-    """Waits until the catalogue has all steps of a sandbox that have ended."""
+    """Waits until the catalogue has all completed steps of a sandbox."""
     ListSteps: _aio.UnaryUnaryMultiCallable[_history_pb2.ListStepsRequest, _history_pb2.ListStepsResponse]  # type: ignore[assignment]
     """Reads the steps of one object. The request has its name as `sandbox`, and no `page_token`."""
     SaveStep: _aio.UnaryUnaryMultiCallable[_steps_pb2.SaveStepRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
@@ -80,7 +80,7 @@ class StepServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _steps_pb2.ConfirmHistoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Says what has become of those objects."""
+        """Tells the agent whether the catalogue accepted the objects of SaveHistories."""
 
     @_abc_1.abstractmethod
     def FlushHistory(
@@ -88,7 +88,7 @@ class StepServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _steps_pb2.FlushHistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_steps_pb2.FlushHistoryResponse, _abc.Awaitable[_steps_pb2.FlushHistoryResponse]]:
-        """Waits until the catalogue has all steps of a sandbox that have ended."""
+        """Waits until the catalogue has all completed steps of a sandbox."""
 
     @_abc_1.abstractmethod
     def ListSteps(

@@ -27,7 +27,7 @@ class _ControlNodeRole:
 class _ControlNodeRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ControlNodeRole.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     CONTROL_NODE_ROLE_UNSPECIFIED: _ControlNodeRole.ValueType  # 0
-    """The control node that answers does not know the role."""
+    """The control node that serves the call does not know the role."""
     CONTROL_NODE_ROLE_FOLLOWER: _ControlNodeRole.ValueType  # 1
     """The control node replicates the log of the leader."""
     CONTROL_NODE_ROLE_CANDIDATE: _ControlNodeRole.ValueType  # 2
@@ -41,7 +41,7 @@ class ControlNodeRole(_ControlNodeRole, metaclass=_ControlNodeRoleEnumTypeWrappe
     """Role of a control node in Raft."""
 
 CONTROL_NODE_ROLE_UNSPECIFIED: ControlNodeRole.ValueType  # 0
-"""The control node that answers does not know the role."""
+"""The control node that serves the call does not know the role."""
 CONTROL_NODE_ROLE_FOLLOWER: ControlNodeRole.ValueType  # 1
 """The control node replicates the log of the leader."""
 CONTROL_NODE_ROLE_CANDIDATE: ControlNodeRole.ValueType  # 2
@@ -81,14 +81,14 @@ class ControlNode(_message.Message):
     control nodes return 0.
     """
     reachable: _builtins.bool
-    """Whether the answering control node received a message from this control node within an election timeout.
-    Always true for the answering control node itself.
+    """Whether the responding control node received a message from this control node within an
+    election timeout. Always true for the responding control node itself.
     """
     @_builtins.property
     def last_contact_time(self) -> _timestamp_pb2.Timestamp:
-        """When the answering control node last received a message from this control node. Not set if it never did,
-        for the answering control node itself, and between reachable followers: they have nothing to say to
-        each other.
+        """When the responding control node last received a message from this control node. Not set if it
+        never did, for the responding control node itself, and between reachable followers, because
+        followers exchange no messages.
         """
 
     def __init__(
@@ -232,9 +232,9 @@ class Cluster(_message.Message):
     id: _builtins.str
     """Unique id, created when the cluster was formed. Empty before that."""
     control_node_id: _builtins.str
-    """Id of the control node that answers."""
+    """Id of the control node that serves the call."""
     control_node_name: _builtins.str
-    """Name of the control node that answers."""
+    """Name of the control node that serves the call."""
     leader_id: _builtins.str
     """Id of the leader. Empty if no leader is known."""
     leader_api_address: _builtins.str
@@ -242,7 +242,7 @@ class Cluster(_message.Message):
     term: _builtins.int
     """Current Raft term."""
     last_index: _builtins.int
-    """Last index in the log of the control node that answers."""
+    """Last index in the log of the control node that serves the call."""
     commit_index: _builtins.int
     """Highest index that this control node knows to be committed."""
     applied_index: _builtins.int
@@ -250,7 +250,7 @@ class Cluster(_message.Message):
     revision: _builtins.int
     """Revision of the cluster state."""
     version: _builtins.str
-    """Version of the control node that answers."""
+    """Version of the control node that serves the call."""
     command_version: _builtins.int
     """Version of the log commands in use. The leader raises it when the releases of all control nodes
     support the new version.
@@ -273,13 +273,15 @@ class Cluster(_message.Message):
 
     @_builtins.property
     def leader_time(self) -> _timestamp_pb2.Timestamp:
-        """Since when the leader leads, as far as the control node that answers knows. Not set without a leader."""
+        """When the current leader was elected, as far as the responding control node knows. Not set if
+        there is no leader.
+        """
 
     @_builtins.property
     def list_changes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """Tells when to load a list again: the log index at which it last changed, as far as the control node that
-        answers knows. The lists are "images", which stands for snapshots too, "projects", "tokens" and
-        "volumes".
+        """For each list, the log index at which it last changed, as far as the responding control node
+        knows. A client reloads a list when its index changes. The lists are "images" (which includes
+        snapshots), "projects", "tokens" and "volumes".
         """
 
     def __init__(
@@ -320,8 +322,8 @@ class ListControlNodesRequest(_message.Message):
 
     FROM_LEADER_FIELD_NUMBER: _builtins.int
     from_leader: _builtins.bool
-    """If true, the leader answers. Only it knows `match_index` of the others.
-    Fails with UNAVAILABLE if there is no leader.
+    """If true, the leader serves the call. Only the leader knows the `match_index` of the other
+    control nodes. Fails with UNAVAILABLE if there is no leader.
     """
     def __init__(
         self,
@@ -494,7 +496,7 @@ class BackupResponse(_message.Message):
     """The next part of the backup, up to 1 MiB."""
     @_builtins.property
     def contents(self) -> Global___BackupContents:
-        """What the backup lists. Only in the first message."""
+        """A summary of the backup. Set only in the first message."""
 
     def __init__(
         self,
@@ -512,7 +514,9 @@ Global___BackupResponse: _TypeAlias = BackupResponse  # noqa: Y015
 
 @_typing.final
 class BackupContents(_message.Message):
-    """What a backup lists. It has the names and digests of these things, but none of their data."""
+    """A summary of a backup. A backup has the names and digests of snapshots, images and volumes, but
+    not their data.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -531,9 +535,11 @@ class BackupContents(_message.Message):
     data_bytes: _builtins.int
     """Size of the data of the snapshots and the images, in bytes."""
     in_danger: _builtins.int
-    """How many of the snapshots and images have fewer copies that can be reached than they should."""
+    """Number of snapshots and images that have fewer reachable replicas than they should."""
     in_object_store: _builtins.int
-    """How many of them the object store has. The backup says where."""
+    """Number of snapshots and images that are in the object store. The backup records their
+    locations.
+    """
     def __init__(
         self,
         *,

@@ -58,23 +58,25 @@ class ClusterServiceServicer(object):
     """
 
     def GetCluster(self, request, context):
-        """Gets the state of the cluster, as seen by the control node that answers. Works without a leader.
+        """Gets the state of the cluster, as seen by the control node that serves the call. Works without
+        a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchCluster(self, request, context):
-        """Streams the state of the cluster: at once, then when it has changed, at most once a second. Works
-        without a leader. With one, `match_index` is known for all control nodes.
+        """Streams the state of the cluster: first the current state, then after each change, at most once
+        a second. Works without a leader. If there is a leader, `match_index` is set for all control
+        nodes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListControlNodes(self, request, context):
-        """Lists the control nodes of the cluster, as seen by the control node that answers or by the leader. Works
-        without a leader.
+        """Lists the control nodes of the cluster, as seen by the control node that serves the call, or by
+        the leader. Works without a leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -34,14 +34,17 @@ class ClusterServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ClusterServiceAsyncStub: ...
     GetCluster: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetClusterRequest, _cluster_pb2.Cluster]
-    """Gets the state of the cluster, as seen by the control node that answers. Works without a leader."""
+    """Gets the state of the cluster, as seen by the control node that serves the call. Works without
+    a leader.
+    """
     WatchCluster: _grpc.UnaryStreamMultiCallable[_cluster_pb2.WatchClusterRequest, _cluster_pb2.Cluster]
-    """Streams the state of the cluster: at once, then when it has changed, at most once a second. Works
-    without a leader. With one, `match_index` is known for all control nodes.
+    """Streams the state of the cluster: first the current state, then after each change, at most once
+    a second. Works without a leader. If there is a leader, `match_index` is set for all control
+    nodes.
     """
     ListControlNodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListControlNodesRequest, _cluster_pb2.ListControlNodesResponse]
-    """Lists the control nodes of the cluster, as seen by the control node that answers or by the leader. Works
-    without a leader.
+    """Lists the control nodes of the cluster, as seen by the control node that serves the call, or by
+    the leader. Works without a leader.
     """
     AddControlNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddControlNodeRequest, _cluster_pb2.ControlNode]
     """Adds a control node that was started with --join and is waiting because it cannot reach a control node
@@ -61,14 +64,17 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetCluster: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetClusterRequest, _cluster_pb2.Cluster]  # type: ignore[assignment]
-    """Gets the state of the cluster, as seen by the control node that answers. Works without a leader."""
+    """Gets the state of the cluster, as seen by the control node that serves the call. Works without
+    a leader.
+    """
     WatchCluster: _aio.UnaryStreamMultiCallable[_cluster_pb2.WatchClusterRequest, _cluster_pb2.Cluster]  # type: ignore[assignment]
-    """Streams the state of the cluster: at once, then when it has changed, at most once a second. Works
-    without a leader. With one, `match_index` is known for all control nodes.
+    """Streams the state of the cluster: first the current state, then after each change, at most once
+    a second. Works without a leader. If there is a leader, `match_index` is set for all control
+    nodes.
     """
     ListControlNodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListControlNodesRequest, _cluster_pb2.ListControlNodesResponse]  # type: ignore[assignment]
-    """Lists the control nodes of the cluster, as seen by the control node that answers or by the leader. Works
-    without a leader.
+    """Lists the control nodes of the cluster, as seen by the control node that serves the call, or by
+    the leader. Works without a leader.
     """
     AddControlNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddControlNodeRequest, _cluster_pb2.ControlNode]  # type: ignore[assignment]
     """Adds a control node that was started with --join and is waiting because it cannot reach a control node
@@ -91,7 +97,9 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.GetClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.Cluster, _abc.Awaitable[_cluster_pb2.Cluster]]:
-        """Gets the state of the cluster, as seen by the control node that answers. Works without a leader."""
+        """Gets the state of the cluster, as seen by the control node that serves the call. Works without
+        a leader.
+        """
 
     @_abc_1.abstractmethod
     def WatchCluster(
@@ -99,8 +107,9 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.WatchClusterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_cluster_pb2.Cluster], _abc.AsyncIterator[_cluster_pb2.Cluster]]:
-        """Streams the state of the cluster: at once, then when it has changed, at most once a second. Works
-        without a leader. With one, `match_index` is known for all control nodes.
+        """Streams the state of the cluster: first the current state, then after each change, at most once
+        a second. Works without a leader. If there is a leader, `match_index` is set for all control
+        nodes.
         """
 
     @_abc_1.abstractmethod
@@ -109,8 +118,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ListControlNodesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ListControlNodesResponse, _abc.Awaitable[_cluster_pb2.ListControlNodesResponse]]:
-        """Lists the control nodes of the cluster, as seen by the control node that answers or by the leader. Works
-        without a leader.
+        """Lists the control nodes of the cluster, as seen by the control node that serves the call, or by
+        the leader. Works without a leader.
         """
 
     @_abc_1.abstractmethod

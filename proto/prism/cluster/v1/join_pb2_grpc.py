@@ -51,21 +51,23 @@ class JoinServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def RevokeJoinTokens(self, request, context):
-        """Revokes all join tokens that CreateJoinToken has made. Machines that have joined stay.
+        """Revokes all join tokens that CreateJoinToken has created. Machines that have already joined are
+        not affected.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def JoinAgent(self, request, context):
-        """Signs the first certificate of an agent. The caller needs no other proof than the join token.
+        """Signs the first certificate of an agent. The join token is the only credential that the caller
+        needs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SetMachineTokens(self, request, context):
-        """Stores the tokens that a control node has made for its own machine.
+        """Stores the tokens that a control node has generated for its own machine.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -237,8 +239,9 @@ class AuthorityServiceServicer(object):
     """
 
     def GetAuthority(self, request, context):
-        """Returns the key of the certificate authority to a control node that may have it. Fails with
-        UNAUTHENTICATED if its proof is wrong, and with PERMISSION_DENIED if nobody expects it.
+        """Returns the key of the certificate authority to an authorized control node. Fails with
+        UNAUTHENTICATED if the caller's proof is wrong, and with PERMISSION_DENIED if the caller is not
+        expected to join.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -35,21 +35,21 @@ class _StepKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_StepKind.Val
     STEP_KIND_COMMAND: _StepKind.ValueType  # 1
     """A command has ended."""
     STEP_KIND_FILE_CALL: _StepKind.ValueType  # 2
-    """A file call that writes has ended."""
+    """A file operation that writes, such as WriteFile, has ended."""
     STEP_KIND_START: _StepKind.ValueType  # 3
     """The sandbox has started, also after a stop, a restore or the loss of its node."""
     STEP_KIND_END: _StepKind.ValueType  # 4
     """The sandbox was stopped or deleted."""
 
 class StepKind(_StepKind, metaclass=_StepKindEnumTypeWrapper):
-    """What has caused a step."""
+    """The event that caused a step."""
 
 STEP_KIND_UNSPECIFIED: StepKind.ValueType  # 0
 """Not used."""
 STEP_KIND_COMMAND: StepKind.ValueType  # 1
 """A command has ended."""
 STEP_KIND_FILE_CALL: StepKind.ValueType  # 2
-"""A file call that writes has ended."""
+"""A file operation that writes, such as WriteFile, has ended."""
 STEP_KIND_START: StepKind.ValueType  # 3
 """The sandbox has started, also after a stop, a restore or the loss of its node."""
 STEP_KIND_END: StepKind.ValueType  # 4
@@ -107,15 +107,17 @@ class History(_message.Message):
     commands: _builtins.int
     """Number of steps that are commands."""
     failed_commands: _builtins.int
-    """Number of those whose exit status is not 0, or not known."""
+    """Number of commands whose exit status is not 0, or is unknown."""
     gaps: _builtins.int
-    """Number of steps that have no files, or are missing."""
+    """Number of steps whose files were not recorded, or that are missing."""
     last_exit_code: _builtins.int
-    """Exit status of the last command. Not set if there was none, or it has none."""
+    """Exit status of the last command. Not set if there was no command, or if it has no exit status."""
     data_bytes: _builtins.int
-    """Size of its data, in bytes. Histories and snapshots take space only for what is different."""
+    """Size of the history's data, in bytes. Data that histories and snapshots have in common is
+    stored once.
+    """
     is_replicated: _builtins.bool
-    """Whether all of it survives the loss of a node."""
+    """Whether the whole history is replicated, and so survives the loss of a node."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the sandbox had at its last step."""
@@ -130,7 +132,7 @@ class History(_message.Message):
 
     @_builtins.property
     def expire_time(self) -> _timestamp_pb2.Timestamp:
-        """When it will be removed. Not set while the sandbox exists."""
+        """When the history will be removed. Not set while the sandbox exists."""
 
     def __init__(
         self,
@@ -186,10 +188,10 @@ class Step(_message.Message):
     number: _builtins.int
     """Steps are numbered in the order in which they end. A missing number is a step that was lost."""
     kind: Global___StepKind.ValueType
-    """What has caused it."""
+    """The event that caused the step."""
     message: _builtins.str
-    """For people: why the sandbox has started or ended, why a file call has failed, or why a command has
-    no exit status.
+    """Human-readable explanation: why the sandbox started or ended, why a file operation failed, or
+    why a command has no exit status.
     """
     exec_id: _builtins.str
     """Id of the command."""
@@ -198,38 +200,40 @@ class Step(_message.Message):
     output_bytes: _builtins.int
     """Size of all output, in bytes."""
     snapshot: _builtins.str
-    """Name of the snapshot with all files after this step. It works wherever a snapshot can be named, for
-    as long as the history exists. Empty if there is a `gap`.
+    """Name of the snapshot with all files after this step. It can be used like any other snapshot
+    name for as long as the history exists. Empty if `gap` is set.
     """
     previous_snapshot: _builtins.str
-    """Name of the snapshot with the files before it. Empty if they are not known."""
+    """Name of the snapshot with the files before this step. Empty if they are unknown."""
     gap: _builtins.str
-    """Why the step has no files. Its changes are then in the next step that has files."""
+    """Why the files of this step were not recorded. Its changes are then part of the next step that
+    has files.
+    """
     overlaps: _builtins.bool
-    """Whether other commands or file calls ran during it, or before its files were read. Then its files
-    can have their changes too.
+    """Whether other commands or file operations ran during this step, or before its files were read.
+    If so, its files can include their changes.
     """
     changed_count: _builtins.int
-    """The number of all those files."""
+    """Total number of files that were written or removed since `previous_snapshot`."""
     added_bytes: _builtins.int
-    """Size of the data that it has added, in bytes."""
+    """Size of the data that this step added, in bytes."""
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The command, or the file call with its paths, such as ["write", "/repo/main.py"]. Up to 16,384
-        characters.
+        """The command, or the file operation with its paths, such as ["write", "/repo/main.py"]. Up to
+        16,384 characters.
         """
 
     @_builtins.property
     def start_time(self) -> _timestamp_pb2.Timestamp:
-        """When it began."""
+        """When the step began."""
 
     @_builtins.property
     def end_time(self) -> _timestamp_pb2.Timestamp:
-        """When it ended."""
+        """When the step ended."""
 
     @_builtins.property
     def exit(self) -> _sandbox_pb2.ExecExit:
-        """How the command ended, and what it has used. Not set if the sandbox ended first."""
+        """How the command ended, and its resource usage. Not set if the sandbox ended before the command."""
 
     @_builtins.property
     def changed_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -328,7 +332,7 @@ class ListHistoriesResponse(_message.Message):
     next_page_token: _builtins.str
     """Token for the next page. Empty on the last page."""
     total_size: _builtins.int
-    """Number of the histories on all pages."""
+    """Total number of histories on all pages."""
     @_builtins.property
     def histories(self) -> _containers.RepeatedCompositeFieldContainer[Global___History]:
         """The histories."""
@@ -410,10 +414,10 @@ class LabelCount(_message.Message):
     histories: _builtins.int
     """Number of histories."""
     failed: _builtins.int
-    """Number of those whose last command has failed."""
+    """Number of these histories whose last command failed."""
     @_builtins.property
     def update_time(self) -> _timestamp_pb2.Timestamp:
-        """When steps were last added to one of them."""
+        """When steps were last added to any of these histories."""
 
     def __init__(
         self,
@@ -441,10 +445,10 @@ class CountHistoriesResponse(_message.Message):
     LABELS_FIELD_NUMBER: _builtins.int
     TOTAL_SIZE_FIELD_NUMBER: _builtins.int
     total_size: _builtins.int
-    """Number of the histories, also of those without labels."""
+    """Total number of histories, including those without labels."""
     @_builtins.property
     def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelCount]:
-        """The 100 latest values of each key, and 1,000 labels at most."""
+        """The 100 most recent values of each label key, and at most 1,000 labels in total."""
 
     def __init__(
         self,
@@ -505,7 +509,7 @@ class ListStepsRequest(_message.Message):
     search: _builtins.str
     """Only steps with this text in `argv`, `changed_paths` or `output`."""
     brief: _builtins.bool
-    """Leave out `output`, and shorten `argv` and `changed_paths`, as for a list on a screen."""
+    """Omit `output`, and shorten `argv` and `changed_paths`. Use this to display a list of steps."""
     def __init__(
         self,
         *,
@@ -536,7 +540,9 @@ class ListStepsResponse(_message.Message):
     next_page_token: _builtins.str
     """Token for the next page. Empty on the last page."""
     warning: _builtins.str
-    """Why the latest steps may be missing, such as a node that does not answer. Empty: they are not."""
+    """Why the latest steps may be missing, for example because the node is unreachable. Empty if no
+    steps are missing.
+    """
     @_builtins.property
     def steps(self) -> _containers.RepeatedCompositeFieldContainer[Global___Step]:
         """The steps."""

@@ -54,15 +54,15 @@ class HistoryServiceServicer(object):
     """
 
     def ListHistories(self, request, context):
-        """Lists histories without their steps, the latest first. Those of running sandboxes can be up to 30
-        seconds behind.
+        """Lists histories without their steps, the latest first. The history of a running sandbox can be
+        up to 30 seconds out of date.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CountHistories(self, request, context):
-        """Counts the histories that have each label, such as those of each run.
+        """Counts histories by label, for example by the label of each run.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -76,16 +76,16 @@ class HistoryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListSteps(self, request, context):
-        """Lists the steps of a history in their order, also those that have just ended.
+        """Lists the steps of a history in order, including steps that have only just ended.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def SyncHistory(self, request, context):
-        """Waits until all steps that have ended survive the loss of the sandbox's node: until another node or
-        the object store has them. Fails with the reason NOT_REPLICATED if that is not possible, and with
-        SANDBOX_RESTORED if the sandbox has gone back to an earlier step.
+        """Waits until all completed steps are replicated to another node or the object store, so that
+        they survive the loss of the sandbox's node. Fails with the reason NOT_REPLICATED if that is
+        not possible, and with SANDBOX_RESTORED if the sandbox was restored to an earlier step.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

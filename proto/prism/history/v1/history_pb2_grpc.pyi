@@ -38,19 +38,19 @@ class HistoryServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> HistoryServiceAsyncStub: ...
     ListHistories: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListHistoriesRequest, _history_pb2.ListHistoriesResponse]
-    """Lists histories without their steps, the latest first. Those of running sandboxes can be up to 30
-    seconds behind.
+    """Lists histories without their steps, the latest first. The history of a running sandbox can be
+    up to 30 seconds out of date.
     """
     CountHistories: _grpc.UnaryUnaryMultiCallable[_history_pb2.CountHistoriesRequest, _history_pb2.CountHistoriesResponse]
-    """Counts the histories that have each label, such as those of each run."""
+    """Counts histories by label, for example by the label of each run."""
     GetHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.History]
     """Gets a history without its steps."""
     ListSteps: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListStepsRequest, _history_pb2.ListStepsResponse]
-    """Lists the steps of a history in their order, also those that have just ended."""
+    """Lists the steps of a history in order, including steps that have only just ended."""
     SyncHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.SyncHistoryRequest, _history_pb2.History]
-    """Waits until all steps that have ended survive the loss of the sandbox's node: until another node or
-    the object store has them. Fails with the reason NOT_REPLICATED if that is not possible, and with
-    SANDBOX_RESTORED if the sandbox has gone back to an earlier step.
+    """Waits until all completed steps are replicated to another node or the object store, so that
+    they survive the loss of the sandbox's node. Fails with the reason NOT_REPLICATED if that is
+    not possible, and with SANDBOX_RESTORED if the sandbox was restored to an earlier step.
     """
     DeleteHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.DeleteHistoryRequest, _empty_pb2.Empty]
     """Removes the history of a deleted sandbox before it expires."""
@@ -61,19 +61,19 @@ class HistoryServiceAsyncStub(HistoryServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListHistories: _aio.UnaryUnaryMultiCallable[_history_pb2.ListHistoriesRequest, _history_pb2.ListHistoriesResponse]  # type: ignore[assignment]
-    """Lists histories without their steps, the latest first. Those of running sandboxes can be up to 30
-    seconds behind.
+    """Lists histories without their steps, the latest first. The history of a running sandbox can be
+    up to 30 seconds out of date.
     """
     CountHistories: _aio.UnaryUnaryMultiCallable[_history_pb2.CountHistoriesRequest, _history_pb2.CountHistoriesResponse]  # type: ignore[assignment]
-    """Counts the histories that have each label, such as those of each run."""
+    """Counts histories by label, for example by the label of each run."""
     GetHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.History]  # type: ignore[assignment]
     """Gets a history without its steps."""
     ListSteps: _aio.UnaryUnaryMultiCallable[_history_pb2.ListStepsRequest, _history_pb2.ListStepsResponse]  # type: ignore[assignment]
-    """Lists the steps of a history in their order, also those that have just ended."""
+    """Lists the steps of a history in order, including steps that have only just ended."""
     SyncHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.SyncHistoryRequest, _history_pb2.History]  # type: ignore[assignment]
-    """Waits until all steps that have ended survive the loss of the sandbox's node: until another node or
-    the object store has them. Fails with the reason NOT_REPLICATED if that is not possible, and with
-    SANDBOX_RESTORED if the sandbox has gone back to an earlier step.
+    """Waits until all completed steps are replicated to another node or the object store, so that
+    they survive the loss of the sandbox's node. Fails with the reason NOT_REPLICATED if that is
+    not possible, and with SANDBOX_RESTORED if the sandbox was restored to an earlier step.
     """
     DeleteHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.DeleteHistoryRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Removes the history of a deleted sandbox before it expires."""
@@ -87,8 +87,8 @@ class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.ListHistoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.ListHistoriesResponse, _abc.Awaitable[_history_pb2.ListHistoriesResponse]]:
-        """Lists histories without their steps, the latest first. Those of running sandboxes can be up to 30
-        seconds behind.
+        """Lists histories without their steps, the latest first. The history of a running sandbox can be
+        up to 30 seconds out of date.
         """
 
     @_abc_1.abstractmethod
@@ -97,7 +97,7 @@ class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.CountHistoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.CountHistoriesResponse, _abc.Awaitable[_history_pb2.CountHistoriesResponse]]:
-        """Counts the histories that have each label, such as those of each run."""
+        """Counts histories by label, for example by the label of each run."""
 
     @_abc_1.abstractmethod
     def GetHistory(
@@ -113,7 +113,7 @@ class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.ListStepsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.ListStepsResponse, _abc.Awaitable[_history_pb2.ListStepsResponse]]:
-        """Lists the steps of a history in their order, also those that have just ended."""
+        """Lists the steps of a history in order, including steps that have only just ended."""
 
     @_abc_1.abstractmethod
     def SyncHistory(
@@ -121,9 +121,9 @@ class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.SyncHistoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.History, _abc.Awaitable[_history_pb2.History]]:
-        """Waits until all steps that have ended survive the loss of the sandbox's node: until another node or
-        the object store has them. Fails with the reason NOT_REPLICATED if that is not possible, and with
-        SANDBOX_RESTORED if the sandbox has gone back to an earlier step.
+        """Waits until all completed steps are replicated to another node or the object store, so that
+        they survive the loss of the sandbox's node. Fails with the reason NOT_REPLICATED if that is
+        not possible, and with SANDBOX_RESTORED if the sandbox was restored to an earlier step.
         """
 
     @_abc_1.abstractmethod

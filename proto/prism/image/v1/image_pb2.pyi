@@ -3,10 +3,10 @@
 isort:skip_file
 The API for images, from which sandboxes get their root filesystem.
 
-The catalogue of the cluster has the images that were built, committed, imported or shared. Nodes
-store their files, and a cache of the images of registries. The control plane serves all methods on
-port 8008, and forwards them to the agents of the nodes. An agent serves them for its own node, on
-port 7117; there the field `node` must be empty.
+The cluster's catalogue records the images that were built, committed, imported or shared. Nodes
+store the files of these images, and cache images from registries. The control plane serves all
+methods on port 8008, and forwards them to the nodes. `prism-agent` serves them for its own node,
+on port 7117; there the field `node` must be empty.
 
 A method that acts on several nodes succeeds or fails on each node on its own. The response lists
 the nodes that failed.
@@ -30,7 +30,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ImageConfig(_message.Message):
-    """How an image wants its programs to run."""
+    """The settings with which programs of an image run."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -66,7 +66,7 @@ class ImageConfig(_message.Message):
     working_directory: _builtins.str
     """Working directory. Empty means "/"."""
     stop_signal: _builtins.str
-    """Signal that asks the image's own command to end, such as "SIGQUIT". Empty means SIGTERM."""
+    """Signal that stops the image's own command, such as "SIGQUIT". Empty means SIGTERM."""
     @_builtins.property
     def env(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Environment variables."""
@@ -104,7 +104,7 @@ Global___ImageConfig: _TypeAlias = ImageConfig  # noqa: Y015
 
 @_typing.final
 class ImageCopy(_message.Message):
-    """An image on one node."""
+    """A replica of an image on one node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -122,7 +122,7 @@ class ImageCopy(_message.Message):
     in_use: _builtins.bool
     """Whether a sandbox on this node uses the image."""
     is_unreachable: _builtins.bool
-    """Whether the node does not answer now."""
+    """Whether the node is currently unreachable."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References of the image on this node, such as "docker.io/library/python:3.12-slim"."""
@@ -156,7 +156,9 @@ Global___ImageCopy: _TypeAlias = ImageCopy  # noqa: Y015
 
 @_typing.final
 class Redundancy(_message.Message):
-    """How safe a saved image, a snapshot or a volume is. It is in danger if `reachable` is below `wanted`."""
+    """The replication status of a saved image, a snapshot or a volume. It is under-replicated if
+    `reachable` is below `wanted`.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -164,11 +166,11 @@ class Redundancy(_message.Message):
     REACHABLE_FIELD_NUMBER: _builtins.int
     IN_OBJECT_STORE_FIELD_NUMBER: _builtins.int
     wanted: _builtins.int
-    """How many copies it should have."""
+    """Target number of replicas."""
     reachable: _builtins.int
-    """How many nodes that are READY have it, and one more if the object store has it."""
+    """Number of READY nodes that have a replica, plus one if the object store has a replica."""
     in_object_store: _builtins.bool
-    """Whether the object store (`prism-agent --object-store`) has all of it."""
+    """Whether the object store (`prism-agent --object-store`) has a complete replica."""
     def __init__(
         self,
         *,
@@ -205,18 +207,20 @@ class Image(_message.Message):
     size_bytes: _builtins.int
     """Disk space that the image needs on a node, in bytes. Images can share parts of it."""
     config_json: _builtins.str
-    """The complete configuration as JSON, as the OCI image specification defines it. Only set by
-    GetImage, if a node answers that has the image, or can read it in the object store.
+    """The complete configuration as JSON, as the OCI image specification defines it. Set only by
+    GetImage, and only if a reachable node has the image or can read it from the object store.
     """
     content_digest: _builtins.str
-    """Digest of the configuration and of the indexes of the layers. All copies have the same one."""
+    """Digest of the configuration and of the indexes of the layers. It is the same for all replicas."""
     @_builtins.property
     def references(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """References of the image on all these nodes, such as "docker.io/library/python:3.12-slim"."""
 
     @_builtins.property
     def config(self) -> Global___ImageConfig:
-        """How the image wants its programs to run. Not set by ListImages, or if no node with it answers."""
+        """The settings with which programs of the image run. Not set by ListImages, or if no node with
+        the image responds.
+        """
 
     @_builtins.property
     def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImageCopy]:
@@ -228,13 +232,13 @@ class Image(_message.Message):
 
     @_builtins.property
     def redundancy(self) -> Global___Redundancy:
-        """Set if the catalogue has the image: it was built, committed, imported or shared. Other images are
-        a cache of their registries.
+        """Set if the catalogue has the image: it was built, committed, imported or shared. Other images
+        are only cached from their registries.
         """
 
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
-        """When the catalogue got the image. Set if `redundancy` is."""
+        """When the image was added to the catalogue. Set only if `redundancy` is set."""
 
     def __init__(
         self,
@@ -278,7 +282,7 @@ class NodeFailure(_message.Message):
     reason: _builtins.str
     """Stable reason of the error."""
     message: _builtins.str
-    """Explanation of the error for people."""
+    """Human-readable explanation of the error."""
     def __init__(
         self,
         *,
@@ -323,15 +327,15 @@ class PullImageRequest(_message.Message):
     shared: _builtins.bool
     """Let all projects use the image. Needs the role OPERATOR."""
     size_bytes_max: _builtins.int
-    """Control nodes set this for agents: what the quota of the project leaves for a new image, in bytes.
-    0: no limit.
+    """Internal, set by control nodes: the project's remaining quota for a new image, in bytes. 0: no
+    limit.
     """
     accept_cached: _builtins.bool
-    """If the registry does not answer or is busy, and the node has an image with this reference, return
-    that one. It may be older than the one in the registry.
+    """If the registry is unreachable or busy, and the node has an image with this reference, return
+    the cached image. It may be older than the image in the registry.
     """
     save_as: _builtins.str
-    """The leader sets this for agents: also keep the image as the object with this reference."""
+    """Internal, set by the leader: also save the image as a catalogue object with this reference."""
     def __init__(
         self,
         *,
@@ -396,14 +400,16 @@ class PullImageResponse(_message.Message):
     total_bytes: _builtins.int
     """Bytes to download. 0 if this is not known yet."""
     registry_problem: _builtins.str
-    """Set with `image` if it is the node's earlier one (see `accept_cached`): why the pull has failed."""
+    """Set with `image` if the node returned its cached image (see `accept_cached`): why the pull
+    failed.
+    """
     @_builtins.property
     def image(self) -> Global___Image:
         """The image, when it is complete. For a snapshot, it has only `references` and `copies`."""
 
     @_builtins.property
     def failure(self) -> Global___NodeFailure:
-        """Why the node does not have the image."""
+        """Why the pull failed on this node."""
 
     @_builtins.property
     def layer_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
@@ -448,8 +454,8 @@ class ListImagesRequest(_message.Message):
     page_token: _builtins.str
     """The `next_page_token` of the previous page."""
     with_unnamed: _builtins.bool
-    """Also list the images that have lost their names, but that sandboxes or snapshots still use. They have
-    no references.
+    """Also list images whose names were removed or replaced, but that sandboxes or snapshots still
+    use. These images have no references.
     """
     def __init__(
         self,
@@ -484,7 +490,9 @@ class ListImagesResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFailure]:
-        """The nodes that did not answer. The images that they have only pulled are missing."""
+        """The nodes that did not respond. Images that only these nodes have pulled are missing from the
+        list.
+        """
 
     def __init__(
         self,
@@ -611,7 +619,7 @@ class ImportImageRequest(_message.Message):
     """
     node: _builtins.str
     """Id or name of the node that stores the images. If empty, the control plane chooses one. Other
-    nodes get their copies from there.
+    nodes get their replicas from this node.
     """
     data: _builtins.bytes
     """The next part of the archive, up to 1 MiB."""
@@ -622,17 +630,17 @@ class ImportImageRequest(_message.Message):
     compressed with gzip, bzip2 or xz. Needs `image`.
     """
     size_bytes_max: _builtins.int
-    """Control nodes set this for agents: what the quota of the project leaves for a new image, in bytes.
-    0: no limit.
+    """Internal, set by control nodes: the project's remaining quota for a new image, in bytes. 0: no
+    limit.
     """
     lease: _builtins.str
-    """The leader sets this for agents: store the images as the objects of this lease, in the order of the
+    """Internal, set by the leader: store the images as the objects of this lease, in the order of the
     response.
     """
     data_set_bytes: _builtins.int
-    """Above 0: the archive is a tar file of exactly this size with the files of a data set, which is not
-    compressed. The node stores it while it arrives, and keeps its beginning if the call is interrupted.
-    Needs `image`.
+    """If above 0, the archive is a data set: an uncompressed tar file of exactly this size. The node
+    stores the archive as it arrives, and keeps the received part if the call is interrupted. Needs
+    `image`.
     """
     @_builtins.property
     def bases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -668,7 +676,7 @@ Global___ImportImageRequest: _TypeAlias = ImportImageRequest  # noqa: Y015
 
 @_typing.final
 class ImportCopy(_message.Message):
-    """A part of an archive that a node has."""
+    """A byte range of an archive that the node already has."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -678,9 +686,9 @@ class ImportCopy(_message.Message):
     base: _builtins.str
     """One of `bases`."""
     offset: _builtins.int
-    """Where the part begins in that archive."""
+    """Offset of the range in that archive."""
     size_bytes: _builtins.int
-    """Size of the part."""
+    """Size of the range, in bytes."""
     def __init__(
         self,
         *,
@@ -707,15 +715,15 @@ class PrepareImportRequest(_message.Message):
     SHARED_FIELD_NUMBER: _builtins.int
     LAST_VERSION_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """Reference that the data set will get. Its last version is the image with this reference, or else the
-    latest one whose reference differs only in its tag.
+    """Reference that the data set will get. Its previous version is the image with this reference, or
+    else the latest image whose reference differs only in its tag.
     """
     node: _builtins.str
     """Id or name of the node. If empty, the control plane chooses one."""
     shared: _builtins.bool
     """As in ImportImageRequest."""
     last_version: _builtins.str
-    """The leader sets this for agents: the reference of the object that is the last version."""
+    """Internal, set by the leader: the reference of the object that is the previous version."""
     def __init__(
         self,
         *,
@@ -741,7 +749,9 @@ class PrepareImportResponse(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     BASES_FIELD_NUMBER: _builtins.int
     node: _builtins.str
-    """The `node` for ImportImage. Empty for a shared image without a named node, which two nodes must get."""
+    """The `node` for ImportImage. Empty for a shared image without a named node, because two nodes
+    must import such an image.
+    """
     @_builtins.property
     def bases(self) -> _containers.RepeatedCompositeFieldContainer[Global___ImportBase]:
         """Up to two archives."""
@@ -770,11 +780,13 @@ class ImportBase(_message.Message):
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     HEAD_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Its id."""
+    """Id of the archive."""
     size_bytes: _builtins.int
-    """How much of it the node has, from its beginning."""
+    """Number of bytes that the node has, from the beginning of the archive."""
     head: _builtins.bytes
-    """Its first bytes, up to 1 MiB. The SDK writes there which files the archive has at which positions."""
+    """The first bytes of the archive, up to 1 MiB. The SDK writes an index there: the files of the
+    archive, and their offsets.
+    """
     def __init__(
         self,
         *,
@@ -836,17 +848,19 @@ class CommitSandboxRequest(_message.Message):
     sandbox: _builtins.str
     """Id or name of the sandbox, which must be READY, PAUSED or STOPPED."""
     image: _builtins.str
-    """Reference for the image, such as "team/app:v1". An older image loses it."""
+    """Reference for the image, such as "team/app:v1". If an older image has this reference, the
+    reference moves to the new image.
+    """
     settings_json: _builtins.str
-    """Settings of the image, instead of those of the sandbox's image: the part `config` of an OCI image
-    configuration, as JSON. `changes` apply to them.
+    """Settings that replace the settings of the sandbox's image: the part `config` of an OCI image
+    configuration, as JSON. `changes` are applied on top of them.
     """
     size_bytes_max: _builtins.int
-    """Control nodes set this for agents: what the quota of the project leaves for a new image, in bytes.
-    0: no limit.
+    """Internal, set by control nodes: the project's remaining quota for a new image, in bytes. 0: no
+    limit.
     """
     is_cache: _builtins.bool
-    """The leader sets this for agents: the node may evict the image when it needs the space."""
+    """Internal, set by the leader: the node may evict the image when it needs the space."""
     @_builtins.property
     def changes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Instructions of a Dockerfile that change the configuration, such as `CMD ["app"]`: CMD,
@@ -891,7 +905,7 @@ class ExportImageRequest(_message.Message):
     node: _builtins.str
     """Id or name of the node to read from. If empty, the control plane chooses one that has it."""
     tag: _builtins.str
-    """Control nodes set this for agents: the name of the image in the archive. Empty: none."""
+    """Internal, set by control nodes: the name of the image in the archive. Empty: no name."""
     def __init__(
         self,
         *,
@@ -948,8 +962,8 @@ class PushImageRequest(_message.Message):
     it.
     """
     project_logins_only: _builtins.bool
-    """Use only the credentials of the project, not those of the cluster. Always so if the caller does not
-    have the role OPERATOR.
+    """Use only the project's credentials, not the cluster's. This always applies if the caller does
+    not have the role OPERATOR.
     """
     def __init__(
         self,
@@ -1009,8 +1023,9 @@ class FindImageRequest(_message.Message):
     TO_MOUNT_FIELD_NUMBER: _builtins.int
     HAS_PULLED_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """Reference of an object, or the name of an image or a snapshot. If the name means an object, the leader
-    answers COPY_IN_PROGRESS, and sends new assignments that have the object.
+    """Reference of an object, or the name of an image or a snapshot. If the name resolves to an
+    object, the call fails with COPY_IN_PROGRESS, and the leader sends new assignments that name
+    the object.
     """
     digest: _builtins.str
     """Digest of the image, if it must be this one. The image can have other references then, but the owner of
@@ -1021,20 +1036,22 @@ class FindImageRequest(_message.Message):
     shared: _builtins.bool
     """Between regions: find an image that all projects share, instead of one of the project."""
     before_pull: _builtins.bool
-    """The node has got `digest` from the registry, and is about to pull the layers. The answer has nodes that
-    have them. COPY_IN_PROGRESS means that another node pulls them now, and IMAGE_NOT_FOUND that this one
-    is to do it.
+    """The node has resolved `digest` at the registry, and is about to pull the layers. The response
+    lists nodes that have them. COPY_IN_PROGRESS means that another node is pulling them now, and
+    IMAGE_NOT_FOUND that the caller must pull them.
     """
     stored_folder: _builtins.str
     """Control nodes set this for agents: describe the image in this folder of the object store."""
     after_registry: _builtins.bool
     """The registry has failed: find a node that has pulled the image, and wait for slow regions."""
     to_mount: _builtins.bool
-    """Sandboxes of the node are to mount the name in `image`, with the `digest` of their mounts. There is never an
-    answer with data: COPY_IN_PROGRESS means that new assignments have the object.
+    """Sandboxes of the node need to mount the name in `image`, with the `digest` of their mounts. The
+    call never returns data: COPY_IN_PROGRESS means that new assignments name the object.
     """
     has_pulled: _builtins.bool
-    """With `to_mount`: the node has pulled the image with `digest` from its registry. The leader makes an object of it."""
+    """With `to_mount`: the node has pulled the image with `digest` from its registry. The leader
+    records it as an object in the catalogue.
+    """
     def __init__(
         self,
         *,
@@ -1080,19 +1097,23 @@ class FindImageResponse(_message.Message):
     prism.snapshot.v1.Snapshot, encoded.
     """
     sender: _builtins.str
-    """The region from which the layers will come. Empty: this one."""
+    """The region from which the layers will come. Empty means this region."""
     content_digest: _builtins.str
     """As in Image."""
     is_complete: _builtins.bool
     """Whether the node has all chunks of the image."""
     is_from_store: _builtins.bool
-    """Whether the node has only read the answer in the object store."""
+    """Whether the node does not have the image itself, and has read this information from the object
+    store.
+    """
     parent: _builtins.str
     """The leader sets this for a snapshot: the reference of the object with its image. Empty for "host"."""
     is_cache: _builtins.bool
-    """The leader sets this: nodes may evict the image, so the caller must get all of it at once."""
+    """Set by the leader: nodes may evict the image, so the caller must fetch all of it immediately."""
     has_replica: _builtins.bool
-    """The leader sets this: another node has all of the image, or a node has read it in the object store."""
+    """Set by the leader: another node has the complete image, or a node has read the image from the
+    object store.
+    """
     @_builtins.property
     def layer_sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Disk space that each layer needs on a node, in bytes, the lowest layer first. The configuration
@@ -1151,7 +1172,7 @@ class ReportForgeryRequest(_message.Message):
     CONTENT_DIGEST_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """For the leader: the reference for which the node has got the image."""
+    """For the leader: the reference under which the node received the image."""
     digest: _builtins.str
     """For the leader: digest of the image."""
     content_digest: _builtins.str
@@ -1193,7 +1214,7 @@ Global___ReportForgeryResponse: _TypeAlias = ReportForgeryResponse  # noqa: Y015
 
 @_typing.final
 class StoredFolder(_message.Message):
-    """Where an object store has an image or a snapshot."""
+    """The location of an image or a snapshot in an object store."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1219,7 +1240,7 @@ Global___StoredFolder: _TypeAlias = StoredFolder  # noqa: Y015
 
 @_typing.final
 class Neighbour(_message.Message):
-    """A node from which another one can read chunks."""
+    """A peer: a node from which another node can read chunks."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1231,7 +1252,7 @@ class Neighbour(_message.Message):
     address: _builtins.str
     """Address of its agent, as host:port."""
     is_certified: _builtins.bool
-    """Whether its certificate has its name."""
+    """Whether the node's certificate contains the node's name."""
     def __init__(
         self,
         *,
@@ -1263,7 +1284,9 @@ class ReadChunksRequest(_message.Message):
     STORED_FOLDER_FIELD_NUMBER: _builtins.int
     FETCH_MISSING_FIELD_NUMBER: _builtins.int
     image: _builtins.str
-    """For control nodes: reference of the image. For all: snapshot://NAME, to read the disk of a snapshot."""
+    """Reference of the image, which only control nodes need. To read the disk of a snapshot, from a
+    control node or an agent: snapshot://NAME.
+    """
     digest: _builtins.str
     """Digest of the image."""
     blob: _builtins.str
@@ -1273,8 +1296,9 @@ class ReadChunksRequest(_message.Message):
     shared: _builtins.bool
     """Between regions: as in FindImageRequest."""
     move_id: _builtins.str
-    """Id of a move of volumes and sandboxes. Without `digest`, the blob is one of its disks. Control nodes
-    pass the call on to the source of the move, if its target asks.
+    """Id of a move of volumes and sandboxes. Without `digest`, the blob is one of the disks that
+    move. If the caller is the target node of the move, control nodes forward the call to the
+    source node.
     """
     stored_folder: _builtins.str
     """Control nodes set this for agents: read the blob in this folder of the object store."""
@@ -1315,12 +1339,14 @@ class ReadChunksResponse(_message.Message):
     CHUNK_FIELD_NUMBER: _builtins.int
     FIRST_READS_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
-    """A chunk, or the next 1 MiB of the index, as a frame of zstd."""
+    """A chunk, or the next 1 MiB of the index, as a zstd frame."""
     chunk: _builtins.int
     """Number of the chunk."""
     @_builtins.property
     def first_reads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """With the first part of the index: the chunks that the first programs have read on this node."""
+        """Set with the first part of the index: the chunks that the first programs read on this node, as
+        a hint for prefetching.
+        """
 
     def __init__(
         self,
@@ -1348,13 +1374,11 @@ class RegistryLogin(_message.Message):
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     PROJECT_FIELD_NUMBER: _builtins.int
     registry: _builtins.str
-    """Address of the registry, as host or host:port, such as "ghcr.io". That of Docker Hub is
-    "docker.io".
-    """
+    """Address of the registry, as host or host:port, such as "ghcr.io". Docker Hub is "docker.io"."""
     username: _builtins.str
     """Name of the user."""
     project: _builtins.str
-    """The project that has the credentials. Empty: the cluster."""
+    """The project that owns the credentials. Empty means the cluster."""
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the credentials were stored."""

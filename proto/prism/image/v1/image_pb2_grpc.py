@@ -71,8 +71,8 @@ class ImageServiceServicer(object):
     def PullImage(self, request, context):
         """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
         the image of a new sandbox by itself. If the node has the image, it only downloads what has
-        changed in the registry. An image that was made in this or another region comes from there
-        instead.
+        changed in the registry. An image that was created in this or another region is copied from
+        that region instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -93,8 +93,9 @@ class ImageServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteImage(self, request, context):
-        """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
-        deleted after the last of them. With `node`, only the replica on this node is removed.
+        """Removes the name of an image. Sandboxes and snapshots that use the image can still use it, and
+        its files are deleted when the last of them is gone. With `node`, only the replica on this node
+        is removed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -109,19 +110,20 @@ class ImageServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PrepareImport(self, request, context):
-        """Chooses the node for the import of a data set, and returns the archives on it from which ImportImage can
-        copy: that of the last version, and the beginning of an import that was interrupted. Changes no data.
+        """Chooses the node for the import of a data set, and returns the archives on that node from which
+        ImportImage can copy unchanged data: the previous version of the data set, and the completed
+        part of an interrupted import. Changes no data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CommitSandbox(self, request, context):
-        """Makes an image of the disk of a sandbox, on the sandbox's node. The image has the layers of the
-        sandbox's own image, and one with all changes in the sandbox. The environment variables of the
-        sandbox are not in it. A running sandbox cannot write to its disk meanwhile. Fails with
-        FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the image `host`, which no
-        other machine has.
+        """Creates an image from the disk of a sandbox, on the sandbox's node. The image has the layers of
+        the sandbox's own image, and one more layer with all changes in the sandbox. It does not
+        include the sandbox's environment variables. A running sandbox cannot write to its disk during
+        the call. Fails with FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the
+        image `host`, which no other machine has.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -135,8 +137,8 @@ class ImageServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PushImage(self, request, context):
-        """Sends an image from a node to a registry, with the credentials of the project. Those of the cluster
-        are used only if the caller has the role OPERATOR.
+        """Pushes an image from a node to a registry, with the project's credentials. The cluster's
+        credentials are used only if the caller has the role OPERATOR.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -450,9 +452,9 @@ class RegistryServiceStub(object):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    In the project "default", these are the credentials of the cluster: nodes pull the images of all
-    projects with them, and only the role OPERATOR can change them. Another project has its own, which are
-    used first, and which its admins can change.
+    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
+    the images of all projects, and only the role OPERATOR can change them. Every other project has
+    its own credentials, which take precedence, and which its admins can change.
     """
 
     def __init__(self, channel):
@@ -482,9 +484,9 @@ class RegistryServiceServicer(object):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    In the project "default", these are the credentials of the cluster: nodes pull the images of all
-    projects with them, and only the role OPERATOR can change them. Another project has its own, which are
-    used first, and which its admins can change.
+    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
+    the images of all projects, and only the role OPERATOR can change them. Every other project has
+    its own credentials, which take precedence, and which its admins can change.
     """
 
     def Login(self, request, context):
@@ -502,8 +504,7 @@ class RegistryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListLogins(self, request, context):
-        """Lists the registries for which there are credentials: first those of the project, then those of the
-        cluster.
+        """Lists the registries for which credentials are stored: first the project's, then the cluster's.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -539,9 +540,9 @@ class RegistryService(object):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    In the project "default", these are the credentials of the cluster: nodes pull the images of all
-    projects with them, and only the role OPERATOR can change them. Another project has its own, which are
-    used first, and which its admins can change.
+    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
+    the images of all projects, and only the role OPERATOR can change them. Every other project has
+    its own credentials, which take precedence, and which its admins can change.
     """
 
     @staticmethod
@@ -657,18 +658,19 @@ class ImageTransferServiceServicer(object):
     """
 
     def FindImage(self, request, context):
-        """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
-        it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-        reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
-        again.
+        """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if no
+        node has it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if all nodes that have
+        it are unreachable. Fails with the reason COPY_IN_PROGRESS while another node copies it from
+        another region; retry the call.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ReportForgery(self, request, context):
-        """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
-        of an agent, and passes it on. An agent that gets it checks its own copy of the image.
+        """Reports that the blobs of an image do not match the digests of its layers. The leader logs an
+        agent's report, and forwards it. An agent that receives the report verifies its own replica of
+        the image.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -757,13 +759,13 @@ class ImageTransferService(object):
 
 
 class ChunkServiceStub(object):
-    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
-    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
-    a node that the leader has told the id can ask for it.
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id
+    of a blob is the digest of its index, which lists the digests of its chunks. So the caller can
+    verify all data, and a node can only request a blob whose id it has learned from the leader.
 
-    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
-    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
-    pull.
+    The leader serves it to agents that cannot reach each other, and forwards the calls to a node or
+    to another region. Through the leader, a node can only read the images of its sandboxes, and
+    images that it was asked to pull.
     """
 
     def __init__(self, channel):
@@ -780,13 +782,13 @@ class ChunkServiceStub(object):
 
 
 class ChunkServiceServicer(object):
-    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
-    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
-    a node that the leader has told the id can ask for it.
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id
+    of a blob is the digest of its index, which lists the digests of its chunks. So the caller can
+    verify all data, and a node can only request a blob whose id it has learned from the leader.
 
-    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
-    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
-    pull.
+    The leader serves it to agents that cannot reach each other, and forwards the calls to a node or
+    to another region. Through the leader, a node can only read the images of its sandboxes, and
+    images that it was asked to pull.
     """
 
     def ReadChunks(self, request, context):
@@ -813,13 +815,13 @@ def add_ChunkServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class ChunkService(object):
-    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
-    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
-    a node that the leader has told the id can ask for it.
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id
+    of a blob is the digest of its index, which lists the digests of its chunks. So the caller can
+    verify all data, and a node can only request a blob whose id it has learned from the leader.
 
-    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
-    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
-    pull.
+    The leader serves it to agents that cannot reach each other, and forwards the calls to a node or
+    to another region. Through the leader, a node can only read the images of its sandboxes, and
+    images that it was asked to pull.
     """
 
     @staticmethod

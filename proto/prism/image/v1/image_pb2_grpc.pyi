@@ -3,10 +3,10 @@
 isort:skip_file
 The API for images, from which sandboxes get their root filesystem.
 
-The catalogue of the cluster has the images that were built, committed, imported or shared. Nodes
-store their files, and a cache of the images of registries. The control plane serves all methods on
-port 8008, and forwards them to the agents of the nodes. An agent serves them for its own node, on
-port 7117; there the field `node` must be empty.
+The cluster's catalogue records the images that were built, committed, imported or shared. Nodes
+store the files of these images, and cache images from registries. The control plane serves all
+methods on port 8008, and forwards them to the nodes. `prism-agent` serves them for its own node,
+on port 7117; there the field `node` must be empty.
 
 A method that acts on several nodes succeeds or fails on each node on its own. The response lists
 the nodes that failed.
@@ -46,37 +46,39 @@ class ImageServiceStub:
     PullImage: _grpc.UnaryStreamMultiCallable[_image_pb2.PullImageRequest, _image_pb2.PullImageResponse]
     """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
     the image of a new sandbox by itself. If the node has the image, it only downloads what has
-    changed in the registry. An image that was made in this or another region comes from there
-    instead.
+    changed in the registry. An image that was created in this or another region is copied from
+    that region instead.
     """
     ListImages: _grpc.UnaryUnaryMultiCallable[_image_pb2.ListImagesRequest, _image_pb2.ListImagesResponse]
     """Lists the images of one node or of all nodes, in order of their references."""
     GetImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.GetImageRequest, _image_pb2.Image]
     """Gets an image by its reference or digest."""
     DeleteImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.DeleteImageRequest, _image_pb2.DeleteImageResponse]
-    """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
-    deleted after the last of them. With `node`, only the replica on this node is removed.
+    """Removes the name of an image. Sandboxes and snapshots that use the image can still use it, and
+    its files are deleted when the last of them is gone. With `node`, only the replica on this node
+    is removed.
     """
     ImportImage: _grpc.StreamUnaryMultiCallable[_image_pb2.ImportImageRequest, _image_pb2.ImportImageResponse]
     """Stores the images of an archive, without a registry. The archive is the output of `docker save`
     or an OCI image layout, as a tar file, which can be compressed with gzip.
     """
     PrepareImport: _grpc.UnaryUnaryMultiCallable[_image_pb2.PrepareImportRequest, _image_pb2.PrepareImportResponse]
-    """Chooses the node for the import of a data set, and returns the archives on it from which ImportImage can
-    copy: that of the last version, and the beginning of an import that was interrupted. Changes no data.
+    """Chooses the node for the import of a data set, and returns the archives on that node from which
+    ImportImage can copy unchanged data: the previous version of the data set, and the completed
+    part of an interrupted import. Changes no data.
     """
     CommitSandbox: _grpc.UnaryUnaryMultiCallable[_image_pb2.CommitSandboxRequest, _image_pb2.Image]
-    """Makes an image of the disk of a sandbox, on the sandbox's node. The image has the layers of the
-    sandbox's own image, and one with all changes in the sandbox. The environment variables of the
-    sandbox are not in it. A running sandbox cannot write to its disk meanwhile. Fails with
-    FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the image `host`, which no
-    other machine has.
+    """Creates an image from the disk of a sandbox, on the sandbox's node. The image has the layers of
+    the sandbox's own image, and one more layer with all changes in the sandbox. It does not
+    include the sandbox's environment variables. A running sandbox cannot write to its disk during
+    the call. Fails with FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the
+    image `host`, which no other machine has.
     """
     ExportImage: _grpc.UnaryStreamMultiCallable[_image_pb2.ExportImageRequest, _image_pb2.ExportImageResponse]
     """Reads an image as an archive that `docker load` and `podman load` accept."""
     PushImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.PushImageRequest, _image_pb2.PushImageResponse]
-    """Sends an image from a node to a registry, with the credentials of the project. Those of the cluster
-    are used only if the caller has the role OPERATOR.
+    """Pushes an image from a node to a registry, with the project's credentials. The cluster's
+    credentials are used only if the caller has the role OPERATOR.
     """
 
 @_typing.type_check_only
@@ -87,37 +89,39 @@ class ImageServiceAsyncStub(ImageServiceStub):
     PullImage: _aio.UnaryStreamMultiCallable[_image_pb2.PullImageRequest, _image_pb2.PullImageResponse]  # type: ignore[assignment]
     """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
     the image of a new sandbox by itself. If the node has the image, it only downloads what has
-    changed in the registry. An image that was made in this or another region comes from there
-    instead.
+    changed in the registry. An image that was created in this or another region is copied from
+    that region instead.
     """
     ListImages: _aio.UnaryUnaryMultiCallable[_image_pb2.ListImagesRequest, _image_pb2.ListImagesResponse]  # type: ignore[assignment]
     """Lists the images of one node or of all nodes, in order of their references."""
     GetImage: _aio.UnaryUnaryMultiCallable[_image_pb2.GetImageRequest, _image_pb2.Image]  # type: ignore[assignment]
     """Gets an image by its reference or digest."""
     DeleteImage: _aio.UnaryUnaryMultiCallable[_image_pb2.DeleteImageRequest, _image_pb2.DeleteImageResponse]  # type: ignore[assignment]
-    """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
-    deleted after the last of them. With `node`, only the replica on this node is removed.
+    """Removes the name of an image. Sandboxes and snapshots that use the image can still use it, and
+    its files are deleted when the last of them is gone. With `node`, only the replica on this node
+    is removed.
     """
     ImportImage: _aio.StreamUnaryMultiCallable[_image_pb2.ImportImageRequest, _image_pb2.ImportImageResponse]  # type: ignore[assignment]
     """Stores the images of an archive, without a registry. The archive is the output of `docker save`
     or an OCI image layout, as a tar file, which can be compressed with gzip.
     """
     PrepareImport: _aio.UnaryUnaryMultiCallable[_image_pb2.PrepareImportRequest, _image_pb2.PrepareImportResponse]  # type: ignore[assignment]
-    """Chooses the node for the import of a data set, and returns the archives on it from which ImportImage can
-    copy: that of the last version, and the beginning of an import that was interrupted. Changes no data.
+    """Chooses the node for the import of a data set, and returns the archives on that node from which
+    ImportImage can copy unchanged data: the previous version of the data set, and the completed
+    part of an interrupted import. Changes no data.
     """
     CommitSandbox: _aio.UnaryUnaryMultiCallable[_image_pb2.CommitSandboxRequest, _image_pb2.Image]  # type: ignore[assignment]
-    """Makes an image of the disk of a sandbox, on the sandbox's node. The image has the layers of the
-    sandbox's own image, and one with all changes in the sandbox. The environment variables of the
-    sandbox are not in it. A running sandbox cannot write to its disk meanwhile. Fails with
-    FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the image `host`, which no
-    other machine has.
+    """Creates an image from the disk of a sandbox, on the sandbox's node. The image has the layers of
+    the sandbox's own image, and one more layer with all changes in the sandbox. It does not
+    include the sandbox's environment variables. A running sandbox cannot write to its disk during
+    the call. Fails with FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the
+    image `host`, which no other machine has.
     """
     ExportImage: _aio.UnaryStreamMultiCallable[_image_pb2.ExportImageRequest, _image_pb2.ExportImageResponse]  # type: ignore[assignment]
     """Reads an image as an archive that `docker load` and `podman load` accept."""
     PushImage: _aio.UnaryUnaryMultiCallable[_image_pb2.PushImageRequest, _image_pb2.PushImageResponse]  # type: ignore[assignment]
-    """Sends an image from a node to a registry, with the credentials of the project. Those of the cluster
-    are used only if the caller has the role OPERATOR.
+    """Pushes an image from a node to a registry, with the project's credentials. The cluster's
+    credentials are used only if the caller has the role OPERATOR.
     """
 
 class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -131,8 +135,8 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_image_pb2.PullImageResponse], _abc.AsyncIterator[_image_pb2.PullImageResponse]]:
         """Pulls an image from its registry, and streams the progress. This is optional: a node also pulls
         the image of a new sandbox by itself. If the node has the image, it only downloads what has
-        changed in the registry. An image that was made in this or another region comes from there
-        instead.
+        changed in the registry. An image that was created in this or another region is copied from
+        that region instead.
         """
 
     @_abc_1.abstractmethod
@@ -157,8 +161,9 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.DeleteImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.DeleteImageResponse, _abc.Awaitable[_image_pb2.DeleteImageResponse]]:
-        """Removes the name of an image. Sandboxes and snapshots that use the image keep it, and its files are
-        deleted after the last of them. With `node`, only the replica on this node is removed.
+        """Removes the name of an image. Sandboxes and snapshots that use the image can still use it, and
+        its files are deleted when the last of them is gone. With `node`, only the replica on this node
+        is removed.
         """
 
     @_abc_1.abstractmethod
@@ -177,8 +182,9 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.PrepareImportRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.PrepareImportResponse, _abc.Awaitable[_image_pb2.PrepareImportResponse]]:
-        """Chooses the node for the import of a data set, and returns the archives on it from which ImportImage can
-        copy: that of the last version, and the beginning of an import that was interrupted. Changes no data.
+        """Chooses the node for the import of a data set, and returns the archives on that node from which
+        ImportImage can copy unchanged data: the previous version of the data set, and the completed
+        part of an interrupted import. Changes no data.
         """
 
     @_abc_1.abstractmethod
@@ -187,11 +193,11 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.CommitSandboxRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.Image, _abc.Awaitable[_image_pb2.Image]]:
-        """Makes an image of the disk of a sandbox, on the sandbox's node. The image has the layers of the
-        sandbox's own image, and one with all changes in the sandbox. The environment variables of the
-        sandbox are not in it. A running sandbox cannot write to its disk meanwhile. Fails with
-        FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the image `host`, which no
-        other machine has.
+        """Creates an image from the disk of a sandbox, on the sandbox's node. The image has the layers of
+        the sandbox's own image, and one more layer with all changes in the sandbox. It does not
+        include the sandbox's environment variables. A running sandbox cannot write to its disk during
+        the call. Fails with FAILED_PRECONDITION and the reason IMAGE_IS_HOST if the sandbox has the
+        image `host`, which no other machine has.
         """
 
     @_abc_1.abstractmethod
@@ -208,8 +214,8 @@ class ImageServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.PushImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.PushImageResponse, _abc.Awaitable[_image_pb2.PushImageResponse]]:
-        """Sends an image from a node to a registry, with the credentials of the project. Those of the cluster
-        are used only if the caller has the role OPERATOR.
+        """Pushes an image from a node to a registry, with the project's credentials. The cluster's
+        credentials are used only if the caller has the role OPERATOR.
         """
 
 def add_ImageServiceServicer_to_server(servicer: ImageServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
@@ -218,9 +224,9 @@ class RegistryServiceStub:
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    In the project "default", these are the credentials of the cluster: nodes pull the images of all
-    projects with them, and only the role OPERATOR can change them. Another project has its own, which are
-    used first, and which its admins can change.
+    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
+    the images of all projects, and only the role OPERATOR can change them. Every other project has
+    its own credentials, which take precedence, and which its admins can change.
     """
 
     @_typing.overload
@@ -232,18 +238,16 @@ class RegistryServiceStub:
     Logout: _grpc.UnaryUnaryMultiCallable[_image_pb2.LogoutRequest, _empty_pb2.Empty]
     """Removes the credentials for a registry. Fails with NOT_FOUND if there are none."""
     ListLogins: _grpc.UnaryUnaryMultiCallable[_image_pb2.ListLoginsRequest, _image_pb2.ListLoginsResponse]
-    """Lists the registries for which there are credentials: first those of the project, then those of the
-    cluster.
-    """
+    """Lists the registries for which credentials are stored: first the project's, then the cluster's."""
 
 @_typing.type_check_only
 class RegistryServiceAsyncStub(RegistryServiceStub):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    In the project "default", these are the credentials of the cluster: nodes pull the images of all
-    projects with them, and only the role OPERATOR can change them. Another project has its own, which are
-    used first, and which its admins can change.
+    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
+    the images of all projects, and only the role OPERATOR can change them. Every other project has
+    its own credentials, which take precedence, and which its admins can change.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -252,17 +256,15 @@ class RegistryServiceAsyncStub(RegistryServiceStub):
     Logout: _aio.UnaryUnaryMultiCallable[_image_pb2.LogoutRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Removes the credentials for a registry. Fails with NOT_FOUND if there are none."""
     ListLogins: _aio.UnaryUnaryMultiCallable[_image_pb2.ListLoginsRequest, _image_pb2.ListLoginsResponse]  # type: ignore[assignment]
-    """Lists the registries for which there are credentials: first those of the project, then those of the
-    cluster.
-    """
+    """Lists the registries for which credentials are stored: first the project's, then the cluster's."""
 
 class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Stores the credentials with which nodes use private registries. Only control nodes serve it. No
     method returns a password.
 
-    In the project "default", these are the credentials of the cluster: nodes pull the images of all
-    projects with them, and only the role OPERATOR can change them. Another project has its own, which are
-    used first, and which its admins can change.
+    The credentials of the project "default" are the cluster's credentials: nodes use them to pull
+    the images of all projects, and only the role OPERATOR can change them. Every other project has
+    its own credentials, which take precedence, and which its admins can change.
     """
 
     @_abc_1.abstractmethod
@@ -287,9 +289,7 @@ class RegistryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.ListLoginsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.ListLoginsResponse, _abc.Awaitable[_image_pb2.ListLoginsResponse]]:
-        """Lists the registries for which there are credentials: first those of the project, then those of the
-        cluster.
-        """
+        """Lists the registries for which credentials are stored: first the project's, then the cluster's."""
 
 def add_RegistryServiceServicer_to_server(servicer: RegistryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
@@ -304,14 +304,15 @@ class ImageTransferServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ImageTransferServiceAsyncStub: ...
     FindImage: _grpc.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]
-    """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
-    it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-    reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
-    again.
+    """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if no
+    node has it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if all nodes that have
+    it are unreachable. Fails with the reason COPY_IN_PROGRESS while another node copies it from
+    another region; retry the call.
     """
     ReportForgery: _grpc.UnaryUnaryMultiCallable[_image_pb2.ReportForgeryRequest, _image_pb2.ReportForgeryResponse]
-    """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
-    of an agent, and passes it on. An agent that gets it checks its own copy of the image.
+    """Reports that the blobs of an image do not match the digests of its layers. The leader logs an
+    agent's report, and forwards it. An agent that receives the report verifies its own replica of
+    the image.
     """
 
 @_typing.type_check_only
@@ -323,14 +324,15 @@ class ImageTransferServiceAsyncStub(ImageTransferServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     FindImage: _aio.UnaryUnaryMultiCallable[_image_pb2.FindImageRequest, _image_pb2.FindImageResponse]  # type: ignore[assignment]
-    """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
-    it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-    reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
-    again.
+    """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if no
+    node has it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if all nodes that have
+    it are unreachable. Fails with the reason COPY_IN_PROGRESS while another node copies it from
+    another region; retry the call.
     """
     ReportForgery: _aio.UnaryUnaryMultiCallable[_image_pb2.ReportForgeryRequest, _image_pb2.ReportForgeryResponse]  # type: ignore[assignment]
-    """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
-    of an agent, and passes it on. An agent that gets it checks its own copy of the image.
+    """Reports that the blobs of an image do not match the digests of its layers. The leader logs an
+    agent's report, and forwards it. An agent that receives the report verifies its own replica of
+    the image.
     """
 
 class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -345,10 +347,10 @@ class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.FindImageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.FindImageResponse, _abc.Awaitable[_image_pb2.FindImageResponse]]:
-        """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if none has
-        it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if only nodes have it that cannot be
-        reached. Fails with the reason COPY_IN_PROGRESS while another node gets it from another region: ask
-        again.
+        """Finds an image on the other nodes. Fails with NOT_FOUND and the reason IMAGE_NOT_FOUND if no
+        node has it, and with FAILED_PRECONDITION and the reason IMAGE_NODE_LOST if all nodes that have
+        it are unreachable. Fails with the reason COPY_IN_PROGRESS while another node copies it from
+        another region; retry the call.
         """
 
     @_abc_1.abstractmethod
@@ -357,20 +359,21 @@ class ImageTransferServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _image_pb2.ReportForgeryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_image_pb2.ReportForgeryResponse, _abc.Awaitable[_image_pb2.ReportForgeryResponse]]:
-        """Says that the blobs of an image do not belong to the digests of its layers. The leader logs the report
-        of an agent, and passes it on. An agent that gets it checks its own copy of the image.
+        """Reports that the blobs of an image do not match the digests of its layers. The leader logs an
+        agent's report, and forwards it. An agent that receives the report verifies its own replica of
+        the image.
         """
 
 def add_ImageTransferServiceServicer_to_server(servicer: ImageTransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class ChunkServiceStub:
-    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
-    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
-    a node that the leader has told the id can ask for it.
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id
+    of a blob is the digest of its index, which lists the digests of its chunks. So the caller can
+    verify all data, and a node can only request a blob whose id it has learned from the leader.
 
-    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
-    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
-    pull.
+    The leader serves it to agents that cannot reach each other, and forwards the calls to a node or
+    to another region. Through the leader, a node can only read the images of its sandboxes, and
+    images that it was asked to pull.
     """
 
     @_typing.overload
@@ -382,13 +385,13 @@ class ChunkServiceStub:
 
 @_typing.type_check_only
 class ChunkServiceAsyncStub(ChunkServiceStub):
-    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
-    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
-    a node that the leader has told the id can ask for it.
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id
+    of a blob is the digest of its index, which lists the digests of its chunks. So the caller can
+    verify all data, and a node can only request a blob whose id it has learned from the leader.
 
-    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
-    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
-    pull.
+    The leader serves it to agents that cannot reach each other, and forwards the calls to a node or
+    to another region. Through the leader, a node can only read the images of its sandboxes, and
+    images that it was asked to pull.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -396,13 +399,13 @@ class ChunkServiceAsyncStub(ChunkServiceStub):
     """Reads the index of a blob, or some of its chunks. Chunks that the node does not have are left out."""
 
 class ChunkServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id of a blob
-    is the digest of its index, which has the digests of its chunks: so the caller checks all data, and only
-    a node that the leader has told the id can ask for it.
+    """Sends the data of images as chunks. Agents serve it to other agents and to control nodes. The id
+    of a blob is the digest of its index, which lists the digests of its chunks. So the caller can
+    verify all data, and a node can only request a blob whose id it has learned from the leader.
 
-    The leader serves it to agents that do not reach each other, and passes the calls on to a node or to
-    another region. There, a node can only read the images of its sandboxes, and those that it was asked to
-    pull.
+    The leader serves it to agents that cannot reach each other, and forwards the calls to a node or
+    to another region. Through the leader, a node can only read the images of its sandboxes, and
+    images that it was asked to pull.
     """
 
     @_abc_1.abstractmethod

@@ -70,7 +70,7 @@ class NodeGroupServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def UpdateNodeGroup(self, request, context):
-        """Replaces the settings of a node group. New ones of the provider only concern new nodes.
+        """Replaces the settings of a node group. Changed provider settings apply only to new nodes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

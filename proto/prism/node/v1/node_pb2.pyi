@@ -3,7 +3,7 @@
 isort:skip_file
 The API for nodes, the machines that run sandboxes.
 
-The control plane serves all methods on port 8008. An agent serves only GetResources and
+The control plane serves all methods on port 8008. `prism-agent` serves only GetResources and
 GetHealth, for its own node, on port 7117; there `node` can be empty.
 """
 
@@ -34,7 +34,7 @@ class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.V
     NODE_STATE_UNSPECIFIED: _NodeState.ValueType  # 0
     """Not used."""
     NODE_STATE_READY: _NodeState.ValueType  # 1
-    """The agent sends heartbeats in time."""
+    """The node sends its heartbeats in time."""
     NODE_STATE_SUSPECT: _NodeState.ValueType  # 2
     """Heartbeats are missing. The node gets no new sandboxes."""
     NODE_STATE_LOST: _NodeState.ValueType  # 3
@@ -46,7 +46,7 @@ class NodeState(_NodeState, metaclass=_NodeStateEnumTypeWrapper):
 NODE_STATE_UNSPECIFIED: NodeState.ValueType  # 0
 """Not used."""
 NODE_STATE_READY: NodeState.ValueType  # 1
-"""The agent sends heartbeats in time."""
+"""The node sends its heartbeats in time."""
 NODE_STATE_SUSPECT: NodeState.ValueType  # 2
 """Heartbeats are missing. The node gets no new sandboxes."""
 NODE_STATE_LOST: NodeState.ValueType  # 3
@@ -92,7 +92,9 @@ class DeleteNodeRequest(_message.Message):
     node: _builtins.str
     """Id or name of the node."""
     force: _builtins.bool
-    """Also remove a node whose agent still runs, or that has the only copy of anything."""
+    """Remove the node even if `prism-agent` still runs on it, or if it has the only replica of any
+    data.
+    """
     def __init__(
         self,
         *,
@@ -182,19 +184,19 @@ class RuntimeStatus(_message.Message):
     name: _builtins.str
     """Name of the runtime, such as "namespaces"."""
     ready: _builtins.bool
-    """Whether the agent could run a test sandbox with this runtime when it started."""
+    """Whether `prism-agent` could run a test sandbox with this runtime when it started."""
     message: _builtins.str
     """Why the runtime does not work, or a note about it."""
     version: _builtins.str
     """Version of the runtime."""
     memory_format: _builtins.str
-    """With the capability "memory": the kind of its machines, such as their processor and the version of
-    QEMU. Saved programs go on only where this fits.
+    """With the capability "memory": describes the runtime's virtual machines, such as their processor
+    and the version of QEMU. Saved programs can resume only on a node with a compatible format.
     """
     @_builtins.property
     def capabilities(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What the runtime can do on this node, such as "volumes" or "devices". A sandbox is only placed
-        where a runtime has all that it needs.
+        """What the runtime can do on this node, such as "volumes" or "devices". A sandbox is placed only
+        on a node where a runtime has all capabilities that the sandbox needs.
         """
 
     def __init__(
@@ -224,9 +226,9 @@ class EgressStatus(_message.Message):
     READY_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     ready: _builtins.bool
-    """Whether the agent could create a test network when it started."""
+    """Whether `prism-agent` could create a test network when it started."""
     message: _builtins.str
-    """Why this does not work, and how to fix it."""
+    """Why network access does not work, and how to fix it."""
     def __init__(
         self,
         *,
@@ -293,32 +295,34 @@ class Node(_message.Message):
     STAYING_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """Unique id. The agent creates it at its first start and stores it in its data directory."""
+    """Unique id. `prism-agent` creates it at its first start, and stores it in its data directory."""
     name: _builtins.str
-    """Name given by the agent's --name flag."""
+    """Name given by the --name flag of `prism-agent`."""
     state: Global___NodeState.ValueType
     """State of the node."""
     cordoned: _builtins.bool
     """If true, the node gets no new sandboxes."""
     address: _builtins.str
-    """Address of the agent's API, as host:port."""
+    """Address of the node's API, as host:port."""
     sandboxes: _builtins.int
     """Number of sandboxes on this node."""
     version: _builtins.str
-    """Version of the agent."""
+    """Version of `prism-agent`."""
     architecture: _builtins.str
-    """Architecture of its machine as images name it, such as "amd64". Only set where `total` is."""
+    """CPU architecture of the node, as images name it, such as "amd64". Set only if `total` is set."""
     incarnation: _builtins.str
-    """Random number of the agent's process. It changes when the agent restarts."""
+    """A random number that identifies the `prism-agent` process. It changes when `prism-agent`
+    restarts.
+    """
     pulls_images: _builtins.bool
     """Whether the node can pull images."""
     shortage: _builtins.str
-    """Why the node takes no new sandboxes now, such as a slow disk. Empty: it takes them, or it is not
-    connected to the control node that answers.
+    """Why the node currently accepts no new sandboxes, such as a slow disk. Empty if it accepts them,
+    or if it is not connected to the control node that serves the call.
     """
     moving: _builtins.int
-    """How many snapshots, images, volumes and stopped sandboxes the cluster is moving to other nodes, so
-    that this one can go.
+    """Number of snapshots, images, volumes and stopped sandboxes that the cluster is moving to other
+    nodes, so that this node can be removed.
     """
     @_builtins.property
     def capacity(self) -> Global___ResourceAmounts:
@@ -362,27 +366,30 @@ class Node(_message.Message):
 
     @_builtins.property
     def total(self) -> Global___ResourceAmounts:
-        """What the machine of the node has, without `slots`. By default a node offers more than that,
-        because most sandboxes use far less than their limits. Not set if the node is not connected to the
-        control node that answers, as in a watch that is served by a follower.
+        """The physical resources of the node's machine, without `slots`. By default a node offers more
+        than that (overcommit), because most sandboxes use far less than their limits. Not set if the
+        node is not connected to the control node that serves the call, as in a watch that is served by
+        a follower.
         """
 
     @_builtins.property
     def only_copies(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What would be lost with the node, such as "volume data" or "snapshot ready of project evals". After
-        ten of them, the last item counts the others. Only for operators, and not in lists and watches.
+        """The data of which this node has the only replica, such as "volume data" or "snapshot ready of
+        project evals". After ten items, a last item gives the number of the remaining ones. Set only
+        for operators, and not in lists and watches.
         """
 
     @_builtins.property
     def staying(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Volumes and stopped sandboxes that should leave the node, but cannot, each with the reason. After
-        five of them, the last item counts the others. Only where `only_copies` is.
+        """Volumes and stopped sandboxes that should move to other nodes but cannot, each with the reason.
+        After five items, a last item gives the number of the remaining ones. Set under the same
+        conditions as `only_copies`.
         """
 
     @_builtins.property
     def used(self) -> Global___ResourceAmounts:
-        """CPU, memory and disk that all processes of the machine used at its last heartbeat. Only set where
-        `total` is. A watch sends no message when this changes.
+        """CPU, memory and disk that all processes of the machine used at its last heartbeat. Set only if
+        `total` is set. A watch sends no message when this changes.
         """
 
     def __init__(
@@ -553,7 +560,7 @@ class GetResourcesRequest(_message.Message):
 
     NODE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
-    """Id or name of the node. Not needed if the request is sent to the agent itself."""
+    """Id or name of the node. Not needed if the request is sent directly to the node."""
     def __init__(
         self,
         *,
@@ -649,8 +656,9 @@ Global___GetResourcesResponse: _TypeAlias = GetResourcesResponse  # noqa: Y015
 
 @_typing.final
 class NodeData(_message.Message):
-    """The data of images on a node. Only operators get more than `limit_bytes`: the other values would tell
-    what other projects use. The counts begin when the agent starts.
+    """Statistics of the image data on a node. Callers other than operators get only `limit_bytes`,
+    because the other values would reveal the usage of other projects. The counters are reset when
+    `prism-agent` starts.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -681,18 +689,18 @@ class NodeData(_message.Message):
     WAIT_TIME_FIELD_NUMBER: _builtins.int
     FAILED_READS_FIELD_NUMBER: _builtins.int
     limit_bytes: _builtins.int
-    """Disk space that images may take, in bytes."""
+    """Disk space that images may use, in bytes."""
     stored_bytes: _builtins.int
-    """Disk space that they take, in bytes."""
+    """Disk space that images use, in bytes."""
     failed_reads: _builtins.int
-    """Requests for data that no source has served."""
+    """Number of reads of image data that no source could serve."""
     @_builtins.property
     def received_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """Bytes on the network, by their source, such as "registry" or "neighbour"."""
+        """Bytes received over the network, by source, such as "registry" or "neighbour"."""
 
     @_builtins.property
     def wait_time(self) -> _duration_pb2.Duration:
-        """Time in which programs have waited for data."""
+        """Total time that programs have waited for image data."""
 
     def __init__(
         self,
@@ -719,7 +727,7 @@ class GetHealthRequest(_message.Message):
 
     NODE_FIELD_NUMBER: _builtins.int
     node: _builtins.str
-    """Id or name of the node. Not needed if the request is sent to the agent itself."""
+    """Id or name of the node. Not needed if the request is sent directly to the node."""
     def __init__(
         self,
         *,

@@ -119,18 +119,18 @@ class NodeServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-        the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
-        nodes with their files; `staying` names those that cannot.
+        """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+        when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
+        other nodes with their files; `staying` lists those that cannot move.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteNode(self, request, context):
-        """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
-        and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-        LOST, or has the only copy of anything, unless `force` is set.
+        """Removes a node. Its sandboxes become LOST. From now on, the certificates for its name and the
+        join token that it used are refused. Unless `force` is set, fails with FAILED_PRECONDITION if
+        the node is not LOST, or if it has the only replica of any data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

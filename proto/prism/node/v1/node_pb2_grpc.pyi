@@ -3,7 +3,7 @@
 isort:skip_file
 The API for nodes, the machines that run sandboxes.
 
-The control plane serves all methods on port 8008. An agent serves only GetResources and
+The control plane serves all methods on port 8008. `prism-agent` serves only GetResources and
 GetHealth, for its own node, on port 7117; there `node` can be empty.
 """
 
@@ -55,14 +55,14 @@ class NodeServiceStub:
     UncordonNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.UncordonNodeRequest, _node_pb2.Node]
     """Allows new sandboxes on a node again. If the node is being drained, the drain ends."""
     DrainNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DrainNodeRequest, _node_pb2.Node]
-    """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-    the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
-    nodes with their files; `staying` names those that cannot.
+    """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+    when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
+    other nodes with their files; `staying` lists those that cannot move.
     """
     DeleteNode: _grpc.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]
-    """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
-    and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-    LOST, or has the only copy of anything, unless `force` is set.
+    """Removes a node. Its sandboxes become LOST. From now on, the certificates for its name and the
+    join token that it used are refused. Unless `force` is set, fails with FAILED_PRECONDITION if
+    the node is not LOST, or if it has the only replica of any data.
     """
 
 @_typing.type_check_only
@@ -87,14 +87,14 @@ class NodeServiceAsyncStub(NodeServiceStub):
     UncordonNode: _aio.UnaryUnaryMultiCallable[_node_pb2.UncordonNodeRequest, _node_pb2.Node]  # type: ignore[assignment]
     """Allows new sandboxes on a node again. If the node is being drained, the drain ends."""
     DrainNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DrainNodeRequest, _node_pb2.Node]  # type: ignore[assignment]
-    """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-    the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
-    nodes with their files; `staying` names those that cannot.
+    """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+    when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
+    other nodes with their files; `staying` lists those that cannot move.
     """
     DeleteNode: _aio.UnaryUnaryMultiCallable[_node_pb2.DeleteNodeRequest, _empty_pb2.Empty]  # type: ignore[assignment]
-    """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
-    and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-    LOST, or has the only copy of anything, unless `force` is set.
+    """Removes a node. Its sandboxes become LOST. From now on, the certificates for its name and the
+    join token that it used are refused. Unless `force` is set, fails with FAILED_PRECONDITION if
+    the node is not LOST, or if it has the only replica of any data.
     """
 
 class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -164,9 +164,9 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.DrainNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.Node, _abc.Awaitable[_node_pb2.Node]]:
-        """Cordons a node, and moves or deletes its sandboxes. Returns at once; the drain is complete when
-        the fields `sandboxes` and `moving` of the node are 0. Volumes and stopped sandboxes move to other
-        nodes with their files; `staying` names those that cannot.
+        """Cordons a node, and moves or deletes its sandboxes. Returns immediately; the drain is complete
+        when the node's fields `sandboxes` and `moving` are 0. Volumes and stopped sandboxes move to
+        other nodes with their files; `staying` lists those that cannot move.
         """
 
     @_abc_1.abstractmethod
@@ -175,9 +175,9 @@ class NodeServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.DeleteNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
-        """Removes a node. Its sandboxes are LOST. The certificates for its name are refused from now on,
-        and so is the join token that it has used. Fails with FAILED_PRECONDITION if the node is not
-        LOST, or has the only copy of anything, unless `force` is set.
+        """Removes a node. Its sandboxes become LOST. From now on, the certificates for its name and the
+        join token that it used are refused. Unless `force` is set, fails with FAILED_PRECONDITION if
+        the node is not LOST, or if it has the only replica of any data.
         """
 
 def add_NodeServiceServicer_to_server(servicer: NodeServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

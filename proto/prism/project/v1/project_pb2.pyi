@@ -58,15 +58,15 @@ class Quota(_message.Message):
     volumes: _builtins.int
     """Number of volumes. The sizes of all volumes also count towards `disk_bytes`."""
     images: _builtins.int
-    """Number of images. Each counts once, also if many nodes have it. Images that all projects share do
-    not count.
+    """Number of images. Each image counts once, even if many nodes have it. Images that all projects
+    share do not count.
     """
     image_bytes: _builtins.int
     """Sum of the sizes of these images, in bytes."""
     snapshots: _builtins.int
     """Number of snapshots."""
     snapshot_bytes: _builtins.int
-    """Sum of the sizes of their data, in bytes."""
+    """Total size of the snapshots' data, in bytes."""
     devices: _builtins.int
     """Number of devices, such as GPUs, of all kinds together."""
     def __init__(
@@ -137,7 +137,7 @@ Global___Quota: _TypeAlias = Quota  # noqa: Y015
 
 @_typing.final
 class ProjectUsage(_message.Message):
-    """What the sandboxes and volumes of a project use of its quota."""
+    """The part of its quota that a project currently uses."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -162,17 +162,17 @@ class ProjectUsage(_message.Message):
     volumes: _builtins.int
     """Number of volumes."""
     images: _builtins.int
-    """Number of images on the nodes. This field and the next ones are only set by GetProject. Nodes that do
-    not answer are left out.
+    """Number of images on the nodes. This field and the following ones are set only by GetProject.
+    Unreachable nodes are not counted.
     """
     image_bytes: _builtins.int
     """Sum of the sizes of these images, in bytes."""
     snapshots: _builtins.int
     """Number of snapshots on the nodes."""
     snapshot_bytes: _builtins.int
-    """Sum of the sizes of their data, in bytes."""
+    """Total size of the snapshots' data, in bytes."""
     devices: _builtins.int
-    """Number of devices that its sandboxes have asked for."""
+    """Number of devices that the project's sandboxes have requested."""
     def __init__(
         self,
         *,
@@ -220,14 +220,18 @@ class Project(_message.Message):
     their weights. Default: 1.
     """
     regions: _builtins.str
-    """The regions in which its sandboxes and its data may be, such as "eu-*,west". Empty: all."""
+    """The regions that may hold the project's sandboxes and data, such as "eu-*,west". Empty: all
+    regions.
+    """
     placement: _builtins.str
-    """Where a sandbox runs whose request names no region: "here", "nearest", "cheapest" or "most-free"."""
+    """How the region is chosen if a request for a sandbox names none: "here", "nearest", "cheapest"
+    or "most-free".
+    """
     downloads: _builtins.str
-    """For new sandboxes with a network that do not set `downloads` themselves, as in SandboxSpec. Empty: "direct"."""
+    """The default of `SandboxSpec.downloads` for new sandboxes with a network. Empty: "direct"."""
     isolation: _builtins.str
-    """The weakest runtime that its sandboxes may have: "gvisor" or "vm". A sandbox that names no runtime gets this one.
-    Empty: any.
+    """The minimum isolation of the project's sandboxes: the runtime "gvisor" or "vm". A sandbox that
+    names no runtime gets this runtime. Empty: any runtime is allowed.
     """
     @_builtins.property
     def quota(self) -> Global___Quota:
@@ -239,12 +243,12 @@ class Project(_message.Message):
 
     @_builtins.property
     def usage(self) -> Global___ProjectUsage:
-        """What its sandboxes use."""
+        """The resources that the project currently uses."""
 
     @_builtins.property
     def usage_elsewhere(self) -> Global___ProjectUsage:
-        """What it uses in the other regions, as they have told last. This counts towards its quota too. Images and
-        snapshots are left out.
+        """The project's usage in the other regions, as they last reported it. This also counts towards
+        the quota. Images and snapshots are not included.
         """
 
     @_builtins.property
@@ -253,7 +257,9 @@ class Project(_message.Message):
 
     @_builtins.property
     def history(self) -> _duration_pb2.Duration:
-        """For new sandboxes that do not set `history` themselves, as in SandboxSpec. Not set: they have none."""
+        """The default of `SandboxSpec.history` for new sandboxes. If not set, they have no history by
+        default.
+        """
 
     def __init__(
         self,
@@ -299,7 +305,7 @@ class CreateProjectRequest(_message.Message):
     name: _builtins.str
     """Name of the project."""
     weight: _builtins.int
-    """Its weight, 1 to 1,000. 0 selects the default."""
+    """Weight of the project, as in Project: 1 to 1,000. 0 selects the default."""
     regions: _builtins.str
     """As in Project."""
     placement: _builtins.str
@@ -310,7 +316,7 @@ class CreateProjectRequest(_message.Message):
     """As in Project."""
     @_builtins.property
     def quota(self) -> Global___Quota:
-        """Its limits."""
+        """Quota of the project."""
 
     @_builtins.property
     def history(self) -> _duration_pb2.Duration:
@@ -502,7 +508,9 @@ class ListUsageRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     first_day: _builtins.str
-    """The first day, such as 2026-01-31. Empty: the first that is known. Days begin at 00:00 UTC."""
+    """The first day, such as 2026-01-31. Empty: the first day with recorded usage. Days begin at
+    00:00 UTC.
+    """
     last_day: _builtins.str
     """The last day. Empty: today."""
     page_size: _builtins.int
@@ -537,7 +545,7 @@ class ListUsageResponse(_message.Message):
     """Token for the next page. Empty on the last page."""
     @_builtins.property
     def days(self) -> _containers.RepeatedCompositeFieldContainer[Global___DayUsage]:
-        """The rows. Days without use have none."""
+        """One row for each day and project. Days without usage have no row."""
 
     def __init__(
         self,
@@ -555,7 +563,9 @@ Global___ListUsageResponse: _TypeAlias = ListUsageResponse  # noqa: Y015
 
 @_typing.final
 class DayUsage(_message.Message):
-    """What the sandboxes of a project have used on one day. The nodes report it about once a minute."""
+    """The resource usage of a project's sandboxes on one day. The nodes report usage about once a
+    minute.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -573,15 +583,15 @@ class DayUsage(_message.Message):
     project: _builtins.str
     """Name of the project."""
     starts: _builtins.int
-    """How often sandboxes were started."""
+    """Number of sandbox starts."""
     run_seconds: _builtins.float
-    """Time for which they ran or were paused, in seconds."""
+    """Time for which sandboxes ran or were paused, in seconds."""
     cpu_seconds: _builtins.float
     """CPU time of their programs, in seconds."""
     memory_byte_seconds: _builtins.int
     """Memory in use × time, in bytes × seconds. Nodes measure it every 30 seconds."""
     disk_byte_seconds: _builtins.int
-    """Disk space in use × time, in bytes × seconds, also of stopped sandboxes."""
+    """Disk space in use × time, in bytes × seconds, including stopped sandboxes."""
     cpu_limit_seconds: _builtins.float
     """CPU limits × time for which they ran, in seconds of one core."""
     memory_limit_byte_seconds: _builtins.int

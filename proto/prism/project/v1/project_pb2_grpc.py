@@ -82,7 +82,7 @@ class ProjectServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListUsage(self, request, context):
-        """Returns what the sandboxes of projects have used, by day, ordered by day and project.
+        """Returns the resource usage of projects for each day, ordered by day and project.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -47,7 +47,7 @@ class ProjectServiceStub:
     UpdateProject: _grpc.UnaryUnaryMultiCallable[_project_pb2.UpdateProjectRequest, _project_pb2.Project]
     """Changes the settings of a project. Existing sandboxes are not affected."""
     ListUsage: _grpc.UnaryUnaryMultiCallable[_project_pb2.ListUsageRequest, _project_pb2.ListUsageResponse]
-    """Returns what the sandboxes of projects have used, by day, ordered by day and project."""
+    """Returns the resource usage of projects for each day, ordered by day and project."""
     DeleteProject: _grpc.UnaryUnaryMultiCallable[_project_pb2.DeleteProjectRequest, _empty_pb2.Empty]
     """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes or volumes."""
 
@@ -65,7 +65,7 @@ class ProjectServiceAsyncStub(ProjectServiceStub):
     UpdateProject: _aio.UnaryUnaryMultiCallable[_project_pb2.UpdateProjectRequest, _project_pb2.Project]  # type: ignore[assignment]
     """Changes the settings of a project. Existing sandboxes are not affected."""
     ListUsage: _aio.UnaryUnaryMultiCallable[_project_pb2.ListUsageRequest, _project_pb2.ListUsageResponse]  # type: ignore[assignment]
-    """Returns what the sandboxes of projects have used, by day, ordered by day and project."""
+    """Returns the resource usage of projects for each day, ordered by day and project."""
     DeleteProject: _aio.UnaryUnaryMultiCallable[_project_pb2.DeleteProjectRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Deletes a project. Fails with FAILED_PRECONDITION while it has sandboxes or volumes."""
 
@@ -110,7 +110,7 @@ class ProjectServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _project_pb2.ListUsageRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_project_pb2.ListUsageResponse, _abc.Awaitable[_project_pb2.ListUsageResponse]]:
-        """Returns what the sandboxes of projects have used, by day, ordered by day and project."""
+        """Returns the resource usage of projects for each day, ordered by day and project."""
 
     @_abc_1.abstractmethod
     def DeleteProject(

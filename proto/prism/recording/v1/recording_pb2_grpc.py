@@ -59,7 +59,7 @@ class RecordingServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRecording(self, request, context):
-        """Removes a recording. Fails with the reason RECORDING_IN_USE while a sandbox has it.
+        """Removes a recording. Fails with the reason RECORDING_IN_USE while a sandbox uses it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -46,14 +46,16 @@ class RegionServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def JoinRegion(self, request, context):
-        """Connects this cluster, and all regions that it knows, with another cluster and those that this one knows.
+        """Connects this cluster with another cluster. All regions that either cluster already knows are
+        connected too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRegion(self, request, context):
-        """Takes this cluster, or one that is lost, out of the regions. Its sandboxes go on.
+        """Removes this cluster, or a region that is lost, from the set of regions. Its sandboxes keep
+        running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -172,7 +174,7 @@ class RegionService(object):
 
 
 class RegionExchangeServiceStub(object):
-    """Between the control nodes of two regions.
+    """Internal: served by control nodes to the control nodes of other regions.
     """
 
     def __init__(self, channel):
@@ -189,11 +191,11 @@ class RegionExchangeServiceStub(object):
 
 
 class RegionExchangeServiceServicer(object):
-    """Between the control nodes of two regions.
+    """Internal: served by control nodes to the control nodes of other regions.
     """
 
     def ExchangeRegion(self, request, context):
-        """Tells another region what has changed.
+        """Exchanges the changes of regions, tokens, projects and capacity with another region.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -216,7 +218,7 @@ def add_RegionExchangeServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class RegionExchangeService(object):
-    """Between the control nodes of two regions.
+    """Internal: served by control nodes to the control nodes of other regions.
     """
 
     @staticmethod

@@ -9,7 +9,7 @@ from prism.snapshot.v1 import snapshot_pb2 as prism_dot_snapshot_dot_v1_dot_snap
 
 class RegionTransferServiceStub(object):
     """Sends images and snapshots to other regions. Control nodes serve it to the control nodes of other
-    regions, which prove with their secret who they are.
+    regions, which authenticate with their secret.
 
     The metadata `prism-project` names the project, and references have no owner. A call fails with
     FAILED_PRECONDITION and the reason REGION_NOT_ALLOWED if the project's data may not be in the region that
@@ -41,7 +41,7 @@ class RegionTransferServiceStub(object):
 
 class RegionTransferServiceServicer(object):
     """Sends images and snapshots to other regions. Control nodes serve it to the control nodes of other
-    regions, which prove with their secret who they are.
+    regions, which authenticate with their secret.
 
     The metadata `prism-project` names the project, and references have no owner. A call fails with
     FAILED_PRECONDITION and the reason REGION_NOT_ALLOWED if the project's data may not be in the region that
@@ -97,7 +97,7 @@ def add_RegionTransferServiceServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class RegionTransferService(object):
     """Sends images and snapshots to other regions. Control nodes serve it to the control nodes of other
-    regions, which prove with their secret who they are.
+    regions, which authenticate with their secret.
 
     The metadata `prism-project` names the project, and references have no owner. A call fails with
     FAILED_PRECONDITION and the reason REGION_NOT_ALLOWED if the project's data may not be in the region that

@@ -68,22 +68,25 @@ class _SandboxStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SandboxS
     and ListSandboxes returns it if `states` contains this state.
     """
     SANDBOX_STATE_QUEUED: _SandboxState.ValueType  # 12
-    """The files of the sandbox are on its node, and it starts there as soon as the node has room. The reason
-    is PREEMPTED if a sandbox with a higher priority has taken its place; `preemption` names it.
+    """The files of the sandbox are on its node, and it starts there as soon as the node has capacity.
+    The reason is PREEMPTED if a sandbox with a higher priority has preempted it; `preemption`
+    names that sandbox.
     """
     SANDBOX_STATE_SAVED: _SandboxState.ValueType  # 13
-    """The sandbox is paused to disk: its programs are saved, and it needs only disk space. A command, a
-    file call, a connection to a port or ResumeSandbox lets them go on, on any node that can run them.
+    """The sandbox is paused to disk: its programs are saved, and it needs only disk space. A command,
+    a file operation, a connection to a port or ResumeSandbox resumes the programs, on any node
+    that can run them.
     """
 
 class SandboxState(_SandboxState, metaclass=_SandboxStateEnumTypeWrapper):
     """The state of a sandbox.
 
     The usual order is PENDING → SCHEDULED → STARTING → READY. A READY sandbox can be paused and
-    resumed (READY ⇄ PAUSED), or stopped and started (READY → STOPPING → STOPPED → STARTING). If a more
-    important one takes its place, it starts again later (READY → STOPPING → QUEUED → STARTING). Every
-    state can change to FAILED, to LOST, or, after DeleteSandbox, to DELETED. A sandbox that is moved
-    to another node is PENDING again. Watchers may not see states that last only a short time.
+    resumed (READY ⇄ PAUSED), or stopped and started (READY → STOPPING → STOPPED → STARTING). If it
+    is preempted by a sandbox with a higher priority, it starts again later (READY → STOPPING →
+    QUEUED → STARTING). Every state can change to FAILED, to LOST, or, after DeleteSandbox, to
+    DELETED. A sandbox that is moved to another node is PENDING again. Watchers may not see states
+    that last only a short time.
     """
 
 SANDBOX_STATE_UNSPECIFIED: SandboxState.ValueType  # 0
@@ -120,12 +123,14 @@ SANDBOX_STATE_DELETED: SandboxState.ValueType  # 11
 and ListSandboxes returns it if `states` contains this state.
 """
 SANDBOX_STATE_QUEUED: SandboxState.ValueType  # 12
-"""The files of the sandbox are on its node, and it starts there as soon as the node has room. The reason
-is PREEMPTED if a sandbox with a higher priority has taken its place; `preemption` names it.
+"""The files of the sandbox are on its node, and it starts there as soon as the node has capacity.
+The reason is PREEMPTED if a sandbox with a higher priority has preempted it; `preemption`
+names that sandbox.
 """
 SANDBOX_STATE_SAVED: SandboxState.ValueType  # 13
-"""The sandbox is paused to disk: its programs are saved, and it needs only disk space. A command, a
-file call, a connection to a port or ResumeSandbox lets them go on, on any node that can run them.
+"""The sandbox is paused to disk: its programs are saved, and it needs only disk space. A command,
+a file operation, a connection to a port or ResumeSandbox resumes the programs, on any node
+that can run them.
 """
 Global___SandboxState: _TypeAlias = SandboxState  # noqa: Y015
 
@@ -145,10 +150,11 @@ class _OnNodeLossEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnNodeLoss
     for the duration of its lease: 15 s, and up to one minute in large clusters.
     """
     ON_NODE_LOSS_RESTORE: _OnNodeLoss.ValueType  # 3
-    """The same, but the sandbox gets the files of the last step of its history that another node or the
-    object store has. After a drain or a preemption, it has all its files. Either way its programs start
-    again, and its next command or file call fails once with the reason SANDBOX_RESTORED, whose metadata
-    "step" has the number of the step. Without `history`, the history is kept for an hour.
+    """Like ON_NODE_LOSS_RESCHEDULE, but the sandbox gets the files of the last step of its history
+    that was replicated to another node or the object store. After a drain or a preemption, it has
+    all its files. In both cases its programs start again, and its next command or file operation
+    fails once with the reason SANDBOX_RESTORED, whose metadata "step" has the number of the step.
+    Without `history`, the history is kept for an hour.
     """
 
 class OnNodeLoss(_OnNodeLoss, metaclass=_OnNodeLossEnumTypeWrapper):
@@ -164,10 +170,11 @@ prevent two running copies, a node ends such a sandbox when it has had no contac
 for the duration of its lease: 15 s, and up to one minute in large clusters.
 """
 ON_NODE_LOSS_RESTORE: OnNodeLoss.ValueType  # 3
-"""The same, but the sandbox gets the files of the last step of its history that another node or the
-object store has. After a drain or a preemption, it has all its files. Either way its programs start
-again, and its next command or file call fails once with the reason SANDBOX_RESTORED, whose metadata
-"step" has the number of the step. Without `history`, the history is kept for an hour.
+"""Like ON_NODE_LOSS_RESCHEDULE, but the sandbox gets the files of the last step of its history
+that was replicated to another node or the object store. After a drain or a preemption, it has
+all its files. In both cases its programs start again, and its next command or file operation
+fails once with the reason SANDBOX_RESTORED, whose metadata "step" has the number of the step.
+Without `history`, the history is kept for an hour.
 """
 Global___OnNodeLoss: _TypeAlias = OnNodeLoss  # noqa: Y015
 
@@ -180,30 +187,32 @@ class _OnPreemptionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnPreemp
     ON_PREEMPTION_UNSPECIFIED: _OnPreemption.ValueType  # 0
     """Same as ON_PREEMPTION_KEEP."""
     ON_PREEMPTION_KEEP: _OnPreemption.ValueType  # 1
-    """The sandbox becomes QUEUED: its files stay on its node, and it starts again there as soon as the
-    node has room for it. If its programs can be saved, they go on, on any node that has room.
+    """The sandbox becomes QUEUED: its files stay on its node, and it starts again there as soon as
+    the node has capacity. If its programs can be saved, they resume on any node that has capacity.
     """
     ON_PREEMPTION_REQUEUE: _OnPreemption.ValueType  # 2
-    """The sandbox is created again on any node, without its files, as a new generation. If its programs
-    can be saved and it has no gang, this is the same as ON_PREEMPTION_KEEP.
+    """The sandbox is created again on any node, without its files, as a new generation. If its
+    programs can be saved and it is not part of a gang (see `all_or_nothing`), this is the same as
+    ON_PREEMPTION_KEEP.
     """
     ON_PREEMPTION_DELETE: _OnPreemption.ValueType  # 3
     """The sandbox is deleted."""
 
 class OnPreemption(_OnPreemption, metaclass=_OnPreemptionEnumTypeWrapper):
-    """What happens to a sandbox when one with a higher priority takes its place. First its programs get a
-    SIGTERM, and 30 s to end.
+    """What happens to a sandbox when it is preempted by a sandbox with a higher priority. First its
+    programs get a SIGTERM, and 30 s to exit.
     """
 
 ON_PREEMPTION_UNSPECIFIED: OnPreemption.ValueType  # 0
 """Same as ON_PREEMPTION_KEEP."""
 ON_PREEMPTION_KEEP: OnPreemption.ValueType  # 1
-"""The sandbox becomes QUEUED: its files stay on its node, and it starts again there as soon as the
-node has room for it. If its programs can be saved, they go on, on any node that has room.
+"""The sandbox becomes QUEUED: its files stay on its node, and it starts again there as soon as
+the node has capacity. If its programs can be saved, they resume on any node that has capacity.
 """
 ON_PREEMPTION_REQUEUE: OnPreemption.ValueType  # 2
-"""The sandbox is created again on any node, without its files, as a new generation. If its programs
-can be saved and it has no gang, this is the same as ON_PREEMPTION_KEEP.
+"""The sandbox is created again on any node, without its files, as a new generation. If its
+programs can be saved and it is not part of a gang (see `all_or_nothing`), this is the same as
+ON_PREEMPTION_KEEP.
 """
 ON_PREEMPTION_DELETE: OnPreemption.ValueType  # 3
 """The sandbox is deleted."""
@@ -358,12 +367,12 @@ class _OnDisconnectEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_OnDiscon
     """The command keeps running."""
     ON_DISCONNECT_KILL: _OnDisconnect.ValueType  # 2
     """All processes of the command are killed with SIGKILL when no client has been connected to it
-    for 30 s. A client that attaches in time keeps the command alive. After a restart of the agent,
-    the 30 s begin again.
+    for 30 s. A client that attaches in time keeps the command alive. After a restart of
+    `prism-agent`, the 30 s begin again.
     """
 
 class OnDisconnect(_OnDisconnect, metaclass=_OnDisconnectEnumTypeWrapper):
-    """What happens to a running command when its client is gone."""
+    """What happens to a running command when its client disconnects."""
 
 ON_DISCONNECT_UNSPECIFIED: OnDisconnect.ValueType  # 0
 """Same as ON_DISCONNECT_KEEP."""
@@ -371,8 +380,8 @@ ON_DISCONNECT_KEEP: OnDisconnect.ValueType  # 1
 """The command keeps running."""
 ON_DISCONNECT_KILL: OnDisconnect.ValueType  # 2
 """All processes of the command are killed with SIGKILL when no client has been connected to it
-for 30 s. A client that attaches in time keeps the command alive. After a restart of the agent,
-the 30 s begin again.
+for 30 s. A client that attaches in time keeps the command alive. After a restart of
+`prism-agent`, the 30 s begin again.
 """
 Global___OnDisconnect: _TypeAlias = OnDisconnect  # noqa: Y015
 
@@ -391,12 +400,12 @@ class _ConnectionProtocolEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Co
     CONNECTION_PROTOCOL_ICMP: _ConnectionProtocol.ValueType  # 3
     """Echo requests ("ping")."""
     CONNECTION_PROTOCOL_DNS: _ConnectionProtocol.ValueType  # 4
-    """Queries for a name that the node has refused, or that it could not look up."""
+    """DNS queries that the node refused, or could not resolve."""
     CONNECTION_PROTOCOL_HTTP: _ConnectionProtocol.ValueType  # 5
-    """Requests that a proxy of the node has read."""
+    """HTTP requests that passed through the node's proxy."""
 
 class ConnectionProtocol(_ConnectionProtocol, metaclass=_ConnectionProtocolEnumTypeWrapper):
-    """What a sandbox has used in an entry of its log of connections."""
+    """The protocol of an entry in the connection log."""
 
 CONNECTION_PROTOCOL_UNSPECIFIED: ConnectionProtocol.ValueType  # 0
 """Not used."""
@@ -407,9 +416,9 @@ CONNECTION_PROTOCOL_UDP: ConnectionProtocol.ValueType  # 2
 CONNECTION_PROTOCOL_ICMP: ConnectionProtocol.ValueType  # 3
 """Echo requests ("ping")."""
 CONNECTION_PROTOCOL_DNS: ConnectionProtocol.ValueType  # 4
-"""Queries for a name that the node has refused, or that it could not look up."""
+"""DNS queries that the node refused, or could not resolve."""
 CONNECTION_PROTOCOL_HTTP: ConnectionProtocol.ValueType  # 5
-"""Requests that a proxy of the node has read."""
+"""HTTP requests that passed through the node's proxy."""
 Global___ConnectionProtocol: _TypeAlias = ConnectionProtocol  # noqa: Y015
 
 class _ConnectionResult:
@@ -421,9 +430,9 @@ class _ConnectionResultEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Conn
     CONNECTION_RESULT_UNSPECIFIED: _ConnectionResult.ValueType  # 0
     """Not used."""
     CONNECTION_RESULT_ALLOWED: _ConnectionResult.ValueType  # 1
-    """A rule has allowed it."""
+    """A rule allowed the connection."""
     CONNECTION_RESULT_REFUSED: _ConnectionResult.ValueType  # 2
-    """The node has refused it."""
+    """The node refused the connection."""
 
 class ConnectionResult(_ConnectionResult, metaclass=_ConnectionResultEnumTypeWrapper):
     """Whether a sandbox was allowed to connect."""
@@ -431,9 +440,9 @@ class ConnectionResult(_ConnectionResult, metaclass=_ConnectionResultEnumTypeWra
 CONNECTION_RESULT_UNSPECIFIED: ConnectionResult.ValueType  # 0
 """Not used."""
 CONNECTION_RESULT_ALLOWED: ConnectionResult.ValueType  # 1
-"""A rule has allowed it."""
+"""A rule allowed the connection."""
 CONNECTION_RESULT_REFUSED: ConnectionResult.ValueType  # 2
-"""The node has refused it."""
+"""The node refused the connection."""
 Global___ConnectionResult: _TypeAlias = ConnectionResult  # noqa: Y015
 
 class _FileType:
@@ -557,12 +566,13 @@ class Limits(_message.Message):
     tenth of it or by 64 KiB, whichever is larger.
     """
     reserved_cpu_millicores: _builtins.int
-    """CPU time that the sandbox gets even if all others want more, in thousandths of a core. Default: none; it
-    then shares what is left.
+    """CPU time that is guaranteed to the sandbox even if the node is busy, in thousandths of a core.
+    Default: none; the sandbox then shares the unreserved CPU time with the others.
     """
     reserved_memory_bytes: _builtins.int
-    """Memory that its node keeps for the sandbox, in bytes. Default: a 64th of `memory_bytes`, which is enough
-    for a sandbox that waits. A node accepts sandboxes as long as it can keep this for all of them.
+    """Memory that the node reserves for the sandbox, in bytes. Default: 1/64 of `memory_bytes`, which
+    is enough for an idle sandbox. A node accepts sandboxes as long as it can reserve this memory
+    for all of them.
     """
     def __init__(
         self,
@@ -733,7 +743,7 @@ class Network(_message.Message):
 
     @_builtins.property
     def private(self) -> Global___PrivateNetwork:
-        """Network of its own that the sandbox shares with others, also with mode NONE."""
+        """A private network that the sandbox shares with other sandboxes. It also works with mode NONE."""
 
     def __init__(
         self,
@@ -753,8 +763,8 @@ Global___Network: _TypeAlias = Network  # noqa: Y015
 
 @_typing.final
 class PrivateNetwork(_message.Message):
-    """A network between sandboxes, which leads nowhere else. Its sandboxes reach each other on all TCP
-    and UDP ports. They are all placed on one node: that of the first of them, as long as any exists.
+    """An isolated network between sandboxes. Its sandboxes can reach each other on all TCP and UDP
+    ports. They are all placed on the node of the first sandbox, for as long as any of them exists.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -769,24 +779,26 @@ class PrivateNetwork(_message.Message):
     name: _builtins.str
     """Name of the network: up to 63 characters a-z, 0-9 and "-". It exists while it has sandboxes."""
     cpu_millicores: _builtins.int
-    """CPU time that is reserved for all sandboxes of the network together, in thousandths of a core. The
-    first one is placed on a node that has room for all, and the room is kept for the others. This and
-    the following fields can be 0: then nothing is kept.
+    """CPU time that is reserved for all sandboxes of the network together, in thousandths of a core.
+    The first sandbox is placed on a node that has capacity for all, and this capacity is held for
+    the others. If this field or one of the following fields is 0, nothing of that resource is
+    held.
     """
     memory_bytes: _builtins.int
-    """Memory that is reserved for them together, in bytes."""
+    """Memory that is reserved for all sandboxes of the network together, in bytes."""
     disk_bytes: _builtins.int
-    """Disk space that they need together, in bytes."""
+    """Disk space that all sandboxes of the network need together, in bytes."""
     sandboxes: _builtins.int
-    """Number of these sandboxes."""
+    """Number of sandboxes that the network will have."""
     @_builtins.property
     def hostnames(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """DNS names under which the sandboxes of the network find this one, up to 16."""
 
     @_builtins.property
     def segments(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Parts of the network that this sandbox is in, up to 16, with names like that of the network. Two
-        sandboxes reach and find each other only if they have a segment in common, or both have none.
+        """The segments of the network that this sandbox belongs to, up to 16. Their names have the same
+        syntax as `name`. Two sandboxes can resolve and reach each other only if they have a segment in
+        common, or if neither has a segment.
         """
 
     def __init__(
@@ -823,8 +835,8 @@ class SecretUse(_message.Message):
     env: _builtins.str
     """Name of the environment variable. All commands have it. If this and `path` are empty, it is `name`."""
     path: _builtins.str
-    """Path of a file in memory: "/run/secrets/NAME". All users of the sandbox can read it. Only nodes whose
-    agents run as root can do it.
+    """Path of a file in memory: "/run/secrets/NAME". All users of the sandbox can read it. Needs a
+    node on which `prism-agent` runs as root.
     """
     @_builtins.property
     def hosts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -874,8 +886,8 @@ class VolumeMount(_message.Message):
     size_bytes: _builtins.int
     """Size of the volume in bytes. Ignored in requests."""
     epoch: _builtins.int
-    """Number of times that a shared volume has got a node, up to this sandbox. 0 if the volume is not
-    shared. Ignored in requests.
+    """For a network volume: how many times the volume has been assigned to a node, up to this
+    sandbox. 0 for other volumes. Ignored in requests.
     """
     no_copy: _builtins.bool
     """Leave an empty volume empty. Otherwise it gets the files that the image has at `path`, unless
@@ -902,9 +914,10 @@ Global___VolumeMount: _TypeAlias = VolumeMount  # noqa: Y015
 
 @_typing.final
 class Mount(_message.Message):
-    """What a sandbox has at a path in place of the files of its image. With `image`: the files of another image
-    or of a snapshot, read-only. Otherwise a directory on the sandbox's own disk, like a volume without a name,
-    which is deleted with the sandbox. Neither is part of an image that is made of the sandbox.
+    """A mount that hides the image's files at a path. With `image`, it has the files of another image
+    or of a snapshot, read-only. Otherwise it is a directory on the sandbox's own disk, like an
+    anonymous volume, which is deleted with the sandbox. Neither kind is included in an image that is
+    committed from the sandbox.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -917,26 +930,29 @@ class Mount(_message.Message):
     SUBPATH_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     path: _builtins.str
-    """Absolute path, as that of a volume."""
+    """Absolute path in the sandbox, with the same rules as in VolumeMount."""
     seal: _builtins.bool
-    """Make it read-only from the second start on. So a client copies files into the new sandbox, and
-    restarts it before it runs a program.
+    """Make the mount read-only from the sandbox's second start on. A client can thus copy files into
+    the new sandbox, and restart it before it runs a program.
     """
     no_copy: _builtins.bool
     """Begin empty. Otherwise the directory begins with the files that the image has at `path`."""
     file: _builtins.bool
-    """The path is that of a single file, which hides nothing and is only sealed. Needs `seal`."""
+    """The path is a single file. The mount then hides nothing, and only makes the file read-only.
+    Needs `seal`.
+    """
     image: _builtins.str
-    """An image, or "snapshot://NAME", as in `SandboxSpec.image`. The sandbox keeps what the name means at its
-    start, whatever happens to the name. Cannot be combined with `seal`, `no_copy` or `file`.
+    """An image, or "snapshot://NAME", as in `SandboxSpec.image`. The name is resolved when the
+    sandbox starts, and the sandbox keeps that data even if the name is later removed or replaced.
+    Cannot be combined with `seal`, `no_copy` or `file`.
     """
     subpath: _builtins.str
     """The directory or file of `image` to mount, such as "/workspace/tests". Default: all of it. Symbolic links in
     this path are resolved inside `image`.
     """
     digest: _builtins.str
-    """The digest of that image, or the id of that snapshot. Prism sets it. If a request has it, as those for
-    copies of a sandbox do, the sandbox gets exactly that data, or fails.
+    """The digest of the mounted image, or the id of the mounted snapshot. Prism sets it. If a request
+    sets it, as requests for copies of a sandbox do, the sandbox gets exactly that data, or fails.
     """
     def __init__(
         self,
@@ -1080,26 +1096,28 @@ class SandboxSpec(_message.Message):
     on_node_loss: Global___OnNodeLoss.ValueType
     """What happens when the sandbox's node is lost."""
     priority: _builtins.int
-    """Scheduling priority, −1000 to 1000. Sandboxes with a higher priority are placed first, and take the
-    place of others if the cluster is full. By convention: 100 for what people wait for, 0 for normal
+    """Scheduling priority, −1000 to 1000. Sandboxes with a higher priority are placed first, and
+    preempt others if the cluster is full. By convention: 100 for interactive work, 0 for normal
     work, −100 for batch jobs.
     """
     on_preemption: Global___OnPreemption.ValueType
-    """What happens when a sandbox with a higher priority takes the place of this one."""
+    """What happens when a sandbox with a higher priority preempts this sandbox."""
     downloads: _builtins.str
-    """Where the answers to its HTTP and HTTPS requests come from. "direct": from the hosts. "cache": the
-    sandboxes of the project share their downloads. "record:NAME": the same, and the answers are kept as a
-    recording. "replay:NAME": only from this recording; the sandbox reaches no other machine, and needs no
-    `network`. The rules of `network` apply to all answers. Empty: with mode EGRESS the default of the
-    project, and otherwise "direct".
+    """Where the responses to the sandbox's HTTP and HTTPS requests come from. "direct": from the
+    servers. "cache": from a cache that the sandboxes of the project share. "record:NAME": like
+    "cache", and the responses are also stored in a recording. "replay:NAME": only from this
+    recording; the sandbox reaches no other machine, and needs no `network`. The rules of `network`
+    apply to all responses. Empty: the project's default with mode EGRESS, and otherwise "direct".
     """
     privileged: _builtins.bool
-    """Its programs need all rights over their kernel: for Docker, systemd, mounts, FUSE or user namespaces. So it gets
-    a runtime with the capability "privileged", which is a virtual machine. It never gets rights on its node.
+    """The sandbox's programs need full privileges over their kernel: for Docker, systemd, mounts,
+    FUSE or user namespaces. The sandbox then gets a runtime with the capability "privileged",
+    which is a virtual machine. It never gets privileges on its node.
     """
     without_memory: _builtins.bool
-    """If `image` is a snapshot with running programs: boot with its files, and leave the programs out. Then the node
-    need not be able to run them. Copies of the sandbox do not inherit this.
+    """If `image` is a snapshot with running programs: boot with the snapshot's files, and do not
+    resume its programs. The node then need not be compatible with the saved memory. Copies of the
+    sandbox do not inherit this field.
     """
     @_builtins.property
     def limits(self) -> Global___Limits:
@@ -1143,32 +1161,36 @@ class SandboxSpec(_message.Message):
 
     @_builtins.property
     def volumes(self) -> _containers.RepeatedCompositeFieldContainer[Global___VolumeMount]:
-        """Volumes to mount, up to 16. Only nodes whose agents run as root can do it. Cannot be combined with
-        ON_NODE_LOSS_RESCHEDULE, because the files of a volume are on one node.
+        """Volumes to mount, up to 16. Needs a node on which `prism-agent` runs as root. Volumes on a
+        node's disk cannot be combined with ON_NODE_LOSS_RESCHEDULE, because their files are on that
+        node.
         """
 
     @_builtins.property
     def mounts(self) -> _containers.RepeatedCompositeFieldContainer[Global___Mount]:
-        """Mounted images and snapshots (up to 16), directories of its own, and read-only files: together up to 64."""
+        """Mounted images and snapshots (up to 16), separate directories, and read-only files: up to 64 in
+        total.
+        """
 
     @_builtins.property
     def secrets(self) -> _containers.RepeatedCompositeFieldContainer[Global___SecretUse]:
-        """Secrets of the project that the sandbox gets, up to 32. Everybody who can run commands in the sandbox
-        can read them there, except those that were created for hosts. They are not in its snapshots and images.
+        """Secrets of the project that the sandbox gets, up to 32. Everybody who can run commands in the
+        sandbox can read them there, except secrets that were created for hosts. Secrets are not
+        included in the sandbox's snapshots and images.
         """
 
     @_builtins.property
     def devices(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """Devices that the sandbox gets for itself: the number of each kind, such as {"nvidia.com/gpu": 1}. The
-        kinds are those of the Container Device Interface (CDI), and the node chooses the devices. Up to 16
-        kinds. The runtime needs the capability "devices".
+        """Devices for the exclusive use of the sandbox: the number of each kind, such as
+        {"nvidia.com/gpu": 1}. The kinds are named as in the Container Device Interface (CDI), and the
+        node chooses the devices. Up to 16 kinds. The runtime needs the capability "devices".
         """
 
     @_builtins.property
     def history(self) -> _duration_pb2.Duration:
-        """Record each command and each file call that writes, with the files afterwards (prism.history.v1), and
-        keep that for this time after the sandbox is deleted. 0: record nothing. Not set: the default of the
-        project.
+        """Record each command and each file operation that writes, together with the resulting files
+        (prism.history.v1), and keep this history for the given time after the sandbox is deleted. 0:
+        record nothing. Not set: the project's default.
         """
 
     def __init__(
@@ -1247,7 +1269,7 @@ class Sandbox(_message.Message):
     reason: _builtins.str
     """Stable code for the cause of the state, such as OUT_OF_MEMORY or NODE_LOST."""
     message: _builtins.str
-    """Explanation of `reason` for people."""
+    """Human-readable explanation of `reason`."""
     node_id: _builtins.str
     """Id of the node that runs the sandbox. Empty while the sandbox is PENDING."""
     node_name: _builtins.str
@@ -1263,25 +1285,32 @@ class Sandbox(_message.Message):
     project: _builtins.str
     """Name of the project to which the sandbox belongs. Empty: the default project."""
     preemption: _builtins.str
-    """Which sandbox has taken the place of this one, or whose place this one has taken. Empty if there was
-    no preemption.
+    """Describes the preemption: which sandbox preempted this sandbox, or which sandbox was preempted
+    by it. Empty if there was no preemption.
     """
     region: _builtins.str
-    """Name of its region, if another region has passed the call on. Not set in lists and watches."""
+    """Name of the sandbox's region, if another region has forwarded the call. Not set in lists and
+    watches.
+    """
     can_save_memory: _builtins.bool
-    """Whether its running programs can be saved: for a pause to disk, a fork, or a move to another node."""
+    """Whether the sandbox's running programs can be saved: for a pause to disk, a fork, or a move to
+    another node.
+    """
     has_saved_memory: _builtins.bool
-    """Whether its programs are saved now, and go on when it starts. True from when its node begins to
-    save them until they run again.
+    """Whether the sandbox's programs are currently saved, and will resume when it starts. True from
+    when its node begins to save them until they run again.
     """
     image_digest: _builtins.str
-    """Digest of the image that it has started from, or of the image of its snapshot. It stays the same if
-    the name gets another image. Empty before the start, and for "host".
+    """Digest of the image from which the sandbox started, or of its snapshot's image. It does not
+    change if the image's name later points to another image. Empty before the start, and for
+    "host".
     """
     restored_step: _builtins.int
-    """With ON_NODE_LOSS_RESTORE: the step to which it has last gone back. Not set if that never happened."""
+    """With ON_NODE_LOSS_RESTORE: the step of its history to which the sandbox was last restored. Not
+    set if that never happened.
+    """
     recoveries: _builtins.int
-    """How often that has happened."""
+    """Number of times that the sandbox was restored to a step in this way."""
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
         """Desired properties, with default values filled in."""
@@ -1318,12 +1347,12 @@ class Sandbox(_message.Message):
 
     @_builtins.property
     def usage(self) -> Global___SandboxUsage:
-        """Current resource usage. Set only by GetSandbox with `with_usage`, if the node answers."""
+        """Current resource usage. Set only by GetSandbox with `with_usage`, if the node responds."""
 
     @_builtins.property
     def explanation(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Sentences that say why the sandbox has ended, what it waits for, or why it is on its node. Set only by GetSandbox with
-        `with_explanation`.
+        """Sentences that explain why the sandbox has ended, what it waits for, or why it was placed on
+        its node. Set only by GetSandbox with `with_explanation`.
         """
 
     def __init__(
@@ -1402,8 +1431,8 @@ class SandboxUsage(_message.Message):
     sandbox was created on its node.
     """
     peak_memory_bytes: _builtins.int
-    """The most memory at any moment since the sandbox or its node's agent has last started, in bytes.
-    Caches of files count as in ExecUsage.
+    """Peak memory since the sandbox or `prism-agent` last started, in bytes. The page cache counts as
+    in ExecUsage.
     """
     @_builtins.property
     def measure_time(self) -> _timestamp_pb2.Timestamp:
@@ -1421,8 +1450,8 @@ class SandboxUsage(_message.Message):
 
     @_builtins.property
     def history(self) -> _containers.RepeatedCompositeFieldContainer[Global___UsageSample]:
-        """Earlier usage, one sample every 30 s: up to an hour, and not from before the agent has started.
-        Set only if the request asks for it.
+        """Earlier usage, one sample every 30 s, for up to an hour. Samples from before the last start of
+        `prism-agent` are not kept. Set only if the request asks for it.
         """
 
     @_builtins.property
@@ -1433,14 +1462,14 @@ class SandboxUsage(_message.Message):
 
     @_builtins.property
     def network(self) -> Global___Network:
-        """Network rules that the node currently applies. Set only where `ports` is, and not while the node
-        changes rules or limits.
+        """Network rules that the node currently applies. Set by the same calls as `ports`, but not while
+        the node changes rules or limits.
         """
 
     @_builtins.property
     def agent_start_time(self) -> _timestamp_pb2.Timestamp:
-        """When the agent of the node has started. While no agent runs, the sandbox cannot look up names. Set
-        only where `ports` is.
+        """When `prism-agent` started on the node. While it is not running, the sandbox cannot resolve DNS
+        names. Set by the same calls as `ports`.
         """
 
     def __init__(
@@ -1580,9 +1609,9 @@ class CreateSandboxRequest(_message.Message):
     wait_until: Global___WaitUntil.ValueType
     """When the call returns."""
     wait_for_quota: _builtins.bool
-    """If the quota of the project has no room for the sandbox, wait for it until the deadline of the
-    call, instead of failing with QUOTA_EXCEEDED at once. Requests that wait are served in order. Not
-    possible in BatchCreateSandboxes.
+    """If the sandbox would exceed the project's quota, wait until the deadline of the call, instead
+    of failing immediately with QUOTA_EXCEEDED. Waiting requests are served in order. Not supported
+    in BatchCreateSandboxes.
     """
     wait_for_node: _builtins.bool
     """If no existing node can run the sandbox, wait for one that joins, instead of failing with
@@ -1590,7 +1619,9 @@ class CreateSandboxRequest(_message.Message):
     is the deadline of the call.
     """
     near: _builtins.str
-    """Name or id of another sandbox, which must have a node: the new one is placed there."""
+    """Name or id of another sandbox, which must already have a node. The new sandbox is placed on the
+    same node.
+    """
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
         """Properties of the sandbox."""
@@ -1624,12 +1655,14 @@ class BatchCreateSandboxesRequest(_message.Message):
     ALL_OR_NOTHING_FIELD_NUMBER: _builtins.int
     SPREAD_FIELD_NUMBER: _builtins.int
     all_or_nothing: _builtins.bool
-    """Create all or none, and start them only when there is room for all at once. So two gangs never wait
-    for each other. All must have the same spec, without a private network.
+    """Gang scheduling: create all sandboxes or none, and start them only when there is capacity for
+    all of them together. So two gangs never wait for each other. All sandboxes must have the same
+    spec, without a private network.
     """
     spread: _builtins.str
-    """"node": place each on another node. Then too, all or none are created, and all must have the same
-    spec, without a private network, a volume, `near` or "prism/node". Empty: anywhere.
+    """"node": place each sandbox on a different node. Either all sandboxes are created or none, and
+    all must have the same spec, without a private network, a volume, `near` or "prism/node".
+    Empty: no constraint.
     """
     @_builtins.property
     def requests(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreateSandboxRequest]:
@@ -1693,7 +1726,7 @@ class ForkSandboxRequest(_message.Message):
     request_id: _builtins.str
     """Idempotency key, as for CreateSandbox."""
     sandbox: _builtins.str
-    """Id or name of the original."""
+    """Id or name of the sandbox to fork: the original."""
     count: _builtins.int
     """Number of forks, up to 1,000. Default: 1."""
     name: _builtins.str
@@ -1706,9 +1739,9 @@ class ForkSandboxRequest(_message.Message):
     """Copy only the files, even if the programs of the original can be saved. `only_disk` implies it."""
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
-        """What is to be different from the original. Environment variables, labels, limits, volumes and
-        secrets are added to those of the original; other fields replace them. `image` must be empty. A fork
-        does not get the public ports of the original.
+        """Overrides for the spec of the original. Environment variables, labels, limits, volumes and
+        secrets are merged with the original's; other fields replace the original's values. `image`
+        must be empty. A fork does not get the public ports of the original.
         """
 
     def __init__(
@@ -1740,7 +1773,7 @@ class ForkSandboxResponse(_message.Message):
     SANDBOXES_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def sandboxes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Sandbox]:
-        """The forks, in the order of their numbers. They may still start."""
+        """The forks, in the order of their numbers. They may still be starting."""
 
     def __init__(
         self,
@@ -1770,7 +1803,7 @@ class ItemResult(_message.Message):
     reason: _builtins.str
     """Stable reason of the error, if `code` is not 0."""
     message: _builtins.str
-    """Explanation of the error for people."""
+    """Human-readable explanation of the error."""
     @_builtins.property
     def sandbox(self) -> Global___Sandbox:
         """The sandbox, if `code` is 0."""
@@ -1808,7 +1841,7 @@ class GetSandboxRequest(_message.Message):
     """How current the data must be."""
     with_usage: _builtins.bool
     """If true, and the sandbox is READY or PAUSED, the response includes `usage`. The call waits up
-    to 2 s for the answer of the node.
+    to 2 s for the node to respond.
     """
     with_history: _builtins.bool
     """If true, `usage` includes its `history`."""
@@ -1842,11 +1875,11 @@ class MeasureSandboxesRequest(_message.Message):
     WITH_HISTORY_FIELD_NUMBER: _builtins.int
     WITH_PORTS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
-    """Id or name of the node. Not needed if the request is sent to the agent itself."""
+    """Id or name of the node. Not needed if the request is sent directly to the node."""
     with_history: _builtins.bool
     """If true, each usage includes its `history`. Needs `sandbox_ids`, up to 100."""
     with_ports: _builtins.bool
-    """Control nodes set this, to get the `ports` too. Needs one of `sandbox_ids`."""
+    """Internal, set by control nodes: also return `ports`. Needs `sandbox_ids`."""
     @_builtins.property
     def sandbox_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of up to 1,000 sandboxes to measure. Empty measures all. Sandboxes without processes on
@@ -2154,8 +2187,8 @@ class UpdateSandboxRequest(_message.Message):
 
     @_builtins.property
     def limits(self) -> Global___Limits:
-        """New limits, and what the node keeps for the sandbox from now on. A value of 0 keeps the current one.
-        `open_files_max` and `output_bytes_per_second` cannot change.
+        """New limits and reservations. A value of 0 keeps the current value. `open_files_max` and
+        `output_bytes_per_second` cannot change.
 
         If the node lacks the additional resources, the call fails with RESOURCE_EXHAUSTED and the
         reason NO_CAPACITY. The new limits apply to a READY or PAUSED sandbox shortly after the call.
@@ -2167,10 +2200,11 @@ class UpdateSandboxRequest(_message.Message):
 
     @_builtins.property
     def network(self) -> Global___Network:
-        """Addresses and names that the sandbox may connect to, instead of all earlier ones. `mode` must be
-        NETWORK_MODE_EGRESS. Its private network does not change. The node closes all connections of the sandbox
-        to other machines, unless the new lists begin with the earlier ones. If the sandbox is READY or PAUSED, the
-        call returns when the rules are in force. After NODE_UNREACHABLE, the node applies them as soon as it can.
+        """New egress rules, which replace all earlier rules. `mode` must be NETWORK_MODE_EGRESS. The
+        private network does not change. The node closes all connections of the sandbox to other
+        machines, unless the new lists begin with the earlier lists. If the sandbox is READY or PAUSED,
+        the call returns when the rules are in effect. If the call fails with NODE_UNREACHABLE, the
+        node applies the rules as soon as it can.
 
         A sandbox without a network gets one, if its node has `--egress`. If the sandbox is not STOPPED, its runtime
         needs the capability "live-network". Otherwise the call fails with WRONG_STATE.
@@ -2178,8 +2212,9 @@ class UpdateSandboxRequest(_message.Message):
 
     @_builtins.property
     def add_allow(self) -> _containers.RepeatedCompositeFieldContainer[Global___EgressRule]:
-        """Addresses that the sandbox may connect to, in addition to its rules. Open connections stay, and concurrent
-        additions all take effect. All else is as for `network`, which cannot be in the same request.
+        """Addresses that the sandbox may connect to, in addition to its current rules. Open connections
+        stay open, and concurrent additions all take effect. Otherwise this works like `network`, which
+        cannot be set in the same request.
         """
 
     @_builtins.property
@@ -2276,7 +2311,9 @@ class RestoreSandboxRequest(_message.Message):
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     snapshot: _builtins.str
-    """Name of a snapshot of the project in this region. It can be of another sandbox, and have another image."""
+    """Name of a snapshot of the project in this region. The snapshot can come from another sandbox,
+    and can have another image.
+    """
     request_id: _builtins.str
     """Optional idempotency key. A request with the same key does not replace the files a second time."""
     def __init__(
@@ -2308,8 +2345,8 @@ class PauseSandboxRequest(_message.Message):
     request_id: _builtins.str
     """Optional idempotency key."""
     to_disk: _builtins.bool
-    """Save the programs to disk, and free the memory and the place of the sandbox. It becomes STOPPING,
-    and then SAVED. It needs `can_save_memory`.
+    """Save the programs to disk, and release the sandbox's memory and its slot on the node. The
+    sandbox becomes STOPPING, and then SAVED. Needs `can_save_memory`.
     """
     def __init__(
         self,
@@ -2518,8 +2555,8 @@ class ExecStart(_message.Message):
     to the first command.
     """
     cwd: _builtins.str
-    """Working directory. Default: that of the image, or /workspace without an image. A relative path
-    begins there. `~` is the home directory of the user.
+    """Working directory. Default: the image's working directory, or /workspace without an image. A
+    relative path is resolved from this default. `~` is the home directory of the user.
     """
     user: _builtins.str
     """User to run the command as, and optionally the group: NAME, UID, NAME:GROUP or UID:GID, such as
@@ -2540,23 +2577,24 @@ class ExecStart(_message.Message):
     by Exec and AttachExec. KILL cannot be combined with `detach`.
     """
     helper: _builtins.bool
-    """If true, a tool runs the command for its own purposes, such as a console that looks for open
-    ports. Lists of commands and the logs leave it out.
+    """If true, this is a helper command that a tool runs internally, as the console does to find open
+    ports. Lists of commands and the logs omit it.
     """
     skip_unread_output: _builtins.bool
-    """If true, the command never waits for a client that has stopped reading: when 16 MiB of output
-    have waited for 10 s, new output replaces the oldest. If false, it waits, as with a pipe.
+    """If true, a client that has stopped reading never blocks the command: when 16 MiB of output have
+    been unread for 10 s, new output overwrites the oldest. If false, the command blocks, as with a
+    full pipe.
     """
     image_command: _builtins.bool
     """If true, run the command of the sandbox's image, as `docker run IMAGE` does. `argv` must be empty."""
     not_reading: _builtins.bool
-    """With `skip_unread_output`: nobody reads the output until a request with `reading` says so.
-    Meanwhile the command waits only half a second instead of 10 s.
+    """With `skip_unread_output`: the client does not read the output until it sends a request with
+    `reading`. Until then, unread output blocks the command for only half a second instead of 10 s.
     """
     known_recoveries: _builtins.int
-    """The `recoveries` of the sandbox of which the client knows. If there were more, the call fails with the
-    reason SANDBOX_RESTORED, also if another client has got that error already. Its metadata "recoveries"
-    has the new value.
+    """The last value of `Sandbox.recoveries` that the client knows. If the current value is higher,
+    the call fails with the reason SANDBOX_RESTORED, even if another client has already received
+    that error. The error's metadata "recoveries" has the new value.
     """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2581,11 +2619,15 @@ class ExecStart(_message.Message):
 
     @_builtins.property
     def listed_argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """What lists of commands show instead of `argv`, if a tool starts the command by a script of its own."""
+        """The arguments that lists of commands show instead of `argv`. For tools that start the command
+        through a wrapper script.
+        """
 
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Further groups of the command, by name or number; at most 32. It also has those of its user."""
+        """Supplementary groups of the command, by name or number; at most 32. The command also has the
+        groups of its user.
+        """
 
     def __init__(
         self,
@@ -2638,7 +2680,7 @@ class ExecRequest(_message.Message):
     signal: _builtins.int
     """Sends the signal with this number, 1 to 64, to all processes of the command."""
     reading: _builtins.bool
-    """Whether somebody reads the output from now on; see `not_reading` in ExecStart."""
+    """Whether the client reads the output from now on; see `not_reading` in ExecStart."""
     stdin_sequence: _builtins.int
     """With `stdin`: number of bytes of standard input, including this part. The node skips bytes that
     it has received before, so a client can send them again after its connection broke. 0: the part
@@ -2697,16 +2739,16 @@ class AttachStart(_message.Message):
     after_sequence: _builtins.int
     """Replay the output after this sequence number. 0 replays all output that is still stored."""
     input_only: _builtins.bool
-    """If true, the call returns no output. It ends when the client has ended its requests and the
-    command has got all input.
+    """If true, the call returns no output. It ends when the client has closed its request stream and
+    the command has received all input.
     """
     skip_unread_output: _builtins.bool
     """As in ExecStart, for this client."""
     not_reading: _builtins.bool
     """As in ExecStart."""
     is_repeated: _builtins.bool
-    """The client has followed the command until its stream broke. Then the call does not wake a SAVED
-    sandbox, but waits until something else does.
+    """The client is reconnecting after its stream to the command broke. The call then does not wake a
+    SAVED sandbox, but waits until something else wakes it.
     """
     def __init__(
         self,
@@ -2745,7 +2787,7 @@ class AttachExecRequest(_message.Message):
     signal: _builtins.int
     """Sends the signal with this number, 1 to 64, to all processes of the command."""
     reading: _builtins.bool
-    """Whether somebody reads the output from now on; see `not_reading` in ExecStart."""
+    """Whether the client reads the output from now on; see `not_reading` in ExecStart."""
     stdin_sequence: _builtins.int
     """With `stdin`: number of bytes of standard input, including this part. The node skips bytes that
     it has received before, so a client can send them again after its connection broke. 0: the part
@@ -2796,8 +2838,8 @@ class ExecStarted(_message.Message):
     exec_id: _builtins.str
     """Id of the command. It stays valid after the connection ends."""
     stdin_sequence: _builtins.int
-    """Number of bytes of numbered standard input that the command has got. Not set if the node does
-    not know it, because its agent has restarted.
+    """Number of bytes of numbered standard input that the command has received. Not set if the node
+    does not know it, because `prism-agent` has restarted.
     """
     pid: _builtins.int
     """Id of its first process, as programs in the sandbox see it."""
@@ -2867,16 +2909,19 @@ class ExecExit(_message.Message):
     """Number of the signal that ended the command; otherwise 0."""
     reason: _builtins.str
     """Why the command failed: OUT_OF_MEMORY, TIMEOUT, DISCONNECTED (see OnDisconnect), SANDBOX_ENDED,
-    NOT_FOUND or NOT_EXECUTABLE. DATA_UNAVAILABLE, with any exit status: reads of the image have failed
-    on the node while the command ran. The cluster has caused that, so do the work again in a new
-    sandbox. Otherwise empty.
+    NOT_FOUND or NOT_EXECUTABLE. DATA_UNAVAILABLE, with any exit status, means that reads of the
+    image failed on the node while the command ran. That is a fault of the cluster, so retry the
+    work in a new sandbox. Otherwise empty.
     """
     step: _builtins.int
-    """Number of its step in the history of the sandbox. 0: it is in no history."""
+    """Number of the command's step in the history of the sandbox. 0 if the command is not recorded in
+    a history.
+    """
     @_builtins.property
     def usage(self) -> Global___ExecUsage:
-        """What the sandbox has used while the command ran. Not set if the node has no cgroups, or has not seen
-        the whole command: its agent was restarted, or the sandbox was saved with its memory meanwhile.
+        """The resource usage of the sandbox while the command ran. Not set if the node has no cgroups, or
+        could not measure the whole command because `prism-agent` was restarted or the sandbox was
+        saved with its memory.
         """
 
     def __init__(
@@ -2898,7 +2943,9 @@ Global___ExecExit: _TypeAlias = ExecExit  # noqa: Y015
 
 @_typing.final
 class ExecUsage(_message.Message):
-    """What a whole sandbox has used between the start and the end of a command, measured by its node."""
+    """The resource usage of the whole sandbox between the start and the end of a command, measured by
+    its node.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -2908,13 +2955,17 @@ class ExecUsage(_message.Message):
     OOM_KILLS_FIELD_NUMBER: _builtins.int
     OVERLAPS_FIELD_NUMBER: _builtins.int
     peak_memory_bytes: _builtins.int
-    """The most memory at any moment, in bytes. Caches of files count only while they grow or shrink."""
+    """Peak memory, in bytes. The page cache counts only while it grows or shrinks."""
     written_bytes: _builtins.int
     """How much the files on the sandbox's disk have grown, in bytes. Volumes do not count."""
     oom_kills: _builtins.int
-    """Processes that were killed for lack of memory, also children that the command has outlived."""
+    """Number of processes that were killed for lack of memory, including child processes whose death
+    the command survived.
+    """
     overlaps: _builtins.bool
-    """Whether another command ran at the same time. The figures include what that one has used."""
+    """Whether another command ran at the same time. If so, the figures include the usage of that
+    command.
+    """
     @_builtins.property
     def cpu_time(self) -> _duration_pb2.Duration:
         """CPU time of all processes."""
@@ -2999,7 +3050,7 @@ class ExecInfo(_message.Message):
     has_terminal: _builtins.bool
     """Whether the command has a terminal."""
     helper: _builtins.bool
-    """Whether a tool runs the command for its own purposes; see ExecStart."""
+    """Whether this is a helper command that a tool runs internally; see ExecStart."""
     pid: _builtins.int
     """Id of its first process, as programs in the sandbox see it."""
     @_builtins.property
@@ -3051,7 +3102,7 @@ class ListExecsRequest(_message.Message):
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     with_helpers: _builtins.bool
-    """If true, also return the commands that tools run for their own purposes."""
+    """If true, also return helper commands; see ExecStart."""
     def __init__(
         self,
         *,
@@ -3092,8 +3143,8 @@ Global___ListExecsResponse: _TypeAlias = ListExecsResponse  # noqa: Y015
 
 @_typing.final
 class Connection(_message.Message):
-    """An entry in the log of connections: all connections of a sandbox to one destination that had the
-    same result. All texts have only printable ASCII characters.
+    """An entry in the connection log: all connections of a sandbox to one destination that had the same
+    result. All strings have only printable ASCII characters.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -3115,27 +3166,29 @@ class Connection(_message.Message):
     FIRST_TIME_FIELD_NUMBER: _builtins.int
     LAST_TIME_FIELD_NUMBER: _builtins.int
     name: _builtins.str
-    """DNS name of the destination: the last one for which the sandbox got the address. Empty if it has
-    not looked up the address.
+    """DNS name of the destination: the last name that the sandbox resolved to this address. Empty if
+    the sandbox did not get the address from DNS.
     """
     address: _builtins.str
     """IP address of the destination. If the name has several, the one that was used last."""
     port: _builtins.int
     """Port of the destination; 0 for ICMP and DNS."""
     protocol: Global___ConnectionProtocol.ValueType
-    """What the sandbox has used."""
+    """The protocol."""
     result: Global___ConnectionResult.ValueType
-    """Whether it was allowed."""
+    """Whether the connections were allowed."""
     rule: _builtins.str
-    """The rule that has allowed it, as an option of prismctl, such as "--allow-dns *.example.org:443"."""
+    """The rule that allowed the connections, as an option of prismctl, such as "--allow-dns
+    *.example.org:443".
+    """
     allow_option: _builtins.str
-    """If it was refused: the option of prismctl that would allow it, such as "--allow 203.0.113.7:22".
-    Empty if none would.
+    """For refused connections: the option of prismctl that would allow them, such as "--allow
+    203.0.113.7:22". Empty if no option would.
     """
     detail: _builtins.str
-    """Why it was refused, or what else the node knows about it."""
+    """Why the connections were refused, or other details."""
     url: _builtins.str
-    """For HTTP: the URL, if the entry is about a single one. Long ones are shortened."""
+    """For HTTP: the URL, if the entry has only one. Long URLs are shortened."""
     count: _builtins.int
     """Number of connections, queries or requests."""
     failed_count: _builtins.int
@@ -3184,7 +3237,7 @@ Global___Connection: _TypeAlias = Connection  # noqa: Y015
 
 @_typing.final
 class DroppedConnections(_message.Message):
-    """The sum of the connections for which the log of a sandbox had no room."""
+    """Totals of the connections that were not logged because the connection log was full."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3193,13 +3246,13 @@ class DroppedConnections(_message.Message):
     SENT_BYTES_FIELD_NUMBER: _builtins.int
     RECEIVED_BYTES_FIELD_NUMBER: _builtins.int
     allowed_count: _builtins.int
-    """Number of those that were allowed."""
+    """Number of allowed connections."""
     refused_count: _builtins.int
-    """Number of those that were refused."""
+    """Number of refused connections."""
     sent_bytes: _builtins.int
-    """Bytes that the sandbox has sent in them."""
+    """Bytes that the sandbox sent in these connections."""
     received_bytes: _builtins.int
-    """Bytes that the sandbox has received in them."""
+    """Bytes that the sandbox received in these connections."""
     def __init__(
         self,
         *,
@@ -3227,7 +3280,7 @@ class ListConnectionsRequest(_message.Message):
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     only_refused: _builtins.bool
-    """If true, return only what was refused."""
+    """If true, return only refused connections."""
     def __init__(
         self,
         *,
@@ -3256,7 +3309,7 @@ class ListConnectionsResponse(_message.Message):
 
     @_builtins.property
     def dropped(self) -> Global___DroppedConnections:
-        """What is missing in `connections`. Not set if the log is complete."""
+        """Totals of the connections that are missing from `connections`. Not set if the log is complete."""
 
     def __init__(
         self,
@@ -3283,7 +3336,7 @@ class WatchExecsRequest(_message.Message):
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
     with_helpers: _builtins.bool
-    """If true, also return the commands that tools run for their own purposes."""
+    """If true, also return helper commands; see ExecStart."""
     def __init__(
         self,
         *,
@@ -3367,7 +3420,9 @@ class KillExecRequest(_message.Message):
     signal: _builtins.int
     """Number of the signal, 1 to 64."""
     first_process_only: _builtins.bool
-    """Send it only to the process that was started, so that it can end its workers in order."""
+    """Send the signal only to the command's first process, so that it can shut down its workers
+    cleanly.
+    """
     def __init__(
         self,
         *,
@@ -3401,11 +3456,13 @@ class StreamLogsRequest(_message.Message):
     follow: _builtins.bool
     """If true, the call also streams new output, until the sandbox ends."""
     exec_id: _builtins.str
-    """Return only the output of the command with this id, such as "main". If empty, that of all."""
+    """Return only the output of the command with this id, such as "main". If empty, return the output
+    of all commands.
+    """
     with_helpers: _builtins.bool
-    """If true, also return the output of commands that tools run for their own purposes."""
+    """If true, also return the output of helper commands; see ExecStart."""
     tail_lines: _builtins.int
-    """Begin with the last lines, this many. With 0 and `follow`, return only new output."""
+    """Begin with this number of the most recent lines. With 0 and `follow`, return only new output."""
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
         """Return only output from this time on."""
@@ -3480,8 +3537,8 @@ class ForwardPortStart(_message.Message):
     port: _builtins.int
     """Port number, 1 to 65535."""
     direct: _builtins.bool
-    """The client can connect to the sandbox's node itself. Then the first response is `direct`, and
-    the call carries no data: it only allows connections until it ends.
+    """If true, the client can connect directly to the sandbox's node. The first response is then
+    `direct`, and the call carries no data: it only authorizes direct connections until it ends.
     """
     def __init__(
         self,
@@ -3510,8 +3567,9 @@ class DirectPort(_message.Message):
     address: _builtins.str
     """HOST:PORT of the sandbox's node."""
     secret: _builtins.bytes
-    """First, the client sends SHA-256("prism-gateway:" + secret) on each connection. The node answers with
-    the first 16 bytes of SHA-256("prism-port:" + secret). All further data pass unchanged.
+    """On each connection, the client first sends SHA-256("prism-gateway:" + secret). The node
+    responds with the first 16 bytes of SHA-256("prism-port:" + secret). All further data is
+    forwarded unchanged.
     """
     certified_name: _builtins.str
     """For connections to `address` with TLS: `agent.prism`, or `NAME.agent.prism` for one node. The
@@ -3675,9 +3733,9 @@ class FileInfo(_message.Message):
 
     @_builtins.property
     def attributes(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Extended attributes that programs have set, by their names without "user.": of regular files and
-        directories, up to 64 KiB. Only if the request has `with_attributes`. Bytes of a value that are
-        not UTF-8 are replaced.
+        """Extended attributes of a regular file or directory, by their names without the prefix "user.",
+        up to 64 KiB. Set only if the request has `with_attributes`. Bytes of a value that are not
+        UTF-8 are replaced.
         """
 
     @_builtins.property
@@ -3730,7 +3788,7 @@ class ReadFileRequest(_message.Message):
     directory of their user.
     """
     user: _builtins.str
-    """User whose permissions count and who owns new files, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     offset: _builtins.int
     """Skip this number of bytes of the file."""
     def __init__(
@@ -3811,13 +3869,13 @@ class WriteFileRequest(_message.Message):
     directory of their user.
     """
     mode: _builtins.int
-    """Permission bits, at most 0777. Default: those of the existing file, or 0644. A later message can
-    replace them.
+    """Permission bits, at most 0777. Default: the mode of the existing file, or 0644. A later message
+    can replace this value.
     """
     data: _builtins.bytes
     """The next part of the file, up to 1 MiB."""
     user: _builtins.str
-    """User whose permissions count and who owns new files, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     @_builtins.property
     def modify_time(self) -> _timestamp_pb2.Timestamp:
         """Modification time of the file. A later message can replace it. If not set, the time at which the
@@ -3864,7 +3922,7 @@ class ListFilesRequest(_message.Message):
     path: _builtins.str
     """Path of the directory; see ReadFileRequest."""
     user: _builtins.str
-    """User whose permissions count and who owns new files, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     with_attributes: _builtins.bool
     """Whether to return extended attributes."""
     def __init__(
@@ -4012,7 +4070,7 @@ class StatFileRequest(_message.Message):
     path: _builtins.str
     """Path of the file or directory; see ReadFileRequest."""
     user: _builtins.str
-    """User whose permissions count and who owns new files, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     with_attributes: _builtins.bool
     """Whether to return extended attributes."""
     def __init__(
@@ -4053,7 +4111,7 @@ class MakeDirectoryRequest(_message.Message):
     affected.
     """
     user: _builtins.str
-    """User whose permissions count and who owns new files, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     def __init__(
         self,
         *,
@@ -4088,7 +4146,7 @@ class MoveFileRequest(_message.Message):
     target_path: _builtins.str
     """Its new path."""
     user: _builtins.str
-    """User whose permissions count and who owns new files, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     def __init__(
         self,
         *,
@@ -4122,7 +4180,7 @@ class RemoveFileRequest(_message.Message):
     recursive: _builtins.bool
     """If true, a directory is deleted with all its contents."""
     user: _builtins.str
-    """User whose permissions count and who owns new files, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns new files, as in ExecStart. Default: root."""
     def __init__(
         self,
         *,
@@ -4156,7 +4214,7 @@ class MakeLinkRequest(_message.Message):
     target: _builtins.str
     """Target of the link. It can be any text; the target does not have to exist."""
     user: _builtins.str
-    """User whose permissions count and who owns the link, as in ExecStart. Default: root."""
+    """User whose permissions apply and who owns the link, as in ExecStart. Default: root."""
     def __init__(
         self,
         *,
@@ -4333,7 +4391,9 @@ class WriteArchiveResponse(_message.Message):
     """Number of all files that could not be written."""
     @_builtins.property
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyProblem]:
-        """What could not be written: the first 1,000 problems, or fewer if their paths are long."""
+        """The files that could not be written: the first 1,000 problems, or fewer if their paths are
+        long.
+        """
 
     def __init__(
         self,

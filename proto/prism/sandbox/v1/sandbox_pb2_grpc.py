@@ -213,9 +213,10 @@ class SandboxServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ForkSandbox(self, request, context):
-        """Creates sandboxes with copies of the disk of one that is READY, PAUSED or STOPPED: all of them, or
-        none. Running programs are not copied. Returns after a quorum of control nodes has stored them.
-        The copy of the disk counts as a snapshot for the quota until they have started.
+        """Creates sandboxes with copies of the disk of a READY, PAUSED or STOPPED sandbox. Either all
+        forks are created, or none. Running programs are copied only if they can be saved; see
+        `without_memory`. Returns after a quorum of control nodes has stored the forks. The copy of the
+        disk counts as a snapshot for the quota until the forks have started.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -245,7 +246,7 @@ class SandboxServiceServicer(object):
 
     def MeasureSandboxes(self, request, context):
         """Measures the current resource usage of sandboxes on one node. Only sandboxes with running
-        processes are measured. Fails with UNAVAILABLE if the node does not answer.
+        processes are measured. Fails with UNAVAILABLE if the node does not respond.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -267,19 +268,21 @@ class SandboxServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def StartSandbox(self, request, context):
-        """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
-        sandbox is QUEUED until it has.
+        """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
+        capacity, the sandbox is QUEUED until there is enough.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RestoreSandbox(self, request, context):
-        """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
-        again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+        """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox with the files of a snapshot,
+        and starts the sandbox again. It keeps its id, name, node, settings and volumes. Returns when
+        the sandbox is READY.
 
-        Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
-        sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
+        The sandbox's programs are killed only after its node has fetched the snapshot. If the call
+        fails with RESTORE_FAILED, the sandbox is unchanged. A restore continues if the caller
+        disconnects; repeat the request to wait for it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -369,9 +372,10 @@ class SandboxServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListConnections(self, request, context):
-        """Returns the log of connections of a sandbox: what it has reached outside of its private network,
-        and what was refused. The log is on the sandbox's node, also while the sandbox is stopped, and
-        moves with it. It begins again if the sandbox is created again without its files.
+        """Returns the connection log of a sandbox: the destinations outside its private network that it
+        has reached, and those that were refused. The log is stored on the sandbox's node, is kept
+        while the sandbox is stopped, and moves with the sandbox. It is reset if the sandbox is created
+        again without its files.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -45,9 +45,10 @@ class SandboxServiceStub:
     BatchCreateSandboxes: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.BatchCreateSandboxesRequest, _sandbox_pb2.BatchCreateSandboxesResponse]
     """Creates up to 1,000 sandboxes. Each item succeeds or fails on its own."""
     ForkSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.ForkSandboxRequest, _sandbox_pb2.ForkSandboxResponse]
-    """Creates sandboxes with copies of the disk of one that is READY, PAUSED or STOPPED: all of them, or
-    none. Running programs are not copied. Returns after a quorum of control nodes has stored them.
-    The copy of the disk counts as a snapshot for the quota until they have started.
+    """Creates sandboxes with copies of the disk of a READY, PAUSED or STOPPED sandbox. Either all
+    forks are created, or none. Running programs are copied only if they can be saved; see
+    `without_memory`. Returns after a quorum of control nodes has stored the forks. The copy of the
+    disk counts as a snapshot for the quota until the forks have started.
     """
     GetSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.GetSandboxRequest, _sandbox_pb2.Sandbox]
     """Gets a sandbox by its id, its name, or a unique prefix of either."""
@@ -59,7 +60,7 @@ class SandboxServiceStub:
     """
     MeasureSandboxes: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.MeasureSandboxesRequest, _sandbox_pb2.MeasureSandboxesResponse]
     """Measures the current resource usage of sandboxes on one node. Only sandboxes with running
-    processes are measured. Fails with UNAVAILABLE if the node does not answer.
+    processes are measured. Fails with UNAVAILABLE if the node does not respond.
     """
     UpdateSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.UpdateSandboxRequest, _sandbox_pb2.Sandbox]
     """Changes the labels, the time to live or the limits of a sandbox. If one of the changes is
@@ -68,15 +69,17 @@ class SandboxServiceStub:
     StopSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.StopSandboxRequest, _sandbox_pb2.Sandbox]
     """Ends all processes of a READY sandbox. Its files are kept."""
     StartSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.StartSandboxRequest, _sandbox_pb2.Sandbox]
-    """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
-    sandbox is QUEUED until it has.
+    """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
+    capacity, the sandbox is QUEUED until there is enough.
     """
     RestoreSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.RestoreSandboxRequest, _sandbox_pb2.Sandbox]
-    """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
-    again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+    """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox with the files of a snapshot,
+    and starts the sandbox again. It keeps its id, name, node, settings and volumes. Returns when
+    the sandbox is READY.
 
-    Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
-    sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
+    The sandbox's programs are killed only after its node has fetched the snapshot. If the call
+    fails with RESTORE_FAILED, the sandbox is unchanged. A restore continues if the caller
+    disconnects; repeat the request to wait for it.
     """
     PauseSandbox: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.PauseSandboxRequest, _sandbox_pb2.Sandbox]
     """Freezes all processes of a READY sandbox. Returns when the request is stored; the sandbox
@@ -112,9 +115,10 @@ class SandboxServiceStub:
     StreamLogs: _grpc.UnaryStreamMultiCallable[_sandbox_pb2.StreamLogsRequest, _sandbox_pb2.StreamLogsResponse]
     """Streams the output of all commands of a sandbox."""
     ListConnections: _grpc.UnaryUnaryMultiCallable[_sandbox_pb2.ListConnectionsRequest, _sandbox_pb2.ListConnectionsResponse]
-    """Returns the log of connections of a sandbox: what it has reached outside of its private network,
-    and what was refused. The log is on the sandbox's node, also while the sandbox is stopped, and
-    moves with it. It begins again if the sandbox is created again without its files.
+    """Returns the connection log of a sandbox: the destinations outside its private network that it
+    has reached, and those that were refused. The log is stored on the sandbox's node, is kept
+    while the sandbox is stopped, and moves with the sandbox. It is reset if the sandbox is created
+    again without its files.
     """
     ForwardPort: _grpc.StreamStreamMultiCallable[_sandbox_pb2.ForwardPortRequest, _sandbox_pb2.ForwardPortResponse]
     """Opens a TCP connection to a port inside a READY sandbox and forwards data in both directions.
@@ -176,9 +180,10 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     BatchCreateSandboxes: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.BatchCreateSandboxesRequest, _sandbox_pb2.BatchCreateSandboxesResponse]  # type: ignore[assignment]
     """Creates up to 1,000 sandboxes. Each item succeeds or fails on its own."""
     ForkSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.ForkSandboxRequest, _sandbox_pb2.ForkSandboxResponse]  # type: ignore[assignment]
-    """Creates sandboxes with copies of the disk of one that is READY, PAUSED or STOPPED: all of them, or
-    none. Running programs are not copied. Returns after a quorum of control nodes has stored them.
-    The copy of the disk counts as a snapshot for the quota until they have started.
+    """Creates sandboxes with copies of the disk of a READY, PAUSED or STOPPED sandbox. Either all
+    forks are created, or none. Running programs are copied only if they can be saved; see
+    `without_memory`. Returns after a quorum of control nodes has stored the forks. The copy of the
+    disk counts as a snapshot for the quota until the forks have started.
     """
     GetSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.GetSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Gets a sandbox by its id, its name, or a unique prefix of either."""
@@ -190,7 +195,7 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     """
     MeasureSandboxes: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.MeasureSandboxesRequest, _sandbox_pb2.MeasureSandboxesResponse]  # type: ignore[assignment]
     """Measures the current resource usage of sandboxes on one node. Only sandboxes with running
-    processes are measured. Fails with UNAVAILABLE if the node does not answer.
+    processes are measured. Fails with UNAVAILABLE if the node does not respond.
     """
     UpdateSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.UpdateSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Changes the labels, the time to live or the limits of a sandbox. If one of the changes is
@@ -199,15 +204,17 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     StopSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.StopSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Ends all processes of a READY sandbox. Its files are kept."""
     StartSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.StartSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
-    """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
-    sandbox is QUEUED until it has.
+    """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
+    capacity, the sandbox is QUEUED until there is enough.
     """
     RestoreSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.RestoreSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
-    """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
-    again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+    """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox with the files of a snapshot,
+    and starts the sandbox again. It keeps its id, name, node, settings and volumes. Returns when
+    the sandbox is READY.
 
-    Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
-    sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
+    The sandbox's programs are killed only after its node has fetched the snapshot. If the call
+    fails with RESTORE_FAILED, the sandbox is unchanged. A restore continues if the caller
+    disconnects; repeat the request to wait for it.
     """
     PauseSandbox: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.PauseSandboxRequest, _sandbox_pb2.Sandbox]  # type: ignore[assignment]
     """Freezes all processes of a READY sandbox. Returns when the request is stored; the sandbox
@@ -243,9 +250,10 @@ class SandboxServiceAsyncStub(SandboxServiceStub):
     StreamLogs: _aio.UnaryStreamMultiCallable[_sandbox_pb2.StreamLogsRequest, _sandbox_pb2.StreamLogsResponse]  # type: ignore[assignment]
     """Streams the output of all commands of a sandbox."""
     ListConnections: _aio.UnaryUnaryMultiCallable[_sandbox_pb2.ListConnectionsRequest, _sandbox_pb2.ListConnectionsResponse]  # type: ignore[assignment]
-    """Returns the log of connections of a sandbox: what it has reached outside of its private network,
-    and what was refused. The log is on the sandbox's node, also while the sandbox is stopped, and
-    moves with it. It begins again if the sandbox is created again without its files.
+    """Returns the connection log of a sandbox: the destinations outside its private network that it
+    has reached, and those that were refused. The log is stored on the sandbox's node, is kept
+    while the sandbox is stopped, and moves with the sandbox. It is reset if the sandbox is created
+    again without its files.
     """
     ForwardPort: _aio.StreamStreamMultiCallable[_sandbox_pb2.ForwardPortRequest, _sandbox_pb2.ForwardPortResponse]  # type: ignore[assignment]
     """Opens a TCP connection to a port inside a READY sandbox and forwards data in both directions.
@@ -322,9 +330,10 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _sandbox_pb2.ForkSandboxRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.ForkSandboxResponse, _abc.Awaitable[_sandbox_pb2.ForkSandboxResponse]]:
-        """Creates sandboxes with copies of the disk of one that is READY, PAUSED or STOPPED: all of them, or
-        none. Running programs are not copied. Returns after a quorum of control nodes has stored them.
-        The copy of the disk counts as a snapshot for the quota until they have started.
+        """Creates sandboxes with copies of the disk of a READY, PAUSED or STOPPED sandbox. Either all
+        forks are created, or none. Running programs are copied only if they can be saved; see
+        `without_memory`. Returns after a quorum of control nodes has stored the forks. The copy of the
+        disk counts as a snapshot for the quota until the forks have started.
         """
 
     @_abc_1.abstractmethod
@@ -360,7 +369,7 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.MeasureSandboxesResponse, _abc.Awaitable[_sandbox_pb2.MeasureSandboxesResponse]]:
         """Measures the current resource usage of sandboxes on one node. Only sandboxes with running
-        processes are measured. Fails with UNAVAILABLE if the node does not answer.
+        processes are measured. Fails with UNAVAILABLE if the node does not respond.
         """
 
     @_abc_1.abstractmethod
@@ -387,8 +396,8 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _sandbox_pb2.StartSandboxRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.Sandbox, _abc.Awaitable[_sandbox_pb2.Sandbox]]:
-        """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no room now, the
-        sandbox is QUEUED until it has.
+        """Starts a STOPPED sandbox again, on the node that holds its files. If the node has no free
+        capacity, the sandbox is QUEUED until there is enough.
         """
 
     @_abc_1.abstractmethod
@@ -397,11 +406,13 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _sandbox_pb2.RestoreSandboxRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.Sandbox, _abc.Awaitable[_sandbox_pb2.Sandbox]]:
-        """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox by those of a snapshot, and starts it
-        again. It keeps its id, name, node, settings and volumes. Returns when the sandbox is READY.
+        """Replaces the files of a READY, PAUSED, SAVED or STOPPED sandbox with the files of a snapshot,
+        and starts the sandbox again. It keeps its id, name, node, settings and volumes. Returns when
+        the sandbox is READY.
 
-        Its programs are killed only when its node has the snapshot. With the error RESTORE_FAILED, the
-        sandbox is as it was before. A restore goes on if the caller leaves; repeat the request to wait for it.
+        The sandbox's programs are killed only after its node has fetched the snapshot. If the call
+        fails with RESTORE_FAILED, the sandbox is unchanged. A restore continues if the caller
+        disconnects; repeat the request to wait for it.
         """
 
     @_abc_1.abstractmethod
@@ -509,9 +520,10 @@ class SandboxServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _sandbox_pb2.ListConnectionsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_sandbox_pb2.ListConnectionsResponse, _abc.Awaitable[_sandbox_pb2.ListConnectionsResponse]]:
-        """Returns the log of connections of a sandbox: what it has reached outside of its private network,
-        and what was refused. The log is on the sandbox's node, also while the sandbox is stopped, and
-        moves with it. It begins again if the sandbox is created again without its files.
+        """Returns the connection log of a sandbox: the destinations outside its private network that it
+        has reached, and those that were refused. The log is stored on the sandbox's node, is kept
+        while the sandbox is stopped, and moves with the sandbox. It is reset if the sandbox is created
+        again without its files.
         """
 
     @_abc_1.abstractmethod

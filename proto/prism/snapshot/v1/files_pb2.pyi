@@ -3,8 +3,9 @@
 isort:skip_file
 The API that reads the files of snapshots, and compares them with each other or with a sandbox.
 
-A node does the work. It starts no sandbox, and runs no program of one. The control plane serves
-SnapshotFileService on port 8008. An agent serves it for its own node, on port 7117.
+A node does the work, without starting a sandbox or running any of its programs. The control
+plane serves SnapshotFileService on port 8008. `prism-agent` serves it for its own node, on port
+7117.
 """
 
 from collections import abc as _abc
@@ -33,13 +34,13 @@ class _ChangeTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ChangeType
     CHANGE_TYPE_UNSPECIFIED: _ChangeType.ValueType  # 0
     """Not used."""
     CHANGE_TYPE_ADDED: _ChangeType.ValueType  # 1
-    """It is new."""
+    """The path is new."""
     CHANGE_TYPE_CHANGED: _ChangeType.ValueType  # 2
-    """It has other contents, or another type, mode, owner or extended attribute. A directory does not
-    change with the files in it.
+    """The contents, type, mode, owner or an extended attribute changed. A directory does not count as
+    changed when only the files in it change.
     """
     CHANGE_TYPE_REMOVED: _ChangeType.ValueType  # 3
-    """It is gone."""
+    """The path was removed."""
 
 class ChangeType(_ChangeType, metaclass=_ChangeTypeEnumTypeWrapper):
     """What has happened to a path."""
@@ -47,13 +48,13 @@ class ChangeType(_ChangeType, metaclass=_ChangeTypeEnumTypeWrapper):
 CHANGE_TYPE_UNSPECIFIED: ChangeType.ValueType  # 0
 """Not used."""
 CHANGE_TYPE_ADDED: ChangeType.ValueType  # 1
-"""It is new."""
+"""The path is new."""
 CHANGE_TYPE_CHANGED: ChangeType.ValueType  # 2
-"""It has other contents, or another type, mode, owner or extended attribute. A directory does not
-change with the files in it.
+"""The contents, type, mode, owner or an extended attribute changed. A directory does not count as
+changed when only the files in it change.
 """
 CHANGE_TYPE_REMOVED: ChangeType.ValueType  # 3
-"""It is gone."""
+"""The path was removed."""
 Global___ChangeType: _TypeAlias = ChangeType  # noqa: Y015
 
 class _ChangesFormat:
@@ -71,12 +72,14 @@ class _ChangesFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Changes
     CHANGES_FORMAT_PATCH_AS_TEXT: _ChangesFormat.ValueType  # 2
     """Like `git diff --text`: binary files are compared line by line too, as the program `patch` needs it."""
     CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: _ChangesFormat.ValueType  # 3
-    """Like `git diff`: of binary files it has only the names. It is for people to read."""
+    """Like `git diff`: binary files appear only with their names. This format is for people to read."""
     CHANGES_FORMAT_TAR: _ChangesFormat.ValueType  # 4
     """A tar archive with the added and changed files, directories and links."""
 
 class ChangesFormat(_ChangesFormat, metaclass=_ChangesFormatEnumTypeWrapper):
-    """The form in which changes are read. No patch has the files below `.git`, because git would refuse it."""
+    """The format in which changes are returned. Patches omit the files below `.git`, because git would
+    refuse them.
+    """
 
 CHANGES_FORMAT_UNSPECIFIED: ChangesFormat.ValueType  # 0
 """The same as PATCH."""
@@ -87,7 +90,7 @@ and has up to 8 MiB and 250,000 lines. No file may have more than 256 MiB.
 CHANGES_FORMAT_PATCH_AS_TEXT: ChangesFormat.ValueType  # 2
 """Like `git diff --text`: binary files are compared line by line too, as the program `patch` needs it."""
 CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: ChangesFormat.ValueType  # 3
-"""Like `git diff`: of binary files it has only the names. It is for people to read."""
+"""Like `git diff`: binary files appear only with their names. This format is for people to read."""
 CHANGES_FORMAT_TAR: ChangesFormat.ValueType  # 4
 """A tar archive with the added and changed files, directories and links."""
 Global___ChangesFormat: _TypeAlias = ChangesFormat  # noqa: Y015
@@ -106,13 +109,13 @@ class Change(_message.Message):
     path: _builtins.str
     """The absolute path. Bytes that are not UTF-8 are replaced."""
     type: Global___ChangeType.ValueType
-    """What has happened."""
+    """The kind of change."""
     file_type: _sandbox_pb2.FileType.ValueType
     """Type of the file; if it was removed, the type that it had."""
     raw_path: _builtins.bytes
     """Only if the path is not UTF-8: its bytes."""
     replaced_type: _sandbox_pb2.FileType.ValueType
-    """Only if a file of another type has replaced it: the type that it had."""
+    """Set only if the file was replaced by a file of another type: the previous type."""
     def __init__(
         self,
         *,
@@ -145,8 +148,8 @@ class ListChangesRequest(_message.Message):
     snapshot: _builtins.str
     """Name of the snapshot whose files are compared."""
     since: _builtins.str
-    """Name of the snapshot with the earlier files. If empty: for a sandbox the image or snapshot that it was
-    created from, or last restored to; for a snapshot its image.
+    """Name of the snapshot to compare with. Default for a sandbox: the image or snapshot that it was
+    created from, or last restored to. Default for a snapshot: its image.
     """
     path: _builtins.str
     """Compare only this directory or file. A relative path begins in the working directory of the image.

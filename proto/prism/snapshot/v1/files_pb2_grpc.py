@@ -8,8 +8,8 @@ from prism.snapshot.v1 import files_pb2 as prism_dot_snapshot_dot_v1_dot_files__
 
 
 class SnapshotFileServiceStub(object):
-    """Reads and compares saved files. Volumes and secrets are not among them. For a virtual machine and its
-    snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
+    its snapshots, calls fail with the reason FILES_IN_DISK.
     """
 
     def __init__(self, channel):
@@ -51,13 +51,14 @@ class SnapshotFileServiceStub(object):
 
 
 class SnapshotFileServiceServicer(object):
-    """Reads and compares saved files. Volumes and secrets are not among them. For a virtual machine and its
-    snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
+    its snapshots, calls fail with the reason FILES_IN_DISK.
     """
 
     def ListChanges(self, request, context):
-        """Lists the paths that were added, changed or removed: in order of their names, each directory before
-        its contents. Times do not count, and neither do the files that Prism writes, such as /etc/hosts.
+        """Lists the paths that were added, changed or removed: in order of their names, each directory
+        before its contents. Timestamps are ignored, and so are the files that Prism writes, such as
+        /etc/hosts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -140,8 +141,8 @@ def add_SnapshotFileServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SnapshotFileService(object):
-    """Reads and compares saved files. Volumes and secrets are not among them. For a virtual machine and its
-    snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
+    its snapshots, calls fail with the reason FILES_IN_DISK.
     """
 
     @staticmethod

@@ -3,8 +3,9 @@
 isort:skip_file
 The API that reads the files of snapshots, and compares them with each other or with a sandbox.
 
-A node does the work. It starts no sandbox, and runs no program of one. The control plane serves
-SnapshotFileService on port 8008. An agent serves it for its own node, on port 7117.
+A node does the work, without starting a sandbox or running any of its programs. The control
+plane serves SnapshotFileService on port 8008. `prism-agent` serves it for its own node, on port
+7117.
 """
 
 from collections import abc as _abc
@@ -32,8 +33,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class SnapshotFileServiceStub:
-    """Reads and compares saved files. Volumes and secrets are not among them. For a virtual machine and its
-    snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
+    its snapshots, calls fail with the reason FILES_IN_DISK.
     """
 
     @_typing.overload
@@ -41,8 +42,9 @@ class SnapshotFileServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> SnapshotFileServiceAsyncStub: ...
     ListChanges: _grpc.UnaryStreamMultiCallable[_files_pb2.ListChangesRequest, _files_pb2.ListChangesResponse]
-    """Lists the paths that were added, changed or removed: in order of their names, each directory before
-    its contents. Times do not count, and neither do the files that Prism writes, such as /etc/hosts.
+    """Lists the paths that were added, changed or removed: in order of their names, each directory
+    before its contents. Timestamps are ignored, and so are the files that Prism writes, such as
+    /etc/hosts.
     """
     ReadChanges: _grpc.UnaryStreamMultiCallable[_files_pb2.ReadChangesRequest, _files_pb2.ReadChangesResponse]
     """Reads the same changes as a patch, or as a tar archive."""
@@ -57,14 +59,15 @@ class SnapshotFileServiceStub:
 
 @_typing.type_check_only
 class SnapshotFileServiceAsyncStub(SnapshotFileServiceStub):
-    """Reads and compares saved files. Volumes and secrets are not among them. For a virtual machine and its
-    snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
+    its snapshots, calls fail with the reason FILES_IN_DISK.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListChanges: _aio.UnaryStreamMultiCallable[_files_pb2.ListChangesRequest, _files_pb2.ListChangesResponse]  # type: ignore[assignment]
-    """Lists the paths that were added, changed or removed: in order of their names, each directory before
-    its contents. Times do not count, and neither do the files that Prism writes, such as /etc/hosts.
+    """Lists the paths that were added, changed or removed: in order of their names, each directory
+    before its contents. Timestamps are ignored, and so are the files that Prism writes, such as
+    /etc/hosts.
     """
     ReadChanges: _aio.UnaryStreamMultiCallable[_files_pb2.ReadChangesRequest, _files_pb2.ReadChangesResponse]  # type: ignore[assignment]
     """Reads the same changes as a patch, or as a tar archive."""
@@ -78,8 +81,8 @@ class SnapshotFileServiceAsyncStub(SnapshotFileServiceStub):
     """Reads a file or a directory of a snapshot as a tar archive, without sockets, pipes and devices."""
 
 class SnapshotFileServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Reads and compares saved files. Volumes and secrets are not among them. For a virtual machine and its
-    snapshots, calls fail with the reason FILES_IN_DISK.
+    """Reads and compares saved files. Volumes and secrets are not included. For a virtual machine and
+    its snapshots, calls fail with the reason FILES_IN_DISK.
     """
 
     @_abc_1.abstractmethod
@@ -88,8 +91,9 @@ class SnapshotFileServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _files_pb2.ListChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_files_pb2.ListChangesResponse], _abc.AsyncIterator[_files_pb2.ListChangesResponse]]:
-        """Lists the paths that were added, changed or removed: in order of their names, each directory before
-        its contents. Times do not count, and neither do the files that Prism writes, such as /etc/hosts.
+        """Lists the paths that were added, changed or removed: in order of their names, each directory
+        before its contents. Timestamps are ignored, and so are the files that Prism writes, such as
+        /etc/hosts.
         """
 
     @_abc_1.abstractmethod

@@ -3,8 +3,8 @@
 isort:skip_file
 The API for snapshots: saved disks of sandboxes, from which new sandboxes start.
 
-A snapshot is stored on the node of its sandbox. The catalogue of the cluster records it, and
-another node gets a copy. The control plane serves SnapshotService on port 8008. An agent serves
+A snapshot is stored on the node of its sandbox. The cluster's catalogue records it, and another
+node gets a replica. The control plane serves SnapshotService on port 8008. `prism-agent` serves
 it for its own node, on port 7117.
 """
 
@@ -35,33 +35,37 @@ class _SnapshotKind:
 class _SnapshotKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SnapshotKind.ValueType], _builtins.type):
     DESCRIPTOR: _descriptor.EnumDescriptor
     SNAPSHOT_KIND_UNSPECIFIED: _SnapshotKind.ValueType  # 0
-    """A user has asked for it."""
+    """A user created the snapshot."""
     SNAPSHOT_KIND_FORK: _SnapshotKind.ValueType  # 1
-    """Forks start from it. It is removed when they have started."""
+    """Forks start from the snapshot. It is removed when they have started."""
     SNAPSHOT_KIND_PAUSED: _SnapshotKind.ValueType  # 2
-    """It is the copy of a sandbox that is paused to disk. It is removed when the sandbox goes on."""
+    """The replica of a sandbox that is paused to disk. It is removed when the sandbox resumes."""
     SNAPSHOT_KIND_TEMPLATE: _SnapshotKind.ValueType  # 3
-    """It has the running program of a template, and can be made again. No node stays for it."""
+    """The snapshot has the running program of a template, and can be recreated. It does not prevent
+    the removal of a node.
+    """
     SNAPSHOT_KIND_HISTORY: _SnapshotKind.ValueType  # 4
-    """Between daemons: it has the steps of a history."""
+    """Internal: the snapshot has the steps of a history."""
     SNAPSHOT_KIND_STEP: _SnapshotKind.ValueType  # 5
-    """It has the files after one step of a history. Lists leave it out."""
+    """The snapshot has the files after one step of a history. Lists omit it."""
 
 class SnapshotKind(_SnapshotKind, metaclass=_SnapshotKindEnumTypeWrapper):
     """What a snapshot is for."""
 
 SNAPSHOT_KIND_UNSPECIFIED: SnapshotKind.ValueType  # 0
-"""A user has asked for it."""
+"""A user created the snapshot."""
 SNAPSHOT_KIND_FORK: SnapshotKind.ValueType  # 1
-"""Forks start from it. It is removed when they have started."""
+"""Forks start from the snapshot. It is removed when they have started."""
 SNAPSHOT_KIND_PAUSED: SnapshotKind.ValueType  # 2
-"""It is the copy of a sandbox that is paused to disk. It is removed when the sandbox goes on."""
+"""The replica of a sandbox that is paused to disk. It is removed when the sandbox resumes."""
 SNAPSHOT_KIND_TEMPLATE: SnapshotKind.ValueType  # 3
-"""It has the running program of a template, and can be made again. No node stays for it."""
+"""The snapshot has the running program of a template, and can be recreated. It does not prevent
+the removal of a node.
+"""
 SNAPSHOT_KIND_HISTORY: SnapshotKind.ValueType  # 4
-"""Between daemons: it has the steps of a history."""
+"""Internal: the snapshot has the steps of a history."""
 SNAPSHOT_KIND_STEP: SnapshotKind.ValueType  # 5
-"""It has the files after one step of a history. Lists leave it out."""
+"""The snapshot has the files after one step of a history. Lists omit it."""
 Global___SnapshotKind: _TypeAlias = SnapshotKind  # noqa: Y015
 
 @_typing.final
@@ -78,7 +82,7 @@ class SnapshotCopy(_message.Message):
     node_name: _builtins.str
     """Name of the node."""
     is_unreachable: _builtins.bool
-    """Whether the node does not answer now."""
+    """Whether the node is currently unreachable."""
     def __init__(
         self,
         *,
@@ -103,7 +107,7 @@ class SnapshotLayer(_message.Message):
     BLOB_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     blob: _builtins.str
-    """Id of its blob, with which nodes check each chunk."""
+    """Id of the layer's blob, with which nodes verify each chunk."""
     size_bytes: _builtins.int
     """Size of its chunks, in bytes. Layers can share chunks."""
     def __init__(
@@ -192,7 +196,7 @@ class Snapshot(_message.Message):
     higher one.
     """
     data_bytes: _builtins.int
-    """Size of its data, in bytes. Snapshots take space only for what is different between them."""
+    """Size of the snapshot's data, in bytes. Data that snapshots have in common is stored once."""
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     sandbox_name: _builtins.str
@@ -200,41 +204,44 @@ class Snapshot(_message.Message):
     parent: _builtins.str
     """Name of the snapshot from which the sandbox was started. Empty if there was none."""
     content_digest: _builtins.str
-    """A digest of its layers. With `has_disk`: the id of the blob with the disk, which is empty until the
-    first replica is made.
+    """A digest of the snapshot's layers. With `has_disk`: the id of the blob with the disk, which is
+    empty until the first replica is made.
     """
     origin: _builtins.str
-    """The region in which the snapshot was created, if it is another one."""
+    """The region in which the snapshot was created, if that is not this region."""
     previous: _builtins.str
     """Name of the latest snapshot of the same sandbox before this one. Empty if there was none."""
     image_content_digest: _builtins.str
-    """The `content_digest` of the image on the node that created the snapshot. No sandbox starts from the
-    snapshot with other data of the image. Empty for "host".
+    """The `content_digest` of the image on the node that created the snapshot. A sandbox can start
+    from the snapshot only with an image that has this content digest. Empty for "host".
     """
     memory_format: _builtins.str
-    """If it has running programs: the `memory_format` that a runtime needs to go on with them."""
+    """If the snapshot has running programs: the `memory_format` that a runtime needs to resume them."""
     memory_bytes: _builtins.int
-    """Size of their saved machine beside the disk, in bytes: its memory, and a little more."""
+    """Size of the saved virtual machine without its disk, in bytes: slightly more than its memory."""
     why_no_memory: _builtins.str
-    """Why it has no programs, although the runtime of its sandbox can save them."""
+    """Why the snapshot has no running programs, although the runtime of its sandbox can save them."""
     kind: Global___SnapshotKind.ValueType
-    """What it is for."""
+    """The purpose of the snapshot."""
     image_bytes: _builtins.int
     """Size of its image, in bytes."""
     has_disk: _builtins.bool
-    """Whether it has a clone of a whole disk, as some snapshots for forks do."""
+    """Whether the snapshot contains a clone of a whole disk, as some snapshots for forks do."""
     needs_disk: _builtins.bool
     """Whether a new sandbox gets some of the files on its own disk, such as those of its mounts."""
     added_bytes: _builtins.int
-    """Size of the data that it has added to the previous snapshot of its sandbox, or to the one from which
-    the sandbox has started, in bytes. 0: nothing has changed.
+    """Size of the data that this snapshot added to its base, in bytes. The base is the previous
+    snapshot of the sandbox, or the snapshot from which the sandbox started. 0: nothing has
+    changed.
     """
     added_to: _builtins.str
-    """The `content_digest` of that snapshot. Empty if there is none."""
+    """The `content_digest` of the base to which `added_bytes` refers. Empty if there is no base."""
     hole_bytes: _builtins.int
     """Size of the holes in its sparse files, in bytes."""
     is_machine: _builtins.bool
-    """Whether it is of a virtual machine. Then its one layer has the blocks of the disk and of the memory."""
+    """Whether this is a snapshot of a virtual machine. If so, its only layer has the blocks of the
+    disk and of the memory.
+    """
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """When the snapshot was created."""
@@ -269,11 +276,11 @@ class Snapshot(_message.Message):
 
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
-        """Labels of the snapshot. Those of its sandbox are in `spec`."""
+        """Labels of the snapshot. The labels of its sandbox are in `spec`."""
 
     @_builtins.property
     def history(self) -> Global___HistoryPart:
-        """Between daemons: set for the kind HISTORY."""
+        """Internal: set for the kind HISTORY."""
 
     def __init__(
         self,
@@ -322,7 +329,7 @@ Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
 
 @_typing.final
 class HistoryPart(_message.Message):
-    """Between daemons: describes the steps that a sandbox has made on one node."""
+    """Internal: describes the steps that a sandbox has made on one node."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -339,13 +346,15 @@ class HistoryPart(_message.Message):
     last_step: _builtins.int
     """Number of the last step."""
     files_step: _builtins.int
-    """The step whose files the first `layers` have, so that a sandbox can start from them, if there is one."""
+    """The step whose files are in the first `layers`, so that a sandbox can start from them. Not set
+    if there is no such step.
+    """
     packs: _builtins.int
-    """How many of the last `layers` are packs with steps, and no files to mount."""
+    """Number of `layers` at the end of the list that are packs of steps, and not files to mount."""
     commands: _builtins.int
     """Number of steps that are commands."""
     failed_commands: _builtins.int
-    """Number of those that have failed."""
+    """Number of commands that failed."""
     steps_with_files: _builtins.int
     """Number of steps that have files."""
     last_exit_code: _builtins.int
@@ -416,15 +425,15 @@ class CreateSnapshotRequest(_message.Message):
     name: _builtins.str
     """Name for the snapshot: 1 to 63 characters of a-z, 0-9 and "-". If empty, it gets its id as name."""
     request_id: _builtins.str
-    """Idempotency key. If a snapshot was created with this key, that one is returned."""
+    """Idempotency key. If a snapshot was already created with this key, that snapshot is returned."""
     data_bytes_max: _builtins.int
-    """Control nodes set this for agents: what the quota of the project leaves for the snapshot, in bytes.
-    0: no limit.
+    """Internal, set by control nodes: the project's remaining quota for the snapshot, in bytes. 0: no
+    limit.
     """
     without_memory: _builtins.bool
     """Save only the files, even if the programs of the sandbox can be saved."""
     kind: Global___SnapshotKind.ValueType
-    """What it is for. Clients can only set TEMPLATE, together with `ttl`."""
+    """The purpose of the snapshot. Clients can only set TEMPLATE, together with `ttl`."""
     @_builtins.property
     def ttl(self) -> _duration_pb2.Duration:
         """Time after which the snapshot is removed, at most a day. With `has_disk`, it is also removed after a
@@ -491,10 +500,10 @@ class ListSnapshotsRequest(_message.Message):
     page_token: _builtins.str
     """The `next_page_token` of the previous page."""
     measured_owner: _builtins.str
-    """Control nodes set this for agents: the owner whose data is to be measured, for its quota."""
+    """Internal, set by control nodes: the owner whose data the node must measure for the quota."""
     @_builtins.property
     def measured(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The snapshots of that owner that count, the oldest first."""
+        """Internal: the snapshots of `measured_owner` that count towards the quota, the oldest first."""
 
     @_builtins.property
     def label_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
@@ -564,8 +573,8 @@ class ListSnapshotsResponse(_message.Message):
 
     @_builtins.property
     def new_bytes(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
-        """For each of `measured` that the agent has as layers: the size of its chunks that no earlier one has,
-        in bytes.
+        """Internal: for each snapshot in `measured` that the node stores as layers, the size of the
+        chunks that no earlier snapshot has, in bytes.
         """
 
     def __init__(
@@ -597,8 +606,8 @@ class GetSnapshotRequest(_message.Message):
     name: _builtins.str
     """Name of the snapshot."""
     with_content_digest: _builtins.bool
-    """Between daemons: the answer must have `content_digest`. The call fails with the reason
-    COPY_IN_PROGRESS while the node computes it: ask again.
+    """Internal: the response must have `content_digest`. While the node computes it, the call fails
+    with the reason COPY_IN_PROGRESS; retry the call.
     """
     here_only: _builtins.bool
     """Do not ask other regions."""
@@ -653,7 +662,9 @@ class DeleteSnapshotResponse(_message.Message):
 
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[_image_pb2.NodeFailure]:
-        """What may still have the snapshot. A node that is away is not listed: it drops its copy later."""
+        """Failed removals, after which a replica may remain. An unreachable node is not listed: it
+        deletes its replica later.
+        """
 
     def __init__(
         self,

@@ -43,9 +43,9 @@ class SnapshotServiceServicer(object):
     """
 
     def CreateSnapshot(self, request, context):
-        """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
-        what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
-        writes wait while the last changes are read.
+        """Saves the files of a READY, PAUSED or STOPPED sandbox at a single point in time. Snapshots are
+        incremental: the cost depends on what has changed since the sandbox's last snapshot. A running
+        sandbox continues; if it keeps writing, its writes block while the last changes are read.
 
         To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
         CreateSandbox.
@@ -55,7 +55,7 @@ class SnapshotServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListSnapshots(self, request, context):
-        """Lists the snapshots, also those of nodes that are away, in order of their names.
+        """Lists the snapshots in order of their names, including snapshots on unreachable nodes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -69,8 +69,8 @@ class SnapshotServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeleteSnapshot(self, request, context):
-        """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
-        deleted from all nodes and from the object store.
+        """Removes the name of a snapshot. Sandboxes that have yet to start from the snapshot can still
+        use it. After that, it is deleted from all nodes and from the object store.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,8 +3,8 @@
 isort:skip_file
 The API for snapshots: saved disks of sandboxes, from which new sandboxes start.
 
-A snapshot is stored on the node of its sandbox. The catalogue of the cluster records it, and
-another node gets a copy. The control plane serves SnapshotService on port 8008. An agent serves
+A snapshot is stored on the node of its sandbox. The cluster's catalogue records it, and another
+node gets a replica. The control plane serves SnapshotService on port 8008. `prism-agent` serves
 it for its own node, on port 7117.
 """
 
@@ -39,20 +39,20 @@ class SnapshotServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> SnapshotServiceAsyncStub: ...
     CreateSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.CreateSnapshotRequest, _snapshot_pb2.Snapshot]
-    """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
-    what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
-    writes wait while the last changes are read.
+    """Saves the files of a READY, PAUSED or STOPPED sandbox at a single point in time. Snapshots are
+    incremental: the cost depends on what has changed since the sandbox's last snapshot. A running
+    sandbox continues; if it keeps writing, its writes block while the last changes are read.
 
     To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
     CreateSandbox.
     """
     ListSnapshots: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.ListSnapshotsRequest, _snapshot_pb2.ListSnapshotsResponse]
-    """Lists the snapshots, also those of nodes that are away, in order of their names."""
+    """Lists the snapshots in order of their names, including snapshots on unreachable nodes."""
     GetSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _grpc.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]
-    """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
-    deleted from all nodes and from the object store.
+    """Removes the name of a snapshot. Sandboxes that have yet to start from the snapshot can still
+    use it. After that, it is deleted from all nodes and from the object store.
     """
 
 @_typing.type_check_only
@@ -61,20 +61,20 @@ class SnapshotServiceAsyncStub(SnapshotServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.CreateSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
-    """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
-    what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
-    writes wait while the last changes are read.
+    """Saves the files of a READY, PAUSED or STOPPED sandbox at a single point in time. Snapshots are
+    incremental: the cost depends on what has changed since the sandbox's last snapshot. A running
+    sandbox continues; if it keeps writing, its writes block while the last changes are read.
 
     To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
     CreateSandbox.
     """
     ListSnapshots: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.ListSnapshotsRequest, _snapshot_pb2.ListSnapshotsResponse]  # type: ignore[assignment]
-    """Lists the snapshots, also those of nodes that are away, in order of their names."""
+    """Lists the snapshots in order of their names, including snapshots on unreachable nodes."""
     GetSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.GetSnapshotRequest, _snapshot_pb2.Snapshot]  # type: ignore[assignment]
     """Gets a snapshot by its name. If this region has none, the other regions are asked."""
     DeleteSnapshot: _aio.UnaryUnaryMultiCallable[_snapshot_pb2.DeleteSnapshotRequest, _snapshot_pb2.DeleteSnapshotResponse]  # type: ignore[assignment]
-    """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
-    deleted from all nodes and from the object store.
+    """Removes the name of a snapshot. Sandboxes that have yet to start from the snapshot can still
+    use it. After that, it is deleted from all nodes and from the object store.
     """
 
 class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -86,9 +86,9 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.CreateSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.Snapshot, _abc.Awaitable[_snapshot_pb2.Snapshot]]:
-        """Saves the files of a sandbox that is READY, PAUSED or STOPPED, as they are at one moment. That costs
-        what has changed since its last snapshot. A running sandbox continues; if it keeps writing, its
-        writes wait while the last changes are read.
+        """Saves the files of a READY, PAUSED or STOPPED sandbox at a single point in time. Snapshots are
+        incremental: the cost depends on what has changed since the sandbox's last snapshot. A running
+        sandbox continues; if it keeps writing, its writes block while the last changes are read.
 
         To create a sandbox from the snapshot, send `spec` of the response, changed as needed, with
         CreateSandbox.
@@ -100,7 +100,7 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.ListSnapshotsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.ListSnapshotsResponse, _abc.Awaitable[_snapshot_pb2.ListSnapshotsResponse]]:
-        """Lists the snapshots, also those of nodes that are away, in order of their names."""
+        """Lists the snapshots in order of their names, including snapshots on unreachable nodes."""
 
     @_abc_1.abstractmethod
     def GetSnapshot(
@@ -116,8 +116,8 @@ class SnapshotServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _snapshot_pb2.DeleteSnapshotRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_snapshot_pb2.DeleteSnapshotResponse, _abc.Awaitable[_snapshot_pb2.DeleteSnapshotResponse]]:
-        """Removes the name of a snapshot. Sandboxes that are still to start from it keep it. After that, it is
-        deleted from all nodes and from the object store.
+        """Removes the name of a snapshot. Sandboxes that have yet to start from the snapshot can still
+        use it. After that, it is deleted from all nodes and from the object store.
         """
 
 def add_SnapshotServiceServicer_to_server(servicer: SnapshotServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -50,12 +50,12 @@ class Volume(_message.Message):
     sandbox_count: _builtins.int
     """Number of all sandboxes that use the volume."""
     shared: _builtins.bool
-    """Whether the files are in a directory that several nodes have. Then sandboxes on any node can use
-    the volume, but only those of one node at a time.
+    """Whether this is a network volume: its files are on network storage that several nodes mount.
+    Sandboxes on any node can then use the volume, but only on one node at a time.
     """
     used_bytes: _builtins.int
-    """Disk space that the files take on the node, in bytes. Not set if the volume has no node, or its
-    node does not answer.
+    """Disk space that the files use on the node, in bytes. Not set if the volume has no node, or its
+    node does not respond.
     """
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
