@@ -127,7 +127,7 @@ if [ "$kind" = dev ]; then
   # Images with a real Debian, and a mirror of its packages.
   need dpkg-dev command -v dpkg-scanpackages
   need mmdebstrap command -v mmdebstrap
-  # A network file system for shared volumes.
+  # A network file system for network volumes.
   need sshfs command -v sshfs
   need openssh-sftp-server test -x /usr/lib/openssh/sftp-server
   # A file system on which files share blocks.

@@ -91,8 +91,8 @@ def _to_settings(flags: dict[str, Any]) -> Settings:
         images=_to_image_settings(flags),
         download_disk_bytes=_to_download_disk(flags["download_disk"]),
         vm=vm_settings(flags["runtime"], flags["vm_kernel"], flags["vm_accelerator"]),
-        shared_volumes=Path(flags["shared_volumes"]).absolute()
-        if flags["shared_volumes"]
+        network_volumes=Path(flags["network_volumes"]).absolute()
+        if flags["network_volumes"]
         else None,
         cdi_spec_dirs=tuple(
             Path(each).absolute() for each in split_list(flags["cdi_spec_dir"]) or _CDI_SPEC_DIRS
@@ -321,10 +321,10 @@ def _find_namespace(data_dir: Path) -> int | None:
     "credentials are those of AWS's tools, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.",
 )
 @click.option(
-    "--shared-volumes",
+    "--network-volumes",
     default="",
     metavar="DIRECTORY",
-    help="Directory for shared volumes, such as one of an NFS server. Mount the same one on all "
+    help="Directory for network volumes, such as one of an NFS server. Mount the same one on all "
     "nodes.",
 )
 @click.option(

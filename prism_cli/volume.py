@@ -57,7 +57,7 @@ DETAILS: Final = (
     Column("Id", lambda volume: volume.id),
     Column("Size", lambda volume: format_bytes(volume.size_bytes)),
     Column("Used", _used),
-    Column("Shared", lambda volume: "yes" if volume.shared else "no"),
+    Column("Network storage", lambda volume: "yes" if volume.network_storage else "no"),
     Column("Node", lambda volume: volume.node_name or "that of the next sandbox with the volume"),
     Column("Copies", describe_copies),
     Column("Created", lambda volume: format_time(volume.create_time)),
@@ -68,7 +68,7 @@ DETAILS: Final = (
 @command(
     "create",
     examples=[
-        "prismctl volume create data --shared",
+        "prismctl volume create data --network-storage",
         "prismctl volume create models --size 100Gi",
     ],
 )
@@ -78,24 +78,26 @@ def create(
     size: Annotated[
         int | None, size_option("--size", "Limit for the files in the volume.  [default: 10Gi]")
     ] = None,
-    shared: Annotated[
+    network_storage: Annotated[
         bool,
         typer.Option(
-            "--shared",
-            help="Store the files on shared storage, so that they survive the loss of a node; "
-            "needs prism-agent --shared-volumes.",
+            "--network-storage",
+            help="Store the files on network storage, so that they survive the loss of a node; "
+            "needs prism-agent --network-volumes.",
         ),
     ] = False,
 ) -> None:
     """Create a volume, and print its name.
 
-    This is only needed to choose a size, or to use shared storage: `sandbox create --volume`
+    This is only needed to choose a size, or to use network storage: `sandbox create --volume`
     creates missing volumes. The files of such a volume are on the node of the first sandbox that
     uses it.
 
     If a volume with the same name and size exists, it is left unchanged, and a message says so.
     """
-    request = pb.CreateVolumeRequest(name=name, size_bytes=size or 0, shared=shared)
+    request = pb.CreateVolumeRequest(
+        name=name, size_bytes=size or 0, network_storage=network_storage
+    )
     with Client(settings.client_config()) as client:
         known_id = ""
         with contextlib.suppress(NotFoundError):

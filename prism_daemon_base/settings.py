@@ -30,7 +30,7 @@ EXIT_USAGE: Final = 2
 #: The flags of all daemons that name files or directories with secrets, or with data of projects.
 _PRIVATE_PATHS: Final = (
     "audit_log", "data_dir", "join_token_file", "log_file", "login_config", "operator_token_file",
-    "registry_auth", "secret_file", "secrets_key", "shared_volumes", "tls_ca_key", "tls_key",
+    "registry_auth", "secret_file", "secrets_key", "network_volumes", "tls_ca_key", "tls_key",
 )  # fmt: skip
 _JOIN_SECRETS: Final = ("join_token", "join_secret")
 

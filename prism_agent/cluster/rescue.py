@@ -46,19 +46,19 @@ class Rescue:
         # Look for them now. A later assignment can create others, which must stay.
         if removed := volumes.take_unlisted(set(listed.volume_ids)):
             loop.run_in_executor(None, volumes.remove, removed)
-        if volumes.shared is not None:
-            ids = set(listed.shared_ids), tuple(listed.removed_shared_ids)
-            rescue = self._data.state.must_rescue_shared
+        if volumes.network is not None:
+            ids = set(listed.network_volume_ids), tuple(listed.removed_network_volume_ids)
+            rescue = self._data.state.must_rescue_network_volumes
             done = loop.run_in_executor(
-                None, volumes.shared.remove_unlisted, *ids, time.monotonic(), rescue
+                None, volumes.network.remove_unlisted, *ids, time.monotonic(), rescue
             )
             if rescue:
-                done.add_done_callback(self._end_shared_rescue)
+                done.add_done_callback(self._end_network_rescue)
 
-    def _end_shared_rescue(self, done: asyncio.Future[bool]) -> None:
+    def _end_network_rescue(self, done: asyncio.Future[bool]) -> None:
         if not done.cancelled() and done.result():
             with contextlib.suppress(SessionRefusedError):  # the next list tries it again
-                save_state(self._data, must_rescue_shared=False)
+                save_state(self._data, must_rescue_network_volumes=False)
 
     def _set_aside(self, key: str, path: Path, blobs: Sequence[str] = ()) -> None:
         """Set a disk aside.

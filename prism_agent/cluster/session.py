@@ -55,7 +55,7 @@ _ADDRESSES_MAX: Final = 32
 #: Heartbeats without an answer whose send times are kept.
 _HEARTBEATS_MAX: Final = 1000
 #: The change of the node's state if the control plane has lost writes.
-_RESCUE: Final = {"must_rescue": True, "must_rescue_shared": True}
+_RESCUE: Final = {"must_rescue": True, "must_rescue_network_volumes": True}
 
 
 class Moves(Protocol):

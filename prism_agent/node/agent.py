@@ -35,8 +35,8 @@ from prism_agent.cluster.moves import Moves
 from prism_agent.cluster.registration import NodeData
 from prism_agent.cluster.session import Session
 from prism_agent.data.disks.freeze import thaw_disks
+from prism_agent.data.disks.network_volumes import NetworkVolumes, open_directory
 from prism_agent.data.disks.rescue import describe_rescued
-from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
 from prism_agent.data.disks.volumes import Volumes, keep_releasing, release_last
 from prism_agent.data.images.host import remove_old_copies
 from prism_agent.data.images.image import Image
@@ -67,7 +67,7 @@ from prism_agent.reconciler.core import Reconciler
 from prism_agent.runtime.registry import runs_programs
 from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.sandboxes.reports import ReportQueue
-from prism_agent.storage.directory import DataDirectory, SharedDirectory
+from prism_agent.storage.directory import DataDirectory, NetworkDirectory
 from prism_agent.storage.record import Record
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import StartupError
@@ -124,8 +124,10 @@ class Agent:
         asyncio.get_running_loop().set_default_executor(threads)
         if settings.object_store is not None:
             self._bucket = Bucket(settings.object_store)
-        shared = settings.shared_volumes
-        directory_id = await asyncio.to_thread(open_directory, shared) if shared else ""
+        network_volumes = settings.network_volumes
+        directory_id = (
+            await asyncio.to_thread(open_directory, network_volumes) if network_volumes else ""
+        )
         data = DataDirectory(settings.data_dir)
         try:
             name = data.choose_name(settings.name)
@@ -133,8 +135,8 @@ class Agent:
                 settings, name=name, control=settings.control or data.read_members()
             )
             tracing.name_instance(name)
-            if shared:
-                data.shared_volumes = SharedDirectory(shared, directory_id, name)
+            if network_volumes:
+                data.network_volumes = NetworkDirectory(network_volumes, directory_id, name)
             await AgentCertificate(self._settings, data).obtain()
             await self._run(data)
         finally:
@@ -210,7 +212,7 @@ class Agent:
             node_id, settings.name, settings.data_dir, node.capacity, statuses, sandboxes,
             machine.journal.disk, machine.cgroups, store,
         )  # fmt: skip
-        volumes = Volumes(data.path, SharedVolumes.of(data))
+        volumes = Volumes(data.path, NetworkVolumes.of(data))
         moves = await self._open_moves(
             data, sandboxes, volumes, store, snapshots.layers, machine.networks.connections
         )
@@ -247,7 +249,7 @@ class Agent:
         if not sandboxes.has_processes():
             await asyncio.to_thread(remove_old_copies, machine.image, data.path / "image")
         background = [
-            *self._background(data, machine, sandboxes, snapshots, store, node, volumes.shared),
+            *self._background(data, machine, sandboxes, snapshots, store, node, volumes.network),
             snapshots.keep_collecting,
             fetcher.complete_in_background,
             direct.run,
@@ -256,8 +258,8 @@ class Agent:
         ]
         await self._serve(server, metrics_server, sandboxes, node, machine.networks, background)
         await machine.close()
-        if volumes.shared is not None and settings.on_exit == "delete":
-            await release_last(volumes.shared)
+        if volumes.network is not None and settings.on_exit == "delete":
+            await release_last(volumes.network)
         machine.journal.close()
 
     def _open_cgroups(self, node_id: str) -> tuple[str, str]:
@@ -363,7 +365,7 @@ class Agent:
         snapshots: SnapshotStore,
         store: ImageStore,
         node: agent_pb2.Register,
-        shared: SharedVolumes | None,
+        network_volumes: NetworkVolumes | None,
     ) -> Iterator[Background]:
         """Yield the background tasks, which run until the agent stops."""
         yield machine.networks.watch
@@ -374,8 +376,8 @@ class Agent:
         if self.session is not None:
             yield partial(self.session.run, node, partial(self._images_to_report, store, snapshots))
             yield partial(AgentCertificate(self._settings, data).keep, self.session)
-        if shared is not None:
-            yield partial(keep_releasing, shared)
+        if network_volumes is not None:
+            yield partial(keep_releasing, network_volumes)
 
     def _image_source(
         self, node_id: str, node_images: NodeImages, store: ImageStore, snapshots: SnapshotStore
@@ -406,7 +408,7 @@ class Agent:
             fetches_snapshots=user_namespace.has_root(),
             has_private_networks=not networks.private_networks.problem,
             object_store="" if self._bucket is None else self._bucket.name,
-            shared_volumes=data.shared_volumes.id if data.shared_volumes else "",
+            network_volumes=data.network_volumes.id if data.network_volumes else "",
         )
 
     async def _serve(

@@ -51,7 +51,7 @@ class Settings:
     #: The object store for replicas of snapshots and saved images; None: there is none.
     object_store: Location | None = None
     #: Directory with the volumes that all nodes can use; None: there is none.
-    shared_volumes: Path | None = None
+    network_volumes: Path | None = None
     #: Directories with CDI files, which describe devices such as GPUs.
     cdi_spec_dirs: tuple[Path, ...] = ()
     #: Port for direct connections to ports of sandboxes; 0: any free port.

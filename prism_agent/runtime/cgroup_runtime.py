@@ -13,7 +13,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK, Disks, discard, mount_again, wait_until_discarded
-from prism_agent.data.disks.shared_volumes import SharedVolumes
+from prism_agent.data.disks.network_volumes import NetworkVolumes
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.image import Image, MountedLayer
 from prism_agent.errors import StartError
@@ -93,7 +93,7 @@ class CgroupRuntime(Runtime):
         self._program = data.path / "image" / self.name / SUPERVISOR.name
         self._base = self._program.with_name("base")
         self._disks = Disks(data.path / "image")
-        self._volumes = Volumes(data.path, SharedVolumes.of(data))
+        self._volumes = Volumes(data.path, NetworkVolumes.of(data))
         #: The system call filters, as BPF programs.
         self._filters: tuple[bytes, ...] = ()
         #: Launchers that were not reaped yet, by the tags of their sandboxes.

@@ -120,7 +120,7 @@ class DiskGuard:
         writers: defaultdict[str, set[str]] = defaultdict(set)
         for handle in handles:
             for mount in handle.spec.volumes:
-                if not mount.read_only and not mount.epoch:  # shared ones are on another disk
+                if not mount.read_only and not mount.epoch:  # network volumes are elsewhere
                     writers[mount.volume_id].add(handle.record.sandbox_id)
         volumes = []
         for volume_id, sandbox_ids in writers.items():

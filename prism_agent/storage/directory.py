@@ -37,15 +37,15 @@ class NodeState(msgspec.Struct, kw_only=True):
     #: The control plane has lost writes, and its first lists were not applied yet: see
     #: `cluster/rescue.py`.
     must_rescue: bool = False
-    #: Like `must_rescue`, for shared volumes, whose file server may respond much later.
-    must_rescue_shared: bool = False
+    #: Like `must_rescue`, for network volumes, whose file server may respond much later.
+    must_rescue_network_volumes: bool = False
 
     def lease_is_over(self, now_s: float) -> bool:
         """Return whether the lease is over at a wall clock time."""
         return 0 < self.lease_until_s <= now_s
 
 
-class SharedDirectory(NamedTuple):
+class NetworkDirectory(NamedTuple):
     """A directory on a file system that several nodes mount.
 
     Attributes:
@@ -75,7 +75,7 @@ class DataDirectory:
         #: Lists the disks that may be frozen, so that a restarted agent can thaw them.
         self.frozen = path / "frozen"
         #: The directory of the volumes that other nodes can use too; None: there is none.
-        self.shared_volumes: SharedDirectory | None = None
+        self.network_volumes: NetworkDirectory | None = None
         self._lock = self._open(path)
         self.state = self._load()
 

@@ -531,7 +531,7 @@ class VolumeInfo:
         sandboxes: Names of the sandboxes that use the volume, at most 100.
         create_time: When the volume was created.
         copies: Number of replicas on reachable nodes.
-        copies_wanted: Target number of replicas; 0 if the volume is on shared storage or is empty.
+        copies_wanted: Target number of replicas; 0 if the volume is on network storage or is empty.
     """
 
     name: str

@@ -32,20 +32,22 @@ class Volumes:
         """
         return run(self._async.get(name))
 
-    def create(self, name: str, *, size: int | str = 0, shared: bool = False) -> VolumeInfo:
+    def create(
+        self, name: str, *, size: int | str = 0, network_storage: bool = False
+    ) -> VolumeInfo:
         """Create a volume. If there is one with the same name and size already, return it.
 
         Args:
             name: Name: up to 63 characters a-z, 0-9 and "-".
             size: Limit for the files, in bytes or such as "20Gi". Default: 10 GiB.
-            shared: Store the files on shared storage, so that the volume survives the loss of a
-                node. The nodes need a common directory for this (`prism-agent --shared-volumes`).
+            network_storage: Store the files on network storage, so that the volume survives the
+                loss of a node. All nodes must mount it (`prism-agent --network-volumes`).
 
         Raises:
             AlreadyExistsError: There is a volume with this name that is different.
             WrongStateError: The nodes have no common directory.
         """
-        return run(self._async.create(name, size=size, shared=shared))
+        return run(self._async.create(name, size=size, network_storage=network_storage))
 
     def delete(self, name: str) -> None:
         """Delete a volume with its files.

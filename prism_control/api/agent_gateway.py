@@ -234,7 +234,7 @@ def _validate(register: agent_pb2.Register) -> None:
         raise _invalid("register.address", "gRPC cannot reach a host with this name")
     if not register.incarnation:
         raise _invalid("register.incarnation", "is missing")
-    for field in ("incarnation", "version", "shared_volumes", "architecture"):
+    for field in ("incarnation", "version", "network_volumes", "architecture"):
         text = getattr(register, field)
         if len(text) > _ID_LENGTH_MAX or not text.isprintable():
             raise _invalid(f"register.{field}", f"use up to {_ID_LENGTH_MAX} printable characters")

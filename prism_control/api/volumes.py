@@ -26,7 +26,7 @@ from prism_control.api.validation import format_size
 from prism_control.api.waiter import wait_if_leaving
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
-from prism_control.state.nodes import SHARED_VOLUMES_LABEL, NodeRow, NodeState
+from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, NodeRow, NodeState
 from prism_control.state.specs import plain_name
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
 
@@ -55,7 +55,7 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
         name, volume_id = full_name(request.name), generate_id("vol")
 
         async def create(request: pb.CreateVolumeRequest, left_s: float) -> pb.Volume:
-            directory = _shared_directory(self._api.machine()) if request.shared else ""
+            directory = _network_directory(self._api.machine()) if request.network_storage else ""
             command = CreateVolume(name, volume_id, size_bytes, directory)
             await commit(self._api, command, request.ByteSize())
             return _find(self._api.machine(), request.name)
@@ -119,29 +119,29 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
         return await self._api.forwarder.call(request, context, remove, accept_missing)
 
 
-def _shared_directory(machine: Machine) -> str:
-    """Return the id of the directory with shared volumes that all nodes have.
+def _network_directory(machine: Machine) -> str:
+    """Return the id of the directory with network volumes that all nodes have.
 
     Raises:
         WrongStateError: No node has one, or nodes have different ones.
     """
     nodes: dict[str, str] = {}
     for row in machine.nodes():
-        directory = dict(row.labels).get(SHARED_VOLUMES_LABEL)
+        directory = dict(row.labels).get(NETWORK_VOLUMES_LABEL)
         if directory and row.state is NodeState.READY:
             nodes.setdefault(directory, row.name)
     if not nodes:
         raise WrongStateError(
-            "shared: no node has a directory for shared volumes: start prism-agent with "
-            "--shared-volumes=DIRECTORY",
-            reason="NO_SHARED_VOLUMES",
+            "network_storage: no node has a directory for network volumes: start prism-agent with "
+            "--network-volumes=DIRECTORY",
+            reason="NO_NETWORK_VOLUMES",
         )
     if len(nodes) > 1:
         names = " and ".join(sorted(nodes.values())[:2])
         raise WrongStateError(
-            f"shared: the nodes {names} have different directories for shared volumes: mount the "
-            "same file system there, and restart prism-agent on them",
-            reason="DIFFERENT_SHARED_VOLUMES",
+            f"network_storage: the nodes {names} have different directories for network "
+            "volumes: mount the same file system there, and restart prism-agent on them",
+            reason="DIFFERENT_NETWORK_VOLUMES",
         )
     return next(iter(nodes))
 
@@ -168,7 +168,7 @@ def _proto(machine: Machine, row: VolumeRow) -> pb.Volume:
         node_id=row.node_id,
         node_name=row.node_name,
         create_time=timestamp(row.create_ms),
-        shared=bool(row.directory),
+        network_storage=bool(row.directory),
         sandboxes=[each.name for each in using[:_SANDBOXES_MAX]],
         sandbox_count=len(using),
     )

@@ -144,7 +144,7 @@ class Dispatcher:
             elif isinstance(event, VolumeRemoved) and event.row.directory:
                 for session in self._sessions.values():
                     session.needs_volumes = True
-                    session.removed_shared.append(event.row.id)
+                    session.removed_network_volumes.append(event.row.id)
                     session.wake.notify()
             elif isinstance(event, VolumeRemoved) and event.row.node_id in self._sessions:
                 session = self._sessions[event.row.node_id]

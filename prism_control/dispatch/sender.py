@@ -144,7 +144,7 @@ class Sender:
         while session.needs_volumes:
             session.needs_volumes = False
             node_id = session.agent.node_id
-            removed, session.removed_shared = session.removed_shared, []
+            removed, session.removed_network_volumes = session.removed_network_volumes, []
             volumes = context.machine.volumes()
             cancelled, session.cancelled_moves = session.cancelled_moves, []
             moves = [
@@ -155,8 +155,8 @@ class Sender:
                 volume_ids=(it.id for it in volumes if it.node_id == node_id or it.name in moving),
                 move_ids=(move.id for move in moves if with_moves),
                 cancelled_move_ids=cancelled,
-                shared_ids=(each.id for each in volumes if each.directory),
-                removed_shared_ids=removed,
+                network_volume_ids=(each.id for each in volumes if each.directory),
+                removed_network_volume_ids=removed,
                 index=context.machine.applied_index,
             )
             await write(agent_pb2.SessionResponse(volumes=found))

@@ -97,9 +97,9 @@ class Session:
         self.needs_volumes = True
         #: Ids of the moves from or to the node that were cancelled since then.
         self.cancelled_moves: list[str] = []
-        #: Ids of shared volumes that were removed since then. A session whose agent reads nothing
+        #: Ids of network volumes that were removed since then. A session whose agent reads nothing
         #: ends with the lease, so there are never many.
-        self.removed_shared: list[str] = []
+        self.removed_network_volumes: list[str] = []
         #: The architecture of the machine.
         self.architecture = ""
         #: The addresses of control nodes that the agent knows.

@@ -18,10 +18,10 @@ from prism_control.state.nodes import (
     EGRESS_LABEL,
     EGRESS_READY,
     IMAGE_LABEL,
+    NETWORK_VOLUMES_LABEL,
     OBJECT_STORE_LABEL,
     PRIVATE_NETWORKS_LABEL,
     PULLS_IMAGES_LABEL,
-    SHARED_VOLUMES_LABEL,
     SNAPSHOTS_LABEL,
     NodeRow,
     RuntimeRow,
@@ -48,7 +48,7 @@ _INTERNAL_LABELS: Final = frozenset(
         PULLS_IMAGES_LABEL,
         SNAPSHOTS_LABEL,
         PRIVATE_NETWORKS_LABEL,
-        SHARED_VOLUMES_LABEL,
+        NETWORK_VOLUMES_LABEL,
         OBJECT_STORE_LABEL,
     }
 )
@@ -318,7 +318,7 @@ def node_labels(register: agent_pb2.Register) -> Pairs:
         | ({SNAPSHOTS_LABEL: ""} if register.fetches_snapshots else {})
         | ({PRIVATE_NETWORKS_LABEL: ""} if register.has_private_networks else {})
         | ({OBJECT_STORE_LABEL: store} if store else {})
-        | ({SHARED_VOLUMES_LABEL: register.shared_volumes} if register.shared_volumes else {})
+        | ({NETWORK_VOLUMES_LABEL: register.network_volumes} if register.network_volumes else {})
     )
 
 

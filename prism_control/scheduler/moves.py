@@ -114,7 +114,7 @@ class _Cluster:
         node of a node group.
         """
         if bundle.is_bound:
-            return [], "sandboxes with shared volumes or with a cache of builds do not move"
+            return [], "sandboxes with network volumes or with a cache of builds do not move"
         if not offers(source, Capability.VOLUMES):
             return [], "prism-agent does not run as root there"
         if len(bundle.sandboxes) > _SANDBOXES_MAX:

@@ -14,10 +14,10 @@ from prism_control.state.nodes import (
     EGRESS_LABEL,
     EGRESS_READY,
     IMAGE_LABEL,
+    NETWORK_VOLUMES_LABEL,
     NODE_LABEL,
     PRIVATE_NETWORKS_LABEL,
     PULLS_IMAGES_LABEL,
-    SHARED_VOLUMES_LABEL,
     SNAPSHOTS_LABEL,
     NodeRow,
     NodeState,
@@ -119,7 +119,7 @@ def shape_of(spec: Spec, project: str = "") -> Shape:
     if spec.volumes:
         volumes = tuple(mount.name for mount in spec.volumes)
         if spec.volumes[0].directory:
-            selector = (*selector, (SHARED_VOLUMES_LABEL, spec.volumes[0].directory))
+            selector = (*selector, (NETWORK_VOLUMES_LABEL, spec.volumes[0].directory))
     needed = needed_resources(spec)
     capabilities = needed_capabilities(
         volumes=bool(volumes),
@@ -419,9 +419,9 @@ class NodeView:
             return f"cannot provide a network: {status[:200]}"
         if shape.private is not None and PRIVATE_NETWORKS_LABEL not in self.labels:
             return f"cannot connect sandboxes: `prismctl node info {self.row.name}` says why"
-        directory = dict(shape.node_selector).get(SHARED_VOLUMES_LABEL, "")
-        if directory and self.labels.get(SHARED_VOLUMES_LABEL) != directory:
-            return "does not have the shared volumes: see prism-agent --shared-volumes"
+        directory = dict(shape.node_selector).get(NETWORK_VOLUMES_LABEL, "")
+        if directory and self.labels.get(NETWORK_VOLUMES_LABEL) != directory:
+            return "does not have the network volumes: see prism-agent --network-volumes"
         if not self.pulls_images and (PULLS_IMAGES_LABEL, "") in shape.node_selector:
             return "cannot mount images: it has only the image host"
         if shape.image and not self.pulls_images and not self.has_image(shape.image):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from prism_control.scheduler.pending import Diagnosis, diagnose_only_node, no_suitable_node
 from prism_control.scheduler.views import NodeView, Shape
-from prism_control.state.nodes import SHARED_VOLUMES_LABEL
+from prism_control.state.nodes import NETWORK_VOLUMES_LABEL
 from prism_control.state.specs import plain_name
 from prism_control.state.volumes import VolumeRow
 
@@ -30,7 +30,7 @@ class VolumeNodes:
     def __init__(self) -> None:
         #: Volumes that have a node, by name.
         self._bound: dict[str, VolumeRow] = {}
-        #: Ids of the directories of shared volumes, by the names of the volumes.
+        #: Ids of the directories of network volumes, by the names of the volumes.
         self._directories: dict[str, str] = {}
         #: By the name of the volume.
         self._reserved: dict[str, _Reserved] = {}
@@ -56,7 +56,7 @@ class VolumeNodes:
         directory = self._directories.get(shape.volumes[0]) if shape.volumes else None
         if directory is None:
             return shape
-        selector = (*shape.node_selector, (SHARED_VOLUMES_LABEL, directory))
+        selector = (*shape.node_selector, (NETWORK_VOLUMES_LABEL, directory))
         return shape._replace(node_selector=selector)
 
     def reserve(self, shape: Shape, node_id: str) -> None:

@@ -40,10 +40,10 @@ class Bundle(NamedTuple):
 
     @property
     def is_bound(self) -> bool:
-        """Whether the bundle has a volume that never moves: a shared volume, or a build cache."""
-        # A shared volume may have left the node of its sandbox.
-        is_shared = any(it.directory for row in self.sandboxes for it in row.spec.volumes)
-        return is_shared or any(row.directory or is_build_cache(row) for row in self.volumes)
+        """Whether the bundle has a volume that never moves: a network volume, or a build cache."""
+        # A network volume may have left the node of its sandbox.
+        is_on_network = any(it.directory for row in self.sandboxes for it in row.spec.volumes)
+        return is_on_network or any(row.directory or is_build_cache(row) for row in self.volumes)
 
 
 def bundles(sandboxes: Iterable[SandboxRow], volumes: Iterable[VolumeRow]) -> list[Bundle]:

@@ -54,8 +54,8 @@ NODE_LABEL: Final = names.NODE_LABEL
 #: Node label: the agent can connect sandboxes by private networks.
 PRIVATE_NETWORKS_LABEL: Final = "prism/private-networks"
 
-#: Node label: the id of the directory with shared volumes that the node has.
-SHARED_VOLUMES_LABEL: Final = "prism/shared-volumes"
+#: Node label: the id of the directory with network volumes that the node has.
+NETWORK_VOLUMES_LABEL: Final = "prism/network-volumes"
 
 #: Node label: the agent has a certificate with the name of this node, so only an agent with such a
 #: certificate may register under this name. The value is the admission in the certificate.

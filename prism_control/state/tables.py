@@ -343,7 +343,7 @@ class Tables:
                     self.update_sandbox(row)
 
     def _release_volumes(self, row: SandboxRow) -> None:
-        """Let other nodes use the shared volumes of a sandbox that was the last one on its node."""
+        """Release the network volumes of a sandbox that was the last one on its node."""
         placed = self.placed.by_node.get(row.node_id, ())
         for mount in row.spec.volumes:
             volume = self.volumes.get(mount.name)

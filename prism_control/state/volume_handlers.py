@@ -45,7 +45,7 @@ def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
                 return Refused(
                     RefusalKind.ALREADY_EXISTS,
                     f"name: there is a volume {plain_name(command.name)!r} already, which is "
-                    f"{'not ' if not known.directory else ''}shared",
+                    f"{'not ' if not known.directory else ''}on network storage",
                     "name",
                 )
             return Applied()
@@ -184,7 +184,7 @@ def resolve(
 
 
 def _check_node_loss(tables: Tables, spec: Spec) -> Refused | None:
-    """Refuse a sandbox that combines local volumes with shared volumes or with rescheduling."""
+    """Refuse a sandbox that combines local volumes with network volumes or with rescheduling."""
     rows = [tables.volumes.get(mount.name) for mount in spec.volumes]
     local = [
         mount.name
@@ -194,15 +194,15 @@ def _check_node_loss(tables: Tables, spec: Spec) -> Refused | None:
     if local and len(local) < len(rows):
         return Refused(
             RefusalKind.INVALID,
-            f"spec.volumes: volume {plain_name(local[0])!r} is not shared, but others are: a "
-            "sandbox can only use one kind",
+            f"spec.volumes: volume {plain_name(local[0])!r} is not on network storage, but others "
+            "are: a sandbox can only use one kind",
             "spec.volumes",
         )
     if local and spec.reschedules:
         return Refused(
             RefusalKind.INVALID,
             "spec.on_node_loss: a sandbox with volumes cannot be started on another node, because "
-            "their files are on its node: leave this field out, or use shared volumes",
+            "their files are on its node: leave this field out, or use network volumes",
             "spec.on_node_loss",
         )
     return None
@@ -214,7 +214,7 @@ def _resolve(tables: Tables, mount: VolumeMount) -> VolumeMount:
 
 
 def check_start(tables: Tables, row: SandboxRow) -> Refused | None:
-    """Refuse to start a STOPPED sandbox again whose shared volumes have left its node."""
+    """Refuse to start a STOPPED sandbox again whose network volumes have left its node."""
     for mount in row.spec.volumes:
         volume = tables.volumes[mount.name]
         if mount.directory and (volume.node_id, volume.epoch) != (row.node_id, mount.epoch):
@@ -236,7 +236,7 @@ def bind(tables: Tables, spec: Spec, node: NodeRow) -> Spec:
     """Bind the volumes of a sandbox to its node, if they have none yet.
 
     Returns:
-        The spec of the sandbox, with the epochs of shared volumes.
+        The spec of the sandbox, with the epochs of network volumes.
     """
     mounts = []
     for mount in spec.volumes:

@@ -1,4 +1,4 @@
-"""What users see when a node is lost, and shared volumes."""
+"""What users see when a node is lost, and network volumes."""
 
 import os
 from collections.abc import AsyncIterator
@@ -28,14 +28,16 @@ async def two_nodes(
             yield cluster.nodes[0], agents
 
 
-async def test_shared_volumes_follow_their_sandboxes(tmp_path: Path) -> None:
-    shared = tmp_path / "shared"
-    shared.mkdir()
+async def test_network_volumes_follow_their_sandboxes(tmp_path: Path) -> None:
+    storage = tmp_path / "storage"
+    storage.mkdir()
     async with (
-        two_nodes(tmp_path, "--on-exit=delete", f"--shared-volumes={shared}") as (control, _),
+        two_nodes(tmp_path, "--on-exit=delete", f"--network-volumes={storage}") as (control, _),
         AsyncPrism(control.api, request_timeout=60) as prism,
     ):
-        assert control.call("CreateVolume", name="data", size_bytes=64 << 20, shared=True).shared
+        assert control.call(
+            "CreateVolume", name="data", size_bytes=64 << 20, network_storage=True
+        ).network_storage
         nodes = []
         for number in range(2):
             async with prism.create(volumes={"data": "/data"}) as sandbox:
@@ -48,7 +50,7 @@ async def test_shared_volumes_follow_their_sandboxes(tmp_path: Path) -> None:
             control.call("CordonNode", node=nodes[-1])
         assert sorted(nodes) == ["one", "two"]
         control.call("DeleteVolume", name="data")
-        harness.wait_for("its files are removed", lambda: not list(shared.glob("vol-*")))
+        harness.wait_for("its files are removed", lambda: not list(storage.glob("vol-*")))
 
 
 async def test_commands_on_a_lost_node_say_so_and_what_helps(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_noth
     tmp_path: Path, directory: Path
 ) -> None:
     # A client must not choose files of the control node.
-    bad = {"name": "bad", "provider": "local", "options": {"shared_volumes": "/etc"}}
+    bad = {"name": "bad", "provider": "local", "options": {"network_volumes": "/etc"}}
     good = {"name": "good", "provider": "local", "price": 10}
     with cluster(tmp_path / "control", 1) as made:
         (node,) = made.nodes
@@ -67,7 +67,7 @@ async def test_nodes_come_though_a_provider_fails_and_a_killed_agent_leaves_noth
         async with AsyncPrism(node.api, request_timeout=60) as prism:
             sandbox = await prism.create()
             await sandbox.start_exec("sleep 98765")
-            assert "no option `shared_volumes`" in node.call("GetNodeGroup", name="bad").problem
+            assert "no option `network_volumes`" in node.call("GetNodeGroup", name="bad").problem
             killed = directory / (await sandbox.info()).node
             os.kill(int((killed / "pid").read_text()), signal.SIGKILL)
             wait_for("its data is removed", lambda: not killed.exists())

@@ -59,7 +59,7 @@ _INODES_OFFSET: Final = BLOCK_BYTES + 8
 #: Blocks to read ahead at each of two places.
 _BLOCKS_AHEAD: Final = 40
 #: `noinit_itable`: otherwise the kernel would write all empty inode tables, 160 MB for 10 GiB.
-#: `errors`: otherwise the disk decides, and a shared volume could ask for a kernel panic.
+#: `errors`: otherwise the disk decides, and a network volume could ask for a kernel panic.
 OPTIONS: Final = {"noinit_itable": None, "discard": None, "errors": "continue"}
 #: Fields of the superblock: the magic number, the device with the journal, and mount options.
 _EXTERNAL_FIELDS: Final = struct.Struct("<56xH170xI280x64s")

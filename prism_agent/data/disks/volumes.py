@@ -20,7 +20,7 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import BLOCK_BYTES, OPTIONS, Disks, create_empty
-from prism_agent.data.disks.shared_volumes import SharedVolumes, used_bytes_in
+from prism_agent.data.disks.network_volumes import NetworkVolumes, used_bytes_in
 from prism_agent.linux import loop_device
 from prism_agent.linux.cgroups import read_number
 from prism_agent.linux.mounts import create_mount
@@ -33,7 +33,7 @@ _DIRECTORY: Final = "volumes"
 FILL_LOCKS: Final = "fill-locks"
 #: The directory that each ext4 file system has. Databases refuse to use a directory with contents.
 LOST_AND_FOUND: Final = "lost+found"
-#: Polling interval for shared volumes that are no longer mounted.
+#: Polling interval for network volumes that are no longer mounted.
 _INTERVAL_S: Final = 0.5
 #: The polling interval and the timeout while the agent shuts down.
 _LAST_INTERVAL_S: Final = 0.05
@@ -47,7 +47,7 @@ def measure_volume(data: Path, volume_id: str) -> tuple[int, int]:
 
     Args:
         data: The agent's data directory.
-        volume_id: A volume that is not shared.
+        volume_id: A volume on this node's disk.
 
     Raises:
         OSError: The volume was removed.
@@ -69,15 +69,15 @@ class Volumes:
 
     Args:
         data: The agent's data directory.
-        shared: The volumes that other nodes can use too; None: there are none.
+        network: The volumes on network storage; None: there are none.
     """
 
     #: By volume. Held while it is mounted, because two loop devices with the same file would damage
     #: it. Several runtimes of an agent use the volumes.
     _locks: Final[defaultdict[str, threading.Lock]] = defaultdict(threading.Lock)
 
-    def __init__(self, data: Path, shared: SharedVolumes | None = None) -> None:
-        self.shared = shared
+    def __init__(self, data: Path, network: NetworkVolumes | None = None) -> None:
+        self.network = network
         self._directory = data / _DIRECTORY
         self._disks = Disks(data / "image")
 
@@ -120,15 +120,15 @@ class Volumes:
     def _mount_any(self, mount: sandbox_pb2.VolumeMount) -> int:
         if not mount.epoch:
             return self.mount(mount.volume_id, mount.size_bytes)
-        if self.shared is None:
-            raise OSError(errno.ENOTSUP, "this node has no shared volumes: see --shared-volumes")
+        if self.network is None:
+            raise OSError(errno.ENOTSUP, "this node has no network volumes: see --network-volumes")
         size = mount.size_bytes
-        return self.shared.mount(
+        return self.network.mount(
             mount.volume_id, size, mount.epoch, lambda disk: self._mount_disk(disk, size)
         )
 
     def path(self, volume_id: str) -> Path:
-        """Return the file of a volume that is not shared. It may not exist.
+        """Return the file of a volume on this node's disk. It may not exist.
 
         Raises:
             OSError: The id is invalid.
@@ -164,11 +164,11 @@ class Volumes:
         return mounted
 
     def used_bytes(self) -> dict[str, int]:
-        """Return the disk space that each volume takes, by id, also of all shared ones."""
+        """Return the disk space that each volume takes, by id, including all network volumes."""
         found = used_bytes_in(self._directory)
-        if self.shared is not None:
+        if self.network is not None:
             with contextlib.suppress(OSError):  # the file server does not respond
-                found |= self.shared.used_bytes()
+                found |= self.network.used_bytes()
         return found
 
     def find_unlisted(self, volume_ids: Collection[str]) -> list[str]:
@@ -214,7 +214,7 @@ class Volumes:
                 logger.info("removed a volume", extra={"volume": name})
 
 
-async def keep_releasing(volumes: SharedVolumes, *, until_done: bool = False) -> None:
+async def keep_releasing(volumes: NetworkVolumes, *, until_done: bool = False) -> None:
     """Release unused volumes until cancelled or, with `until_done`, until none is left."""
     problem = ""
     while True:
@@ -223,7 +223,7 @@ async def keep_releasing(volumes: SharedVolumes, *, until_done: bool = False) ->
         except OSError as error:
             if str(error) != problem:
                 problem = str(error)
-                logger.warning("cannot release shared volumes", extra={"error": problem})
+                logger.warning("cannot release network volumes", extra={"error": problem})
         else:
             problem = ""
             if until_done and is_done:
@@ -231,7 +231,7 @@ async def keep_releasing(volumes: SharedVolumes, *, until_done: bool = False) ->
         await asyncio.sleep(_LAST_INTERVAL_S if until_done else _INTERVAL_S)
 
 
-async def release_last(volumes: SharedVolumes) -> None:
+async def release_last(volumes: NetworkVolumes) -> None:
     """Release the volumes of deleted sandboxes, for some seconds at most.
 
     Otherwise the next nodes would copy them.

@@ -86,7 +86,7 @@ class _Metrics:
 class _Volumes:
     """Simulated sandboxes have no volumes."""
 
-    shared = None
+    network = None
 
     def find_unlisted(self, _volume_ids: set[str]) -> list[str]:
         return []

@@ -14,7 +14,7 @@ from prism_gateway.main import command as gateway
 
 PRIVATE = {
     control: "data-dir operator-token-file tls-key tls-ca-key login-config secrets-key audit-log",
-    agent: "data-dir join-token-file tls-key registry-auth shared-volumes audit-log",
+    agent: "data-dir join-token-file tls-key registry-auth network-volumes audit-log",
     gateway: "secret-file log-file",
 }
 #: Nothing can be created below a file, so a daemon that accepts this path cannot change /usr.

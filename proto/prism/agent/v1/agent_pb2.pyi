@@ -754,7 +754,7 @@ class Register(_message.Message):
     FETCHES_SNAPSHOTS_FIELD_NUMBER: _builtins.int
     HAS_PRIVATE_NETWORKS_FIELD_NUMBER: _builtins.int
     OBJECT_STORE_FIELD_NUMBER: _builtins.int
-    SHARED_VOLUMES_FIELD_NUMBER: _builtins.int
+    NETWORK_VOLUMES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     INVENTORY_FIELD_NUMBER: _builtins.int
@@ -779,8 +779,8 @@ class Register(_message.Message):
     """Whether sandboxes of the node can share private networks."""
     object_store: _builtins.str
     """The object store of the node, as BUCKET[/PREFIX]. Empty if it has none."""
-    shared_volumes: _builtins.str
-    """Id of the directory with shared volumes that the node has. Empty if it has none."""
+    network_volumes: _builtins.str
+    """Id of the directory with network volumes that the node has. Empty if it has none."""
     cluster_id: _builtins.str
     """The cluster to which the node belongs. Empty before its first session."""
     architecture: _builtins.str
@@ -836,7 +836,7 @@ class Register(_message.Message):
         fetches_snapshots: _builtins.bool = ...,
         has_private_networks: _builtins.bool = ...,
         object_store: _builtins.str = ...,
-        shared_volumes: _builtins.str = ...,
+        network_volumes: _builtins.str = ...,
         total: _node_pb2.ResourceAmounts | None = ...,
         cluster_id: _builtins.str = ...,
         inventory: Global___Inventory | None = ...,
@@ -844,7 +844,7 @@ class Register(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "inventory", b"inventory", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "name", b"name", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shared_volumes", b"shared_volumes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1465,8 +1465,8 @@ class VolumeList(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     VOLUME_IDS_FIELD_NUMBER: _builtins.int
-    SHARED_IDS_FIELD_NUMBER: _builtins.int
-    REMOVED_SHARED_IDS_FIELD_NUMBER: _builtins.int
+    NETWORK_VOLUME_IDS_FIELD_NUMBER: _builtins.int
+    REMOVED_NETWORK_VOLUME_IDS_FIELD_NUMBER: _builtins.int
     MOVE_IDS_FIELD_NUMBER: _builtins.int
     CANCELLED_MOVE_IDS_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
@@ -1479,14 +1479,14 @@ class VolumeList(_message.Message):
         """
 
     @_builtins.property
-    def shared_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+    def network_volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of all network volumes, on any node. The agent removes the files of any other network
         volume that it was the last to use.
         """
 
     @_builtins.property
-    def removed_shared_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of shared volumes that clients have removed since the last message. The agent removes their
+    def removed_network_volume_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Ids of network volumes that clients have removed since the last message. The agent removes their
         files, because the node that has used them may not come back.
         """
 
@@ -1504,15 +1504,15 @@ class VolumeList(_message.Message):
         self,
         *,
         volume_ids: _abc.Iterable[_builtins.str] | None = ...,
-        shared_ids: _abc.Iterable[_builtins.str] | None = ...,
-        removed_shared_ids: _abc.Iterable[_builtins.str] | None = ...,
+        network_volume_ids: _abc.Iterable[_builtins.str] | None = ...,
+        removed_network_volume_ids: _abc.Iterable[_builtins.str] | None = ...,
         move_ids: _abc.Iterable[_builtins.str] | None = ...,
         cancelled_move_ids: _abc.Iterable[_builtins.str] | None = ...,
         index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_move_ids", b"cancelled_move_ids", "index", b"index", "move_ids", b"move_ids", "removed_shared_ids", b"removed_shared_ids", "shared_ids", b"shared_ids", "volume_ids", b"volume_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled_move_ids", b"cancelled_move_ids", "index", b"index", "move_ids", b"move_ids", "network_volume_ids", b"network_volume_ids", "removed_network_volume_ids", b"removed_network_volume_ids", "volume_ids", b"volume_ids"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

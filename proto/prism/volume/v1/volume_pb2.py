@@ -19,7 +19,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from prism.image.v1 import image_pb2 as prism_dot_image_dot_v1_dot_image__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/volume/v1/volume.proto\x12\x0fprism.volume.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\"\x9d\x02\n\x06Volume\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12/\n\x0b\x63reate_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tsandboxes\x18\x07 \x03(\t\x12\x15\n\rsandbox_count\x18\x08 \x01(\x05\x12\x0e\n\x06shared\x18\t \x01(\x08\x12\x17\n\nused_bytes\x18\n \x01(\x03H\x00\x88\x01\x01\x12.\n\nredundancy\x18\x0b \x01(\x0b\x32\x1a.prism.image.v1.RedundancyB\r\n\x0b_used_bytes\"G\n\x13\x43reateVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12\x0e\n\x06shared\x18\x03 \x01(\x08\" \n\x10GetVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x12ListVolumesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"X\n\x13ListVolumesResponse\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.prism.volume.v1.Volume\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"#\n\x13\x44\x65leteVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xb4\x03\n\rVolumeService\x12\x65\n\x0c\x43reateVolume\x12$.prism.volume.v1.CreateVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/volumes:\x01*\x12\x63\n\tGetVolume\x12!.prism.volume.v1.GetVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/volumes/{name}\x12m\n\x0bListVolumes\x12#.prism.volume.v1.ListVolumesRequest\x1a$.prism.volume.v1.ListVolumesResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/volumes\x12h\n\x0c\x44\x65leteVolume\x12$.prism.volume.v1.DeleteVolumeRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/volumes/{name}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cprism/volume/v1/volume.proto\x12\x0fprism.volume.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1aprism/image/v1/image.proto\"\xa6\x02\n\x06Volume\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\x12\n\nsize_bytes\x18\x03 \x01(\x03\x12\x0f\n\x07node_id\x18\x04 \x01(\t\x12\x11\n\tnode_name\x18\x05 \x01(\t\x12/\n\x0b\x63reate_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tsandboxes\x18\x07 \x03(\t\x12\x15\n\rsandbox_count\x18\x08 \x01(\x05\x12\x17\n\x0fnetwork_storage\x18\t \x01(\x08\x12\x17\n\nused_bytes\x18\n \x01(\x03H\x00\x88\x01\x01\x12.\n\nredundancy\x18\x0b \x01(\x0b\x32\x1a.prism.image.v1.RedundancyB\r\n\x0b_used_bytes\"P\n\x13\x43reateVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12\x17\n\x0fnetwork_storage\x18\x03 \x01(\x08\" \n\x10GetVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\";\n\x12ListVolumesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"X\n\x13ListVolumesResponse\x12(\n\x07volumes\x18\x01 \x03(\x0b\x32\x17.prism.volume.v1.Volume\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"#\n\x13\x44\x65leteVolumeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t2\xb4\x03\n\rVolumeService\x12\x65\n\x0c\x43reateVolume\x12$.prism.volume.v1.CreateVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x16\x82\xd3\xe4\x93\x02\x10\"\x0b/v1/volumes:\x01*\x12\x63\n\tGetVolume\x12!.prism.volume.v1.GetVolumeRequest\x1a\x17.prism.volume.v1.Volume\"\x1a\x82\xd3\xe4\x93\x02\x14\x12\x12/v1/volumes/{name}\x12m\n\x0bListVolumes\x12#.prism.volume.v1.ListVolumesRequest\x1a$.prism.volume.v1.ListVolumesResponse\"\x13\x82\xd3\xe4\x93\x02\r\x12\x0b/v1/volumes\x12h\n\x0c\x44\x65leteVolume\x12$.prism.volume.v1.DeleteVolumeRequest\x1a\x16.google.protobuf.Empty\"\x1a\x82\xd3\xe4\x93\x02\x14*\x12/v1/volumes/{name}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,17 +35,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_VOLUMESERVICE'].methods_by_name['DeleteVolume']._loaded_options = None
   _globals['_VOLUMESERVICE'].methods_by_name['DeleteVolume']._serialized_options = b'\202\323\344\223\002\024*\022/v1/volumes/{name}'
   _globals['_VOLUME']._serialized_start=170
-  _globals['_VOLUME']._serialized_end=455
-  _globals['_CREATEVOLUMEREQUEST']._serialized_start=457
-  _globals['_CREATEVOLUMEREQUEST']._serialized_end=528
-  _globals['_GETVOLUMEREQUEST']._serialized_start=530
-  _globals['_GETVOLUMEREQUEST']._serialized_end=562
-  _globals['_LISTVOLUMESREQUEST']._serialized_start=564
-  _globals['_LISTVOLUMESREQUEST']._serialized_end=623
-  _globals['_LISTVOLUMESRESPONSE']._serialized_start=625
-  _globals['_LISTVOLUMESRESPONSE']._serialized_end=713
-  _globals['_DELETEVOLUMEREQUEST']._serialized_start=715
-  _globals['_DELETEVOLUMEREQUEST']._serialized_end=750
-  _globals['_VOLUMESERVICE']._serialized_start=753
-  _globals['_VOLUMESERVICE']._serialized_end=1189
+  _globals['_VOLUME']._serialized_end=464
+  _globals['_CREATEVOLUMEREQUEST']._serialized_start=466
+  _globals['_CREATEVOLUMEREQUEST']._serialized_end=546
+  _globals['_GETVOLUMEREQUEST']._serialized_start=548
+  _globals['_GETVOLUMEREQUEST']._serialized_end=580
+  _globals['_LISTVOLUMESREQUEST']._serialized_start=582
+  _globals['_LISTVOLUMESREQUEST']._serialized_end=641
+  _globals['_LISTVOLUMESRESPONSE']._serialized_start=643
+  _globals['_LISTVOLUMESRESPONSE']._serialized_end=731
+  _globals['_DELETEVOLUMEREQUEST']._serialized_start=733
+  _globals['_DELETEVOLUMEREQUEST']._serialized_end=768
+  _globals['_VOLUMESERVICE']._serialized_start=771
+  _globals['_VOLUMESERVICE']._serialized_end=1207
 # @@protoc_insertion_point(module_scope)

@@ -34,7 +34,7 @@ class Volume(_message.Message):
     CREATE_TIME_FIELD_NUMBER: _builtins.int
     SANDBOXES_FIELD_NUMBER: _builtins.int
     SANDBOX_COUNT_FIELD_NUMBER: _builtins.int
-    SHARED_FIELD_NUMBER: _builtins.int
+    NETWORK_STORAGE_FIELD_NUMBER: _builtins.int
     USED_BYTES_FIELD_NUMBER: _builtins.int
     REDUNDANCY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
@@ -49,7 +49,7 @@ class Volume(_message.Message):
     """Name of the node that has the files."""
     sandbox_count: _builtins.int
     """Number of all sandboxes that use the volume."""
-    shared: _builtins.bool
+    network_storage: _builtins.bool
     """Whether this is a network volume: its files are on network storage that several nodes mount.
     Sandboxes on any node can then use the volume, but only on one node at a time.
     """
@@ -80,13 +80,13 @@ class Volume(_message.Message):
         create_time: _timestamp_pb2.Timestamp | None = ...,
         sandboxes: _abc.Iterable[_builtins.str] | None = ...,
         sandbox_count: _builtins.int = ...,
-        shared: _builtins.bool = ...,
+        network_storage: _builtins.bool = ...,
         used_bytes: _builtins.int | None = ...,
         redundancy: _image_pb2.Redundancy | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes", "create_time", b"create_time", "redundancy", b"redundancy", "used_bytes", b"used_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes", "create_time", b"create_time", "id", b"id", "name", b"name", "node_id", b"node_id", "node_name", b"node_name", "redundancy", b"redundancy", "sandbox_count", b"sandbox_count", "sandboxes", b"sandboxes", "shared", b"shared", "size_bytes", b"size_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes", "create_time", b"create_time", "id", b"id", "name", b"name", "network_storage", b"network_storage", "node_id", b"node_id", "node_name", b"node_name", "redundancy", b"redundancy", "sandbox_count", b"sandbox_count", "sandboxes", b"sandboxes", "size_bytes", b"size_bytes", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__used_bytes: _TypeAlias = _typing.Literal["used_bytes"]  # noqa: Y015
     _WhichOneofArgType__used_bytes: _TypeAlias = _typing.Literal["_used_bytes", b"_used_bytes"]  # noqa: Y015
@@ -102,25 +102,25 @@ class CreateVolumeRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
-    SHARED_FIELD_NUMBER: _builtins.int
+    NETWORK_STORAGE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Name for the volume: 1 to 63 characters of a-z, 0-9 and "-"."""
     size_bytes: _builtins.int
     """Limit for the files in the volume, in bytes. Default: 10 GiB."""
-    shared: _builtins.bool
-    """Store the files in the directory that all nodes have (`prism-agent --shared-volumes`). Fails with
-    FAILED_PRECONDITION if there is none.
+    network_storage: _builtins.bool
+    """Store the files on the network storage that all nodes mount (`prism-agent --network-volumes`).
+    Fails with FAILED_PRECONDITION if the nodes have none.
     """
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         size_bytes: _builtins.int = ...,
-        shared: _builtins.bool = ...,
+        network_storage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "shared", b"shared", "size_bytes", b"size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "network_storage", b"network_storage", "size_bytes", b"size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

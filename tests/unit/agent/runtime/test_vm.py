@@ -298,7 +298,7 @@ def test_a_guest_does_not_decide_what_its_disk_costs(tmp_path: Path, told_bytes:
     cgroups, settings = Mock(usage=lambda _: CgroupUsage()), vm_settings("vm", "", AUTO)
     state = Mock(
         runtimes={
-            "vm": VmRuntime(Mock(path=tmp_path, shared_volumes=None), journal, cgroups, settings)
+            "vm": VmRuntime(Mock(path=tmp_path, network_volumes=None), journal, cgroups, settings)
         }
     )
     record = Record.unassigned("sb-1", "", "vm")

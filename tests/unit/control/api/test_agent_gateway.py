@@ -77,7 +77,7 @@ async def _refused(stub: Any, request: agent_pb2.SessionRequest) -> PrismError:
         ({"total": {"disk_bytes": -1}}, "register.total"),
         ({"runtimes": [{"name": "\x1b[2J"}]}, "register.runtimes"),
         ({"version": "\x1b[2J"}, "register.version"),
-        ({"shared_volumes": "x" * 100_000}, "register.shared_volumes"),
+        ({"network_volumes": "x" * 100_000}, "register.network_volumes"),
     ],
 )
 async def test_error_for_an_invalid_registration_names_the_field(

@@ -16,7 +16,7 @@ def test_only_the_administrator_allows_agents_and_chooses_their_files(
     monkeypatch.delenv("LOCAL_NODES_DIRECTORY", raising=False)
     assert "this control node does not run agents itself" in local.fail("start", "cpu-1")
     monkeypatch.setenv("LOCAL_NODES_DIRECTORY", str(tmp_path))
-    for option in ("shared_volumes", "log_file", "control"):
+    for option in ("network_volumes", "log_file", "control"):
         assert "there is no option" in local.fail("start", "cpu-1", options={option: "/etc"})
     assert not list(tmp_path.iterdir())
 

@@ -115,7 +115,7 @@ def test_a_job_keeps_the_records_of_sandboxes_that_it_cannot_remove(root: Path) 
 
 def test_what_cannot_be_started_says_why(root: Path) -> None:
     assert "invalid partition" in provider.fail("start", "cpu-1", options={"partition": "full"})
-    for option in ("wrap", "nodelist", "shared_volumes", "agent"):
+    for option in ("wrap", "nodelist", "network_volumes", "agent"):
         assert "there is no option" in provider.fail("start", "cpu-1", options={option: "/etc"})
     assert list((root / "jobs").iterdir()) == []
 

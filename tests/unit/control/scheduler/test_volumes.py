@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from prism_control.state import commands as c
-from prism_control.state.nodes import NODE_LABEL, SHARED_VOLUMES_LABEL
+from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, NODE_LABEL
 from prism_control.state.specs import VolumeMount
 from prism_control.state.volumes import CreateVolume
 from tests.unit.control.scheduler.test_core import Leader
@@ -66,9 +66,9 @@ def test_a_sandbox_waits_for_the_node_of_its_volume():
     assert "volume data: it is LOST" in message(leader, "s4")
 
 
-def test_shared_volumes_are_used_where_their_directory_is_and_wait_for_its_last_sandbox():
+def test_network_volumes_are_used_where_their_directory_is_and_wait_for_its_last_sandbox():
     leader = Leader()
-    with_directory = ((SHARED_VOLUMES_LABEL, "dir-1"),)
+    with_directory = ((NETWORK_VOLUMES_LABEL, "dir-1"),)
     leader.run(
         register("n0", runtimes=WITH_VOLUMES),
         *(register(key, labels=with_directory, runtimes=WITH_VOLUMES) for key in ("n1", "n2")),

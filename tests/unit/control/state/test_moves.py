@@ -174,7 +174,7 @@ def test_sandboxes_that_need_different_nodes_do_not_meet():
 
 
 @pytest.mark.parametrize(("name", "directory"), [("data", "nfs"), ("build-cache-1", "")])
-def test_shared_volumes_and_caches_of_builds_do_not_move(name: str, directory: str):
+def test_network_volumes_and_caches_of_builds_do_not_move(name: str, directory: str):
     driver = two_nodes()
     driver.run(CreateVolume(name, "vol-1", MIB, directory))
     driver.create_in_state(S.STOPPED, volumes=(VolumeMount(name, "/data"),))

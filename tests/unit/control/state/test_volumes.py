@@ -115,7 +115,7 @@ def test_volumes_count_towards_the_quota_of_their_project() -> None:
     assert isinstance(driver.run_one(create_volume("p/c")), Applied)
 
 
-def shared(name: str) -> CreateVolume:
+def on_network(name: str) -> CreateVolume:
     return CreateVolume(name, f"vol-{name}", SIZE, "dir-1")
 
 
@@ -123,9 +123,9 @@ def epochs(driver: Driver, sandbox: str) -> list[int]:
     return [mount.epoch for mount in driver.sandbox(sandbox).spec.volumes]
 
 
-def test_a_shared_volume_follows_its_sandboxes() -> None:
+def test_a_network_volume_follows_its_sandboxes() -> None:
     driver = Driver()
-    driver.run(register("n1"), register("n2"), shared("data"))
+    driver.run(register("n1"), register("n2"), on_network("data"))
     driver.run(create("s1", volumes=mounts("data")), create("s2", volumes=mounts("data")))
     assert driver.sandbox("s1").spec.on_node_loss is OnNodeLoss.RESCHEDULE
     driver.place("s1", "n1")
@@ -139,14 +139,18 @@ def test_a_shared_volume_follows_its_sandboxes() -> None:
     assert (epochs(driver, "s1"), volume(driver, "data").node_id) == ([2], "n2")
 
 
-def test_shared_and_other_volumes_cannot_be_combined_or_confused() -> None:
+def test_network_and_other_volumes_cannot_be_combined_or_confused() -> None:
     driver = Driver()
-    driver.run(shared("data"), create_volume("own"))
+    driver.run(on_network("data"), create_volume("own"))
     assert (
-        "not shared, but others are"
+        "not on network storage, but others are"
         in refusal(driver.run_one(create("s1", volumes=mounts("data", "own"))))[1]
     )
-    assert "already, which is shared" in refusal(driver.run_one(create_volume("data")))[1]
-    assert "already, which is not shared" in refusal(driver.run_one(shared("own")))[1]
+    assert (
+        "already, which is on network storage" in refusal(driver.run_one(create_volume("data")))[1]
+    )
+    assert (
+        "already, which is not on network storage" in refusal(driver.run_one(on_network("own")))[1]
+    )
     moving = create("s1", volumes=mounts("own"), on_node_loss=OnNodeLoss.RESCHEDULE)
     assert "their files are on its node" in refusal(driver.run_one(moving))[1]

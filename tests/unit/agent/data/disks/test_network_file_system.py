@@ -1,4 +1,4 @@
-"""Shared volumes on a real network file system: two nodes mount a directory of an SFTP server."""
+"""Network volumes on a real network file system: two nodes mount a directory of an SFTP server."""
 
 import os
 import shutil
@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
+from prism_agent.data.disks.network_volumes import NetworkVolumes, open_directory
 from prism_agent.data.disks.volumes import Volumes
-from prism_agent.storage.directory import SharedDirectory
+from prism_agent.storage.directory import NetworkDirectory
 from tests.integration.harness import wait_for
 
 _SERVER = "/usr/lib/openssh/sftp-server"
@@ -48,8 +48,8 @@ def nodes(tmp_path: Path) -> Iterator[list[Volumes]]:
             subprocess.run(command, check=True, timeout=60)
             stack.callback(subprocess.run, ("umount", "--lazy", mounted), check=True)
             accepting.join()
-            directory = SharedDirectory(mounted, open_directory(mounted), name)
-            found.append(Volumes(data, SharedVolumes(directory, f"nd-{name}")))
+            directory = NetworkDirectory(mounted, open_directory(mounted), name)
+            found.append(Volumes(data, NetworkVolumes(directory, f"nd-{name}")))
         yield found
 
 
@@ -76,8 +76,8 @@ def _use(node: Volumes, epoch: int) -> list[str]:
         os.close(directory)
     finally:
         os.close(mounted)
-    assert node.shared is not None
-    wait_for("the kernel unmounts it", node.shared.release_unused)
+    assert node.network is not None
+    wait_for("the kernel unmounts it", node.network.release_unused)
     return names
 
 

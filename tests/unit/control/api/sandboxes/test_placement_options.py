@@ -17,7 +17,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.specs import inherit
 from prism_control.scheduler.core import Scheduler
 from prism_control.state.model import NO_SUITABLE_NODE, ObservedState
-from prism_control.state.nodes import PRIVATE_NETWORKS_LABEL, SHARED_VOLUMES_LABEL, RuntimeRow
+from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, PRIVATE_NETWORKS_LABEL, RuntimeRow
 from prism_control.state.specs import PrivateNetwork, ResourceAmounts, VolumeMount
 from prism_control.state.volumes import CreateVolume
 from tests.unit.control.api.leader import CALL, Leader
@@ -66,7 +66,7 @@ OPTIONS = {
     "volume on a": volume("of-a", "a"),
     "volume on b": volume("of-b", "b"),
     "new-volume": volume("new", "abc"),
-    "shared-volume": volume("shared", "bc"),
+    "network-volume": volume("network", "bc"),
     "network on a": network("of-a", "a"),
     "network that is new": network("new", "abc"),
     "reschedule": Option({"spec": {"on_node_loss": "ON_NODE_LOSS_RESCHEDULE"}}),
@@ -78,7 +78,7 @@ def is_unsupported(kinds: set[str]) -> bool:
     local = kinds & {"volume", "new-volume"}
     if "network" in kinds and kinds & {"spread", "all-or-nothing"}:
         return True
-    if "shared-volume" in kinds:
+    if "network-volume" in kinds:
         return bool(local)
     return "reschedule" in kinds and bool(local or kinds & {"node", "near"})
 
@@ -87,13 +87,13 @@ def cluster() -> Leader:
     leader = Leader()
     for node, slots in SLOTS.items():
         labels = {PRIVATE_NETWORKS_LABEL: ""}
-        labels |= {"disk": "ssd", SHARED_VOLUMES_LABEL: "dir"} if node in "bc" else {}
+        labels |= {"disk": "ssd", NETWORK_VOLUMES_LABEL: "dir"} if node in "bc" else {}
         names = ("fake", "other") if node in "ac" else ("fake",)
         runtimes = tuple(RuntimeRow(it, True, capabilities=("volumes", "devices")) for it in names)
         devices = (("a.b/gpu", 9),) if node in "ab" else ()
         capacity = ResourceAmounts(10**6, 10**12, 10**12, slots, devices)
         leader.run(register(node, capacity=capacity, runtimes=runtimes, labels=(*labels.items(),)))
-    leader.run(CreateVolume("shared", "vol-1", 1 << 30, "dir"))
+    leader.run(CreateVolume("network", "vol-1", 1 << 30, "dir"))
     for node in "ab":
         key, name = f"on-{node}", f"of-{node}"
         leader.run(create(key, volumes=(VolumeMount(name, "/v"),), private=PrivateNetwork(name)))

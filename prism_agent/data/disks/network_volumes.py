@@ -33,7 +33,7 @@ from prism_agent.data.disks.disk import create_empty
 from prism_agent.data.disks.disk_copy import data_ranges, disk_data_bytes, share_blocks
 from prism_agent.data.disks.rescue import set_aside
 from prism_agent.linux import loop_device
-from prism_agent.storage.directory import DataDirectory, SharedDirectory
+from prism_agent.storage.directory import DataDirectory, NetworkDirectory
 from prism_agent.storage.journal import is_safe_id
 from prism_contract.errors import StartupError
 from prism_contract.limits import MIB
@@ -43,7 +43,7 @@ from prism_daemon_base.files import sync_directory, write_all
 logger = logging.getLogger(__name__)
 
 #: File with the id of the directory.
-_ID: Final = "prism-shared-volumes"
+_ID: Final = "prism-network-volumes"
 _CLAIM: Final = "claim-"
 _DISK: Final = "disk-"
 #: How long to wait until a node that still runs has unmounted a volume.
@@ -74,7 +74,7 @@ class _Claim(msgspec.Struct, omit_defaults=True):
 
 
 def open_directory(path: Path) -> str:
-    """Return the id of a directory for shared volumes. The first node creates it.
+    """Return the id of a directory for network volumes. The first node creates it.
 
     Raises:
         StartupError: The directory cannot be used.
@@ -90,11 +90,11 @@ def open_directory(path: Path) -> str:
         found = _read_id(path)
     except (OSError, ValueError) as error:
         raise StartupError(
-            f"--shared-volumes: {path}: {error}: mount the directory on this node, so that the "
+            f"--network-volumes: {path}: {error}: mount the directory on this node, so that the "
             "agent can write to it"
         ) from None
     if not is_safe_id(found):
-        raise StartupError(f"--shared-volumes: {file} is damaged: it has no id")
+        raise StartupError(f"--network-volumes: {file} is damaged: it has no id")
     return found
 
 
@@ -102,15 +102,15 @@ def _read_id(path: Path) -> str:
     return (path / _ID).read_text(encoding="ascii").strip()
 
 
-class SharedVolumes:
-    """The shared volumes. All methods block, and can run in any thread.
+class NetworkVolumes:
+    """The network volumes. All methods block, and can run in any thread.
 
     Args:
         directory: The directory.
         node_id: The id of this node.
     """
 
-    def __init__(self, directory: SharedDirectory, node_id: str) -> None:
+    def __init__(self, directory: NetworkDirectory, node_id: str) -> None:
         self._directory, self._directory_id, self._node_name = directory
         self._node_id = node_id
         #: By volume.
@@ -128,11 +128,11 @@ class SharedVolumes:
         self._question_lock = threading.Lock()
 
     @staticmethod
-    def of(data: DataDirectory) -> "SharedVolumes | None":
-        """Return the shared volumes of an agent, the same object each time; None: it has none."""
-        if data.shared_volumes is None:
+    def of(data: DataDirectory) -> "NetworkVolumes | None":
+        """Return the network volumes of an agent, the same object each time; None: it has none."""
+        if data.network_volumes is None:
             return None
-        return _volumes_of(data.shared_volumes, data.state.node_id)
+        return _volumes_of(data.network_volumes, data.state.node_id)
 
     def _check_server(self) -> None:
         """Check that the file server answers.
@@ -231,7 +231,7 @@ class SharedVolumes:
                 break
             time.sleep(_RELEASE_INTERVAL_S)
         logger.warning(
-            "copying a shared volume, because its last node has not released it",
+            "copying a network volume, because its last node has not released it",
             extra={"volume": directory.name, "node": previous.node_name},
         )
         _copy(directory / previous.disk, directory / new, previous.node_name)
@@ -336,14 +336,14 @@ class SharedVolumes:
                             else:
                                 _remove(directory)
         except OSError as error:
-            logger.warning("cannot remove shared volumes", extra={"error": str(error)})
+            logger.warning("cannot remove network volumes", extra={"error": str(error)})
             return False
         return True
 
 
 @functools.cache
-def _volumes_of(directory: SharedDirectory, node_id: str) -> SharedVolumes:
-    return SharedVolumes(directory, node_id)
+def _volumes_of(directory: NetworkDirectory, node_id: str) -> NetworkVolumes:
+    return NetworkVolumes(directory, node_id)
 
 
 def used_bytes_in(directory: Path) -> dict[str, int]:
@@ -358,7 +358,7 @@ def used_bytes_in(directory: Path) -> dict[str, int]:
 def _remove(directory: Path) -> None:
     if directory.exists():
         shutil.rmtree(directory, ignore_errors=True)  # another node may do the same
-        logger.info("removed a shared volume", extra={"volume": directory.name})
+        logger.info("removed a network volume", extra={"volume": directory.name})
 
 
 def _refresh(directory: Path) -> None:
@@ -426,7 +426,8 @@ def _check_last(claims: dict[int, _Claim], epoch: int) -> None:
 def _taken(claim: _Claim) -> OSError:
     return OSError(
         errno.EBUSY,
-        f"the shared volume is used by {claim.node_name} now: create a new sandbox with the volume",
+        f"the network volume is used by {claim.node_name} now: create a new sandbox with the "
+        "volume",
     )
 
 
@@ -458,7 +459,7 @@ def _copy(source: Path, target: Path, node_name: str) -> None:
         target.unlink()
         raise OSError(
             errno.EBUSY,
-            f"node {node_name} still writes to the shared volume, although it has lost it: stop "
+            f"node {node_name} still writes to the network volume, although it has lost it: stop "
             "that node",
         )
 

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from prism_agent.data.disks import shared_volumes
-from prism_agent.data.disks.shared_volumes import SharedVolumes, open_directory
-from prism_agent.storage.directory import SharedDirectory
+from prism_agent.data.disks import network_volumes
+from prism_agent.data.disks.network_volumes import NetworkVolumes, open_directory
+from prism_agent.storage.directory import NetworkDirectory
 
 SIZE = 4 << 20
 
@@ -18,8 +18,8 @@ class Node:
     """A node that mounts nothing, and only opens the disk."""
 
     def __init__(self, directory: Path, name: str) -> None:
-        found = SharedDirectory(directory, open_directory(directory), name)
-        self.volumes = SharedVolumes(found, f"nd-{name}")
+        found = NetworkDirectory(directory, open_directory(directory), name)
+        self.volumes = NetworkVolumes(found, f"nd-{name}")
 
     def open(self, epoch: int, volume: str = "vol-1") -> Path:
         found: list[Path] = []
@@ -34,7 +34,7 @@ class Node:
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_volumes, "_RELEASE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(network_volumes, "_RELEASE_TIMEOUT_S", 0.0)
 
 
 def write(disk: Path, text: bytes) -> None:
@@ -71,11 +71,11 @@ def test_a_volume_is_not_copied_while_its_last_node_writes(
         write(disk, b"new")
         return False
 
-    monkeypatch.setattr(shared_volumes, "share_blocks", write_meanwhile)
+    monkeypatch.setattr(network_volumes, "share_blocks", write_meanwhile)
     with pytest.raises(OSError, match="node one still writes"):
         two.open(2)
     monkeypatch.undo()
-    monkeypatch.setattr(shared_volumes, "_RELEASE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(network_volumes, "_RELEASE_TIMEOUT_S", 0.0)
     assert read(two.open(2)) == b"new"
 
 
@@ -83,14 +83,14 @@ def test_a_node_that_is_late_does_not_use_the_volume(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     late, other = Node(tmp_path, "late"), Node(tmp_path, "other")
-    create = shared_volumes.create_empty
+    create = network_volumes.create_empty
 
     def overtake(path: Path, size_bytes: int) -> None:
-        monkeypatch.setattr(shared_volumes, "create_empty", create)
+        monkeypatch.setattr(network_volumes, "create_empty", create)
         other.open(2)
         create(path, size_bytes)
 
-    monkeypatch.setattr(shared_volumes, "create_empty", overtake)
+    monkeypatch.setattr(network_volumes, "create_empty", overtake)
     with pytest.raises(OSError, match="is used by other now"):
         late.open(1)
 
@@ -119,7 +119,7 @@ def test_a_node_releases_a_volume_for_which_the_next_one_waits(
 ) -> None:
     one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
     disk = one.open(1)
-    monkeypatch.setattr(shared_volumes, "_RELEASE_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(network_volumes, "_RELEASE_TIMEOUT_S", 30.0)
     with ThreadPoolExecutor(1) as threads:
         opened = threads.submit(two.open, 2)
         while not (disk.parent / "claim-2").exists():
@@ -130,7 +130,7 @@ def test_a_node_releases_a_volume_for_which_the_next_one_waits(
 
 def test_a_node_does_not_create_volumes_where_nothing_is_mounted(tmp_path: Path) -> None:
     node = Node(tmp_path, "one")
-    (tmp_path / "prism-shared-volumes").write_text("dir-other\n")
+    (tmp_path / "prism-network-volumes").write_text("dir-other\n")
     with pytest.raises(OSError, match="mount it again"):
         node.open(1)
 
@@ -141,7 +141,7 @@ def test_a_claim_that_is_damaged_does_not_make_an_empty_volume(
     one, two = Node(tmp_path, "one"), Node(tmp_path, "two")
     disk = one.open(1)
     (disk.parent / "claim-1").write_text('{"node_id": "nd-')
-    monkeypatch.setattr(shared_volumes, "_RELEASE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(network_volumes, "_RELEASE_INTERVAL_S", 0.0)
     with pytest.raises(OSError, match="claim-1 is damaged"):
         two.open(2)
     assert disk.exists()
@@ -150,11 +150,11 @@ def test_a_claim_that_is_damaged_does_not_make_an_empty_volume(
 def test_file_server_that_hangs_keeps_no_thread(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Sandboxes without shared volumes need the threads of the agent."""
+    """Sandboxes without network volumes need the threads of the agent."""
     node = Node(tmp_path, "one")
     node.open(1)
-    monkeypatch.setattr(shared_volumes, "_ANSWER_TIMEOUT_S", 0.1)
-    identity = tmp_path / "prism-shared-volumes"
+    monkeypatch.setattr(network_volumes, "_ANSWER_TIMEOUT_S", 0.1)
+    identity = tmp_path / "prism-network-volumes"
     content = identity.read_bytes()
     identity.unlink()
     os.mkfifo(identity)  # a read waits until somebody writes
