@@ -1879,7 +1879,7 @@ class MeasureSandboxesRequest(_message.Message):
     with_history: _builtins.bool
     """If true, each usage includes its `history`. Needs `sandbox_ids`, up to 100."""
     with_ports: _builtins.bool
-    """Internal, set by control nodes: also return `ports`. Needs `sandbox_ids`."""
+    """Internal, set by control nodes: also return `ports`. Needs exactly one id in `sandbox_ids`."""
     @_builtins.property
     def sandbox_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ids of up to 1,000 sandboxes to measure. Empty measures all. Sandboxes without processes on
