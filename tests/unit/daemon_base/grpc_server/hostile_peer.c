@@ -26,7 +26,7 @@ static void *allocate(void *old, size_t size) {
 }
 
 #define realloc allocate
-#include "../../../prism_daemon_base/grpc_server/http2/connection.c"
+#include "../../../../prism_daemon_base/grpc_server/http2/connection.c"
 #undef realloc
 
 /* What all connections have stored, and those of strangers. */
