@@ -27,7 +27,7 @@ _SANDBOX: Final = CommandGroup(
     {
         "Also without the word sandbox": _SHORT,
         "Commands": {
-            "info": Entry("Show all about a sandbox", "sandbox.show"),
+            "info": Entry("Show the details of a sandbox", "sandbox.show"),
             "explain": Entry("Say what a sandbox waits for", "sandbox.show"),
             "execs": Entry(
                 "List the execs of a sandbox: the commands that run or ran", "sandbox.exec"
@@ -57,9 +57,9 @@ _IMAGE: Final = CommandGroup(
             "pull": Entry("Download images to nodes", "image.commands"),
             "warm": Entry("Prepare the images of a whole suite", "image.warm"),
             "ls": Entry("List the images", "image.commands"),
-            "info": Entry("Show all about an image", "image.commands"),
+            "info": Entry("Show the details of an image", "image.commands"),
             "rm": Entry("Remove images from the nodes", "image.commands"),
-            "prune": Entry("Remove the cache of builds", "image.prune"),
+            "prune": Entry("Remove the build cache", "image.prune"),
             "build": Entry("Build an image from a Dockerfile", "image.build"),
             "import": Entry("Import an image from a file", "image.commands"),
             "export": Entry("Write an image to a file", "image.sharing"),
@@ -75,7 +75,7 @@ _SNAPSHOT: Final = CommandGroup(
     {
         "Commands": {
             "ls": Entry("List the snapshots", "snapshot.commands"),
-            "info": Entry("Show all about a snapshot", "snapshot.commands"),
+            "info": Entry("Show the details of a snapshot", "snapshot.commands"),
             "diff": Entry("List the changed files of a snapshot", "snapshot.files"),
             "cat": Entry("Print a file of a snapshot", "snapshot.files"),
             "pull": Entry("Get a snapshot from another node or region", "snapshot.commands"),
@@ -90,7 +90,7 @@ _HISTORY: Final = CommandGroup(
         "Commands": {
             "steps": Entry("List the steps of a sandbox, or show one", "history.commands"),
             "ls": Entry("List the histories", "history.commands"),
-            "info": Entry("Show all about a history", "history.commands"),
+            "info": Entry("Show the details of a history", "history.commands"),
             "export": Entry("Write steps as JSON Lines", "history.commands"),
             "sync": Entry("Wait until the steps survive the loss of a node", "history.commands"),
             "rm": Entry("Remove the histories of deleted sandboxes", "history.commands"),
@@ -121,7 +121,7 @@ _VOLUME: Final = CommandGroup(
         "Commands": {
             "create": Entry("Create a volume", "volume"),
             "ls": Entry("List the volumes", "volume"),
-            "info": Entry("Show all about a volume", "volume"),
+            "info": Entry("Show the details of a volume", "volume"),
             "rm": Entry("Remove volumes and their files", "volume"),
         }
     },
@@ -141,7 +141,9 @@ _SSH: Final = CommandGroup(
     {
         "Commands": {
             "setup": Entry("Let ssh connect to sandboxes as NAME.prism", "ssh.commands"),
-            "proxy": Entry("Speak the SSH protocol", "ssh.commands", is_hidden=True),
+            "proxy": Entry(
+                "Serve SSH on standard input and output", "ssh.commands", is_hidden=True
+            ),
         }
     },
     examples=("prismctl ssh setup", "ssh web.prism"),
@@ -152,7 +154,7 @@ _NODE: Final = CommandGroup(
     {
         "Commands": {
             "ls": Entry("List the nodes", "node.commands"),
-            "info": Entry("Show all about a node", "node.commands"),
+            "info": Entry("Show the details of a node", "node.commands"),
             "top": Entry("Show what the sandboxes of each node use", "node.commands"),
             "cordon": Entry("Place no new sandboxes on a node", "node.commands"),
             "uncordon": Entry("Place new sandboxes on a node again", "node.commands"),
@@ -201,7 +203,7 @@ _CONTROL_NODE: Final = CommandGroup(
     {
         "Commands": {
             "ls": Entry("List the control nodes", "cluster.control_nodes"),
-            "info": Entry("Show all about a control node", "cluster.control_nodes"),
+            "info": Entry("Show the details of a control node", "cluster.control_nodes"),
             "add": Entry("Add a control node to the cluster", "cluster.control_nodes"),
             "rm": Entry("Remove a control node from the cluster", "cluster.control_nodes"),
             "transfer-leader": Entry("Let another control node lead", "cluster.control_nodes"),
@@ -215,7 +217,7 @@ _PROJECT: Final = CommandGroup(
         "Commands": {
             "create": Entry("Create a project", "project.commands"),
             "ls": Entry("List the projects", "project.commands"),
-            "info": Entry("Show all about a project", "project.commands"),
+            "info": Entry("Show the details of a project", "project.commands"),
             "update": Entry("Change quotas and weight", "project.commands"),
             "usage": Entry("Show what projects have used", "project.commands"),
             "rm": Entry("Remove an empty project", "project.commands"),
@@ -234,7 +236,7 @@ _TOKEN: Final = CommandGroup(
     },
 )
 _CERT: Final = CommandGroup(
-    "Create certificates for daemons, if the cluster is not to make its own.",
+    "Create certificates for daemons, instead of letting the cluster issue them.",
     {
         "Commands": {
             "init": Entry("Create a certificate authority", "access.certificates"),
@@ -290,7 +292,7 @@ app: Final = CommandGroup(
             "control-node": _CONTROL_NODE,
             "region": _REGION,
             "backup": Entry("Write a backup of the cluster's state", "cluster.info"),
-            "doctor": Entry("Check this machine, and the way to the cluster", "doctor"),
+            "doctor": Entry("Check this machine, and its connection to the cluster", "doctor"),
             "bench": Entry("Measure the performance of a cluster", "bench.command"),
         },
         "A cluster on this machine": {
@@ -302,7 +304,7 @@ app: Final = CommandGroup(
             "console": Entry("Open the web console", "console"),
             "docker": Entry("Run the containers of Docker's clients here", "docker.command"),
             "mcp": Entry("Give sandboxes to a language model", "mcp"),
-            "completion": Entry("Print a script for the completion of your shell", "shell_scripts"),
+            "completion": Entry("Print a completion script for your shell", "shell_scripts"),
         },
     },
     examples=(

@@ -40,8 +40,8 @@ def remove_each(
 
     Args:
         settings: The global options.
-        names: The objects.
-        remove: Removes one. Returns whether anything was removed, and the nodes that failed.
+        names: The names of the objects.
+        remove: Removes one object. Returns whether anything was removed, and the nodes that failed.
 
     Raises:
         Exit: Something could not be removed.
@@ -63,6 +63,6 @@ def remove_each(
 
 
 def check_project(client: Client) -> None:
-    """Raise NotFoundError if the chosen project does not exist, so that it does not look empty."""
+    """Raise NotFoundError if the chosen project does not exist, instead of an empty list."""
     if client.connection.config.project:
         client.call(lambda stubs: stubs.projects.GetProject, project_pb2.GetProjectRequest())

@@ -17,20 +17,26 @@ from prism_cli.settings import Settings
 
 #: Commands that end with the exit status of a command in a sandbox.
 STATUS_COMMANDS: Final = frozenset({"attach", "exec", "run", "shell"})
-#: The exit status of these commands if Prism fails or its options are wrong, because the command in
-#: the sandbox can end with 1 or 2 too. It is the same for `docker run` and `podman run`.
+#: The exit status of these commands if Prism fails or an option is invalid. The statuses 1 and 2
+#: would be ambiguous, because the command in the sandbox can also return them. `docker run` and
+#: `podman run` use 125 in the same way.
 EXIT_PRISM_FAILED: Final = 125
-#: The help does not mention maximums from here on, which only protect the protocol.
-_LIMIT_MIN: Final = 1 << 31
+#: The help omits maximums of this size or larger, because they only prevent protocol overflow.
+_HIDDEN_MAXIMUM_THRESHOLD: Final = 1 << 31
 #: Commands whose arguments can be sandboxes of other regions, such as west/web.
 _SANDBOX_MODULES: Final = ("prism_cli.sandbox.", "prism_cli.snapshot.saving", "prism_cli.history.")
-_PLACE: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+:.*)", re.DOTALL)
+_REMOTE_PATH: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+:.*)", re.DOTALL)
 _NAME: Final = re.compile(r"(?:([a-z0-9-]+)/)?([a-z0-9-]+)")
 #: For each parameter, the pattern that finds NAME or REGION/NAME in its value.
-_REFERENCES: Final = {"name": _NAME, "names": _NAME, "sources": _PLACE, "destination": _PLACE}
-#: Key in the metadata of the context for the command line that runs in the sandbox.
+_REFERENCES: Final = {
+    "name": _NAME,
+    "names": _NAME,
+    "sources": _REMOTE_PATH,
+    "destination": _REMOTE_PATH,
+}
+#: The key under which click's `Context.meta` stores the command line that runs in the sandbox.
 _ARGV: Final = "prism_cli.argv"
-#: The defined commands, by module and name. typer reads the parameters only of one that is used.
+#: The commands by module and name. typer inspects a command's parameters only when it is used.
 _definitions: Final[dict[tuple[str, str], typer.Typer]] = {}
 
 
@@ -51,17 +57,17 @@ def command(
     examples: Sequence[str],
     takes: CommandLine | None = None,
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Define a command. `prism_cli/app.py` says where users find it.
+    """Define a command. `prism_cli/app.py` assigns it to a command group.
 
-    The function's first parameter gets the Settings, and its docstring is the help. A PrismError
-    becomes one line on standard error and exit status 1; 2 if a value is wrong; always 125 for
-    `STATUS_COMMANDS`.
+    The function's first parameter receives the Settings, and its docstring is the help text. A
+    PrismError is printed as one line on standard error. The exit status is then 1, or 2 for an
+    invalid value. The commands in `STATUS_COMMANDS` use 125 in both cases.
 
     Args:
         name: The name of the command.
         examples: Command lines to show in the help.
-        takes: How the command takes a command line for the sandbox; None: it takes none. The
-            function gets it as `argv`.
+        takes: How the command accepts a command line for the sandbox, or None if it accepts none.
+            The function receives the command line as `argv`.
     """
 
     def define(function: Callable[..., None]) -> Callable[..., None]:
@@ -75,8 +81,8 @@ def command(
                 settings = _enter_region(settings, given)
             if takes:
                 given["argv"] = context.meta[_ARGV]
-            failed = EXIT_PRISM_FAILED if name in STATUS_COMMANDS else None
-            with exit_on_error(settings, failed):
+            failure_status = EXIT_PRISM_FAILED if name in STATUS_COMMANDS else None
+            with exit_on_error(settings, failure_status):
                 function(settings, **given)
 
         parameters = [
@@ -91,17 +97,18 @@ def command(
         ]
         call.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
         call.__annotations__ = {each.name: each.annotation for each in parameters}
-        del call.__wrapped__  # else typer would read the signature of the original
+        # Otherwise typer would read the signature of the wrapped function.
+        del call.__wrapped__
         text = inspect.cleandoc(function.__doc__ or "")
-        shown = "\n".join(f"  {example}" for example in examples)
+        example_lines = "\n".join(f"  {example}" for example in examples)
         # The help is plain text, which is twice as fast as with rich.
         definition = typer.Typer(
             add_completion=False, rich_markup_mode=None, pretty_exceptions_enable=False
         )
         definition.command(
             name,
-            cls=_taking(takes) if takes else None,
-            help=f"{text}\n\n\b\nExamples:\n{shown}",
+            cls=_command_class_with_argv(takes) if takes else None,
+            help=f"{text}\n\n\b\nExamples:\n{example_lines}",
         )(call)
         _definitions[function.__module__, name] = definition
         return function
@@ -112,9 +119,9 @@ def command(
 def takes_options(
     options: Collection[inspect.Parameter],
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Give a command options that it shares with others; they must be keyword-only.
+    """Add shared options to a command. The options must be keyword-only parameters.
 
-    They take the place of the command's parameter `given`, which gets their values by name.
+    They replace the command's parameter `given`, which receives their values by name.
     """
 
     def define(function: Callable[..., None]) -> Callable[..., None]:
@@ -135,21 +142,21 @@ def takes_options(
 
 
 def _enter_region(settings: Settings, given: dict[str, Any]) -> Settings:
-    """Remove the regions before the names of sandboxes, and return the settings for this region."""
+    """Strip REGION/ from the sandbox names in `given`, and return the settings for the region."""
     regions = set[str | None]()
 
-    def take(pattern: re.Pattern[str], text: str) -> str:
-        found = pattern.fullmatch(text)
-        if found is None:
+    def strip_region(pattern: re.Pattern[str], text: str) -> str:
+        match = pattern.fullmatch(text)
+        if match is None:
             return text
-        regions.add(found[1])
-        return found[2]
+        regions.add(match[1])
+        return match[2]
 
     for key, pattern in _REFERENCES.items():
         if isinstance(value := given.get(key), str):
-            given[key] = take(pattern, value)
+            given[key] = strip_region(pattern, value)
         elif value:
-            given[key] = [take(pattern, text) for text in value]
+            given[key] = [strip_region(pattern, text) for text in value]
     if len(regions) > 1:
         raise typer.BadParameter("all sandboxes must be in the same region")
     region = regions.pop() if regions else None
@@ -157,7 +164,7 @@ def _enter_region(settings: Settings, given: dict[str, Any]) -> Settings:
 
 
 class _Number(click.IntRange):
-    """A whole number in a range. Errors and help have words instead of `1<=x<=65535`."""
+    """An integer in a range. Errors and help describe the range in words, not as `1<=x<=9`."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         number: int = click.INT.convert(value, param, ctx)
@@ -168,22 +175,22 @@ class _Number(click.IntRange):
         return number
 
     def _describe_range(self) -> str:
-        is_limited = self.max is not None and self.max < _LIMIT_MIN
+        is_limited = self.max is not None and self.max < _HIDDEN_MAXIMUM_THRESHOLD
         return f"{self.min} to {self.max}" if is_limited else f"{self.min} or more"
 
 
 @cache
 def find_command(module: str, name: str) -> click.Command:
     """Return a command that an imported module defines."""
-    found = typer.main.get_command(_definitions[module, name])
-    for parameter in found.params:
+    click_command = typer.main.get_command(_definitions[module, name])
+    for parameter in click_command.params:
         if isinstance(parameter.type, click.IntRange):
             parameter.type = _Number(parameter.type.min, parameter.type.max)
-    found.params.extend(GLOBAL_OPTIONS)
-    return found
+    click_command.params.extend(GLOBAL_OPTIONS)
+    return click_command
 
 
-def _taking(command_line: CommandLine) -> type[TyperCommand]:
+def _command_class_with_argv(command_line: CommandLine) -> type[TyperCommand]:
     """Return a class for commands that take a command line for the sandbox."""
 
     class CommandWithArgv(TyperCommand):
@@ -224,7 +231,7 @@ def _split(
         if word == "--":
             return args[:position], args[position + 1 :]
         if len(word) > 1 and word.startswith("-"):
-            position += _needs_next(word, with_value)
+            position += _takes_next_word(word, with_value)
         elif arguments_left or command_line is CommandLine.AFTER_DASHES:
             arguments_left -= 1
         else:
@@ -233,7 +240,7 @@ def _split(
     return args, []
 
 
-def _needs_next(word: str, with_value: set[str]) -> bool:
+def _takes_next_word(word: str, with_value: set[str]) -> bool:
     """Return whether the value of an option is the next word, as in `--cwd DIR` and `-iw DIR`."""
     if word.startswith("--"):
         return word in with_value

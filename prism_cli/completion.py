@@ -20,7 +20,7 @@ from prism_contract.errors import PrismError
 from prism_contract.image_names import short_name
 from prism_contract.limits import PAGE_SIZE_MAX
 
-#: The user waits after pressing Tab, so a slow server is given up soon.
+#: The timeout is short, because the user is waiting after pressing Tab.
 _TIMEOUT_S: Final = 1.0
 
 
@@ -30,9 +30,9 @@ def _completer(
     """Return a completion function that offers the names from one call; none after an error."""
 
     def complete(context: click.Context, incomplete: str) -> list[str]:
-        before = context.find_root().params
+        root_options = context.find_root().params
         api, project, region, timeout = (
-            context.params.get(f"global_{name}") or before.get(f"global_{name}")
+            context.params.get(f"global_{name}") or root_options.get(f"global_{name}")
             for name in ("api", "project", "region", "request_timeout")
         )
         settings = Settings(
@@ -108,7 +108,7 @@ def complete_exec(context: click.Context, incomplete: str) -> list[str]:
 
 
 def complete_location(context: click.Context, incomplete: str) -> list[str]:
-    """Return what can follow in NAME:PATH. Without a match, shells offer files of this machine."""
+    """Return completions for NAME:PATH. If there are none, the shell offers local files."""
     name, colon, path = incomplete.partition(":")
     directory = path[: path.rfind("/") + 1]
 
@@ -120,10 +120,10 @@ def complete_location(context: click.Context, incomplete: str) -> list[str]:
     if colon:
         request = pb.ListFilesRequest(sandbox=name, path=directory or ".")
         complete = _completer(lambda stubs: stubs.sandboxes.ListFiles, request, locations)
-        found = complete(context, incomplete)
+        matches = complete(context, incomplete)
     else:
-        found = [f"{each}:" for each in complete_sandbox(context, name)]
+        matches = [f"{each}:" for each in complete_sandbox(context, name)]
     # The shell would add a space after a single match, although the path can continue.
-    if len(found) == 1 and found[0].endswith("/" if colon else ":"):
-        return complete_location(context, found[0]) or found
-    return found
+    if len(matches) == 1 and matches[0].endswith("/" if colon else ":"):
+        return complete_location(context, matches[0]) or matches
+    return matches

@@ -44,7 +44,7 @@ def console(settings: Settings) -> None:
 def make_link(gateway: str, token: str, project: str = "", region: str = "") -> str:
     """Return the URL of the console, which then shows a project in a region.
 
-    Browsers do not send the part after the `#`, so the token is in no log.
+    Browsers do not send the fragment after the `#`, so the token appears in no server log.
     """
     page = _page_of(gateway)
     shown = {"project": project, "region": "" if is_choice(region) or region == HERE else region}
@@ -87,7 +87,8 @@ def check_gateway(gateway: str) -> None:
     except (OSError, HTTPException, ValueError) as error:
         reason = getattr(error, "reason", error)
         if isinstance(reason, ssl.SSLCertVerificationError):
-            return  # The browser asks whether to trust it.
+            # The browser will ask the user whether to trust the certificate.
+            return
         raise CliError(f"no gateway answers at {page} ({reason}): {advice}") from None
     if b'"tokensRequired"' not in body and b"google.rpc.ErrorInfo" not in body:
         raise CliError(f"{page} is not a gateway of Prism: {advice}")
@@ -99,9 +100,10 @@ def _page_of(gateway: str) -> str:
 
 
 def _write_redirect(link: str) -> Path:
-    """Return a file that leads the browser to a link. `prismctl logout` removes it.
+    """Write an HTML file that redirects to a link, and return its path.
 
-    Other users of this machine could read the token in the arguments of the browser's process.
+    If the link were an argument of the browser's process, other users of this machine could read
+    the token. `prismctl logout` removes the file.
     """
     from prism_client.credentials import redirect_path
 

@@ -54,7 +54,7 @@ def doctor(settings: Settings) -> None:
     Checks isolation, resource limits, required programs and ports. The exit status is 1 if
     something is missing that prism-agent needs.
     """
-    # The API may take seconds to answer, or not to answer, and so do the test sandboxes.
+    # The API check and the test sandboxes can each take seconds, so they run concurrently.
     with spinner("checking this machine"), ThreadPoolExecutor(1) as thread:
         api = thread.submit(api_check, settings)
         checks = list(machine_checks())
@@ -122,10 +122,10 @@ def _python_check() -> Check:
 
 def _namespace_check() -> Check:
     name = "user namespaces"
-    tried = _run(["unshare", "--user", "--map-root-user", "--pid", "--fork", "true"])
-    if tried.returncode == 0:
+    result = _run(["unshare", "--user", "--map-root-user", "--pid", "--fork", "true"])
+    if result.returncode == 0:
         return Check(name, "OK", "a process was started in new namespaces")
-    reason = tried.stderr.strip() or f"exit status {tried.returncode}"
+    reason = result.stderr.strip() or f"exit status {result.returncode}"
     for setting, bad, good in (
         ("user.max_user_namespaces", "0", "10000"),
         ("kernel.unprivileged_userns_clone", "0", "1"),
@@ -175,19 +175,19 @@ def _cgroup_check() -> Check:
             return Check("cgroups", "OK", f"v2 with {' '.join(controllers)}")
         advice = "run prism-agent as root, or in a cgroup of its own (systemd: Delegate=yes)"
         return Check("cgroups", "WARNING", f"v2, not writable for this user; {advice}")
-    first_version = {
+    v1_controllers = {
         line.split()[0]
         for line in _read("/proc/cgroups").splitlines()
         if not line.startswith("#") and line.split()[1] != "0"
     }
-    if wanted <= first_version:
+    if wanted <= v1_controllers:
         writable = os.access("/sys/fs/cgroup/memory", os.W_OK)
         if writable:
             return Check("cgroups", "OK", "v1 with cpu memory pids")
         return Check(
             "cgroups", "WARNING", "v1, not writable for this user; run prism-agent as root"
         )
-    missing = " ".join(sorted(wanted - set(controllers) - first_version))
+    missing = " ".join(sorted(wanted - set(controllers) - v1_controllers))
     return Check(
         "cgroups", "WARNING", f"no controller for {missing}; these limits are not enforced"
     )
@@ -231,7 +231,7 @@ def _listens(program: str, port: int) -> bool:
         return False
     owners = {each.pid for each in listening if each.laddr and each.laddr.port == port}
     running = _processes_of(program)
-    # A user does not see which process of another user has a socket.
+    # psutil reports None as the pid of a socket that belongs to another user.
     return bool(running and owners & {None, *running})
 
 
@@ -247,7 +247,7 @@ def _processes_of(program: str) -> set[int]:
 def runtime_checks(settings: Settings) -> Iterator[Check]:
     """Yield a check for each runtime, from the report of the local node or from a new probe.
 
-    A new test takes seconds, because it starts sandboxes.
+    A new probe takes seconds, because it starts sandboxes.
     """
     node = _find_own_node(settings)
     if node is None:
@@ -271,7 +271,7 @@ def _find_own_node(settings: Settings) -> node_pb2.Node | None:
     """Return the connected node whose agent runs on this machine; None if there is none."""
     if not _processes_of(_AGENT):
         return None
-    with suppress(PrismError), Client(_quick(settings).client_config()) as client:
+    with suppress(PrismError), Client(_with_short_timeout(settings).client_config()) as client:
         for node in list_nodes(client):
             address = parse_address(node.address, "address")
             is_here = _is_own_host(address.host) and _listens(_AGENT, address.port)
@@ -330,7 +330,7 @@ def api_check(settings: Settings) -> Check:
     """Check whether the API answers and the cluster is healthy."""
     source = settings.client_config().address_source
     try:
-        with Client(_quick(settings).client_config()) as client:
+        with Client(_with_short_timeout(settings).client_config()) as client:
             request = cluster_pb2.GetClusterRequest()
             cluster = client.call(lambda stubs: stubs.cluster.GetCluster, request)
             address = client.connection.address
@@ -343,7 +343,7 @@ def api_check(settings: Settings) -> Check:
     return Check("api", "OK", f"{address} answers, version {cluster.version}")
 
 
-def _quick(settings: Settings) -> Settings:
+def _with_short_timeout(settings: Settings) -> Settings:
     """Return the settings for calls to an API that may not answer."""
     return Settings(api=settings.api, request_timeout=settings.request_timeout or _API_TIMEOUT_S)
 

@@ -1,4 +1,4 @@
-"""Writes files of this machine, and says what is wrong with them."""
+"""Writes local files atomically, and turns file errors into messages for the user."""
 
 import errno
 import os
@@ -20,11 +20,11 @@ _WRONG_PATH: Final = (errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.EACCES, e
 def errors_of(path: Path, option: str = "") -> Iterator[None]:
     """Turn an OSError of the block into an error that names a file.
 
-    A path that the user has named is refused if it leads through a link from a sandbox.
+    A path from the user is refused if it contains a symbolic link that came from a sandbox.
 
     Args:
         path: The file.
-        option: The option or argument with which the user has named it; empty: there is none.
+        option: The option or argument that gave the path. Empty if the user did not give the path.
     """
     try:
         if option:
@@ -41,13 +41,14 @@ def write_atomically(path: Path, mode: int = 0o600) -> Iterator[IO[bytes]]:
 
     Until then it has a unique name, so that two writers do not mix. The umask applies to `mode`.
     """
-    if path.exists() and not path.is_file():  # root would replace /dev/null
+    # Without this check, root could replace /dev/null.
+    if path.exists() and not path.is_file():
         raise OSError(errno.EINVAL, "is not a regular file")
-    draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    temporary_path = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     try:
         with open(descriptor, "wb") as file:
             yield file
-        draft.replace(path)
+        temporary_path.replace(path)
     finally:
-        draft.unlink(missing_ok=True)
+        temporary_path.unlink(missing_ok=True)

@@ -10,7 +10,8 @@ from prism_client.config import CONNECT_TIMEOUT_S_DEFAULT, DEFAULT_API, TIMEOUT_
 
 
 def _complete_project(context: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    from prism_cli.completion import complete_project  # the help does not need gRPC
+    # Imported here, so that the help does not load gRPC.
+    from prism_cli.completion import complete_project
 
     return complete_project(context, incomplete)
 
@@ -27,7 +28,7 @@ GLOBAL_OPTIONS: Final = (
         ["global_project", "--project"],
         metavar="NAME",
         help="Project in which to work. Can also be set by PRISM_PROJECT or by `project` in the "
-        "context file.  [default: that of the token, or `default`]",
+        "context file.  [default: the token's project, or `default`]",
         shell_complete=_complete_project,
     ),
     click.Option(
@@ -35,7 +36,7 @@ GLOBAL_OPTIONS: Final = (
         metavar="NAME",
         help="Region in which to work. With any, or a pattern such as 'eu-*', the cluster chooses "
         "one for each new sandbox. Can also be set by PRISM_REGION or by `region` in the context "
-        "file.  [default: that of --api]",
+        "file.  [default: the region of --api]",
     ),
     click.Option(
         ["global_output", "-o", "--output"],

@@ -24,12 +24,12 @@ _SYNONYMS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """Where a group finds a command.
+    """A command in a group, and the location of its definition.
 
     Attributes:
         summary: What the command does, in the help of the group.
         module: The module in `prism_cli` that defines the command.
-        name: The name in its definition; empty: the same as in the group.
+        name: The command's name in its definition. Empty if it is the same as in the group.
         is_hidden: Whether the help of the group leaves the command out.
     """
 
@@ -93,7 +93,7 @@ class CommandGroup(click.Group):
         return find_command(f"prism_cli.{entry.module}", entry.name or cmd_name)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Read the arguments, with the default command before them if they name none."""
+        """Parse the arguments. If they do not begin with a command, insert the default command."""
         if self.default and args and args[0] not in (*self._entries, *ctx.help_option_names):
             args = [self.default, *args]
         return super().parse_args(ctx, args)
@@ -120,12 +120,12 @@ class CommandGroup(click.Group):
         """Return the commands and options that begin with a text."""
         from click.shell_completion import CompletionItem
 
-        found = [
+        commands = [
             CompletionItem(name, help=text)
             for name, text in _visible(self._entries)
             if name.startswith(incomplete)
         ]
-        return [*found, *click.Command.shell_complete(self, ctx, incomplete)]
+        return [*commands, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -139,13 +139,13 @@ class CommandGroup(click.Group):
             name = args[0]
             similar = get_close_matches(name, self._entries, n=1, cutoff=0.8)
             words = (name, _SYNONYMS.get(name, ""), *similar)
-            if meant := next(filter(None, map(self._find_meant, words)), ""):
-                error.message = f"No such command {name!r}. Did you mean '{meant}'?"
+            if suggestion := next(filter(None, map(self._find_suggestion, words)), ""):
+                error.message = f"No such command {name!r}. Did you mean '{suggestion}'?"
             if self._advice:
                 error.message += f" {self._advice.format(name)}"
             raise
 
-    def _find_meant(self, words: str) -> str:
+    def _find_suggestion(self, words: str) -> str:
         """Return the command line that the user probably meant; empty if there is none."""
         name = words.partition(" ")[0]
         if name in self._entries:

@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from typing import Final, NoReturn
 
-#: New objects after which Python looks for garbage; its own default is 700.
+#: Number of allocations between two runs of the garbage collector. Python's default is 700.
 _GC_THRESHOLD: Final = 100_000
 
 
@@ -18,7 +18,7 @@ def main() -> None:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
     _prepare_streams()
-    # Imports create many objects that all stay. Looking for garbage among them takes 10 ms.
+    # Imports create many long-lived objects. Garbage collection during the imports costs 10 ms.
     gc.set_threshold(_GC_THRESHOLD)
     from prism_cli.app import app
     from prism_cli.settings import COMPLETE_VARIABLE
@@ -31,7 +31,8 @@ def main() -> None:
         app(prog_name="prismctl")
     except SystemExit as error:
         _exit(error.code)
-    except OSError as error:  # when the help or the version was written
+    # Writing the help or the version has failed.
+    except OSError as error:
         from prism_cli.terminal.errors import EXIT_FAILED, print_output_error
 
         print_output_error(error)

@@ -1,4 +1,4 @@
-"""Tells users what a recording did not keep, before a replay fails."""
+"""Warns about requests that are missing from a recording, before a replay fails on them."""
 
 import contextlib
 
@@ -16,7 +16,7 @@ def print_not_recorded(recording: pb.Recording) -> None:
 
 
 def check_recording(client: Client, downloads: str) -> None:
-    """Print the unrecorded requests of ending sandboxes, if their option `downloads` records."""
+    """Print the requests that were not recorded, if `downloads` has the form record:NAME."""
     mode, _, name = downloads.partition(":")
     if mode == "record":
         request = pb.GetRecordingRequest(name=name)

@@ -16,7 +16,7 @@ from prism_cli.terminal.output import Column, format_age, write_change, write_li
 from prism_client.sync.client import Client
 from prism_formats.archive import links
 
-#: More than any secret that the cluster accepts.
+#: Limit for reading a secret. The cluster accepts no secret this long.
 _CHARACTERS_MAX = 64 * 1024
 
 
@@ -75,7 +75,8 @@ def create(
     it, unless it is for hosts only (--host).
     """
     value = _read(file)
-    if hosts:  # the value becomes a part of a line
+    # The value is inserted into an HTTP header, which cannot contain a newline.
+    if hosts:
         value = value.removesuffix("\n").removesuffix("\r")
     request = secret_pb2.CreateSecretRequest(
         name=name, value=value, replace=replace, hosts=hosts, header=header

@@ -26,11 +26,11 @@ def answer_shell(root: click.Command) -> NoReturn:
         def get_completion_args(self) -> tuple[list[str], str]:
             arguments, incomplete = super().get_completion_args()
             *arguments, incomplete = join_words([*arguments, incomplete])
-            self._kept = incomplete[: max(map(incomplete.rfind, _WORD_BREAKS)) + 1]
+            self._prefix = incomplete[: max(map(incomplete.rfind, _WORD_BREAKS)) + 1]
             return arguments, incomplete
 
         def format_completion(self, item: CompletionItem) -> str:
-            return str(item.value).removeprefix(self._kept)
+            return str(item.value).removeprefix(self._prefix)
 
     completion_init()
     add_completion_class(BashWords, "bash")
@@ -39,7 +39,7 @@ def answer_shell(root: click.Command) -> NoReturn:
 
 
 def join_words(words: list[str]) -> list[str]:
-    """Join what Bash has split at colons and equals signs. An empty word begins a new one."""
+    """Rejoin words that Bash has split at `:` and `=`. An empty word starts a new argument."""
     joined: list[str] = []
     before = ""
     for word in words:

@@ -40,6 +40,6 @@ def find_signal(text: str) -> int | None:
     name = text.upper().removeprefix("SIG")
     if name in _NAMES:
         return _NAMES.index(name) + 1
-    found = re.fullmatch(r"(RTMIN\+)?([0-9]{1,2})", "RTMIN+0" if name == "RTMIN" else name)
-    number = int(found[2]) + (_REALTIME_FIRST if found[1] else 0) if found else 0
+    match = re.fullmatch(r"(RTMIN\+)?([0-9]{1,2})", "RTMIN+0" if name == "RTMIN" else name)
+    number = int(match[2]) + (_REALTIME_FIRST if match[1] else 0) if match else 0
     return number if 0 < number <= _REALTIME_LAST else None

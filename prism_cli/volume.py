@@ -58,7 +58,7 @@ DETAILS: Final = (
     Column("Size", lambda volume: format_bytes(volume.size_bytes)),
     Column("Used", _used),
     Column("Network storage", lambda volume: "yes" if volume.network_storage else "no"),
-    Column("Node", lambda volume: volume.node_name or "that of the next sandbox with the volume"),
+    Column("Node", lambda volume: volume.node_name or "chosen when a sandbox first uses it"),
     Column("Copies", describe_copies),
     Column("Created", lambda volume: format_time(volume.create_time)),
     Column("Used by", _sandboxes),
@@ -90,8 +90,8 @@ def create(
     """Create a volume, and print its name.
 
     This is only needed to choose a size, or to use network storage: `sandbox create --volume`
-    creates missing volumes. The files of such a volume are on the node of the first sandbox that
-    uses it.
+    creates missing volumes. A volume without network storage is stored on the node of the first
+    sandbox that uses it.
 
     If a volume with the same name and size exists, it is left unchanged, and a message says so.
     """
@@ -101,8 +101,8 @@ def create(
     with Client(settings.client_config()) as client:
         known_id = ""
         with contextlib.suppress(NotFoundError):
-            known = pb.GetVolumeRequest(name=name)
-            known_id = client.call(lambda stubs: stubs.volumes.GetVolume, known).id
+            get_request = pb.GetVolumeRequest(name=name)
+            known_id = client.call(lambda stubs: stubs.volumes.GetVolume, get_request).id
         created = client.call(lambda stubs: stubs.volumes.CreateVolume, request)
     if created.id == known_id:
         print_message(f"volume {name} exists already; its files are unchanged")
@@ -138,8 +138,8 @@ def info(
 ) -> None:
     """Show a volume with its size, its node, and the sandboxes that use it."""
     request = pb.GetVolumeRequest(name=name)
-    found = call(settings, lambda stubs: stubs.volumes.GetVolume, request)
-    write_one(settings.format, found, found.name, DETAILS)
+    volume = call(settings, lambda stubs: stubs.volumes.GetVolume, request)
+    write_one(settings.format, volume, volume.name, DETAILS)
 
 
 @command("rm", examples=["prismctl volume rm data"])

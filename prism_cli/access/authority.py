@@ -1,4 +1,4 @@
-"""Creates certificates for daemons, with an authority of your own (docs/adr/0031)."""
+"""Creates certificates for daemons with the user's own certificate authority (docs/adr/0031)."""
 
 from collections.abc import Sequence
 from datetime import timedelta
@@ -42,10 +42,10 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
 
     Args:
         directory: The directory of the certificate authority. The new files are written there.
-        name: A role, such as `control`; for the agent of one node `agent/NODE`; for a node that
-            changes its name `agent/OLD/NEW`.
+        name: A role such as `control`, `agent/NODE` for the agent of one node, or `agent/OLD/NEW`
+            for a node that is being renamed.
         hosts: Other host names and IP addresses for which the certificate is valid.
-        days: How long it is valid.
+        days: The number of days for which the certificate is valid.
 
     Raises:
         InvalidArgumentError: A name is invalid, or the directory has no valid authority.
@@ -53,7 +53,7 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     """
     role, nodes = _parse(name)
     names = [role.certified_name, *(f"{node}.{role.certified_name}" for node in nodes)]
-    alternatives = [*map(x509.DNSName, names), *map(_host, hosts)]
+    alternative_names = [*map(x509.DNSName, names), *map(_host, hosts)]
     try:
         authority = certificates.read_pair(
             (directory / KEY).read_bytes(), (directory / CERTIFICATE).read_bytes()
@@ -66,7 +66,7 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
     except (ValueError, TypeError) as error:
         raise InvalidArgumentError(f"{directory}: the authority cannot be read: {error}") from None
     issued = certificates.issue(
-        authority, role.value, alternatives, Validity(timedelta(days=days), CLOCK_SKEW),
+        authority, role.value, alternative_names, Validity(timedelta(days=days), CLOCK_SKEW),
         [certificates.SERVER, certificates.CLIENT],
     )  # fmt: skip
     # Names of nodes cannot contain "_", so it separates two names without ambiguity.
@@ -79,13 +79,13 @@ def issue(directory: Path, name: str, hosts: Sequence[str], days: int) -> Path:
 
 def _parse(name: str) -> tuple[PeerRole, list[str]]:
     """Return the role and the nodes in the name of a certificate."""
-    word, *nodes = name.split("/")
-    if word != PeerRole.AGENT.value and name != PeerRole.CONTROL.value:
+    role_name, *nodes = name.split("/")
+    if role_name != PeerRole.AGENT.value and name != PeerRole.CONTROL.value:
         raise InvalidArgumentError(
             f"NAME: {name!r} is not valid; use control, agent or agent/NODE; clients need no "
             "certificate"
         )
-    return PeerRole(word), [validate_name(node, "NAME") for node in nodes]
+    return PeerRole(role_name), [validate_name(node, "NAME") for node in nodes]
 
 
 def _host(host: str) -> x509.GeneralName:

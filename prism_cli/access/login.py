@@ -21,14 +21,14 @@ from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.tokens import FINGERPRINT, split_token, with_fingerprint
 
-#: More than any token has.
+#: Limit for a token on standard input. No real token is this long.
 _TOKEN_CHARACTERS_MAX = 4096
-#: How long `prismctl logout` tries to revoke the token, and to connect. The cluster may be gone.
-_END_TIMEOUT_S = 5.0
-_END_CONNECT_S = 1.0
+#: Short timeouts for the revocation in `prismctl logout`, since the cluster may no longer exist.
+_REVOKE_TIMEOUT_S = 5.0
+_REVOKE_CONNECT_TIMEOUT_S = 1.0
 
 
-Way = Literal["browser", "code", "token"]
+LoginMethod = Literal["browser", "code", "token"]
 
 
 @command(
@@ -42,7 +42,7 @@ Way = Literal["browser", "code", "token"]
 def login(
     settings: Settings,
     way: Annotated[
-        Way | None,
+        LoginMethod | None,
         typer.Option(
             "--with",
             help="browser opens the page of your identity provider; code shows a code to enter "
@@ -73,22 +73,26 @@ def login(
         raise InvalidArgumentError("--fingerprint: must be 32 hexadecimal digits")
     if way is None and not sys.stdin.isatty():
         way = "token"
-    known = load_config(settings.api)  # an earlier login, or this machine, knows the authority
-    config = replace(settings.client_config(""), fingerprint=fingerprint or known.fingerprint)
+    # The config of an earlier login, or of a cluster on this machine, may have the fingerprint.
+    stored_config = load_config(settings.api)
+    config = replace(
+        settings.client_config(""), fingerprint=fingerprint or stored_config.fingerprint
+    )
     if way == "token" or not _try_provider(settings, config, way):
         _log_in_with_token(settings, fingerprint)
     if is_default:
         store_default_api(config.addresses)
 
 
-def _try_provider(settings: Settings, config: ClientConfig, way: Way | None) -> bool:
+def _try_provider(settings: Settings, config: ClientConfig, way: LoginMethod | None) -> bool:
     """Log in with the identity provider. Return False if there is none."""
     with Client(config) as client:
         try:
             provider = _find_provider(client)
         except PrismError as error:
             if way is None and error.reason == NOT_CONNECTED and not config.uses_tls:
-                return False  # it may use TLS, and the token says with which authority
+                # The cluster may use TLS. The token will identify its certificate authority.
+                return False
             raise
         if provider.name:
             _log_in_with_provider(settings, client, provider, way)
@@ -133,7 +137,9 @@ def whoami(settings: Settings) -> None:
 
 def _end_login(config: ClientConfig) -> None:
     """Revoke the token of a login, if the cluster can be reached and still knows it."""
-    config = replace(config, timeout_s=_END_TIMEOUT_S, connect_timeout_s=_END_CONNECT_S)
+    config = replace(
+        config, timeout_s=_REVOKE_TIMEOUT_S, connect_timeout_s=_REVOKE_CONNECT_TIMEOUT_S
+    )
     try:
         with Client(config) as client:
             client.call(lambda stubs: stubs.access.EndLogin, access_pb2.EndLoginRequest())
@@ -151,27 +157,27 @@ def _find_provider(client: Client) -> login_pb2.LoginProvider:
 
 
 def _log_in_with_provider(
-    settings: Settings, client: Client, provider: login_pb2.LoginProvider, way: Way | None
+    settings: Settings, client: Client, provider: login_pb2.LoginProvider, way: LoginMethod | None
 ) -> None:
     from prism_cli.access.provider import log_in_with_browser, log_in_with_code
 
     config = client.connection.config
     if way == "browser" or (way is None and has_desktop()):
-        done = log_in_with_browser(client, provider, config.project)
+        response = log_in_with_browser(client, provider, config.project)
     else:
-        done = log_in_with_code(client, config.project)
-    token = done.token
+        response = log_in_with_code(client, config.project)
+    token = response.token
     renewal = (
-        Renewal(token.expire_time.seconds, done.refresh_token, token.project)
-        if done.refresh_token
+        Renewal(token.expire_time.seconds, response.refresh_token, token.project)
+        if response.refresh_token
         else None
     )
-    store_token(config.addresses, done.secret, renewal)
-    _greet(settings, token)
-    if done.other_projects:
+    store_token(config.addresses, response.secret, renewal)
+    _print_login_result(settings, token)
+    if response.other_projects:
         sys.stderr.write(
-            f"Your other projects: {', '.join(done.other_projects)}. To use one: "
-            f"prismctl login --project {done.other_projects[0]}\n"
+            f"Your other projects: {', '.join(response.other_projects)}. To use one: "
+            f"prismctl login --project {response.other_projects[0]}\n"
         )
 
 
@@ -191,10 +197,10 @@ def _log_in_with_token(settings: Settings, fingerprint: str) -> None:
             "prismctl token create NAME --role operator"
         )
     store_token(config.addresses, config.token)
-    _greet(settings, me)
+    _print_login_result(settings, me)
 
 
-def _greet(settings: Settings, me: access_pb2.Token | access_pb2.Caller) -> None:
+def _print_login_result(settings: Settings, me: access_pb2.Token | access_pb2.Caller) -> None:
     name = me.name.partition("#")[0]
     where = f" of project {me.project}" if me.project else ""
     sys.stderr.write(f"Logged in as {name}, {_role_name(me.role)}{where}.\n")

@@ -27,7 +27,7 @@ _PAGE: Final = """<!doctype html><meta charset="utf-8"><title>Prism</title>
 
 
 class _Server(ThreadingHTTPServer):
-    """Receives the browser after the login, on a loopback address (RFC 8252, section 7.3)."""
+    """Receives the browser's redirect after the login, on loopback (RFC 8252, section 7.3)."""
 
     daemon_threads = True
 
@@ -47,21 +47,21 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         url = urlsplit(self.path)
         fields = {name: values[0] for name, values in parse_qs(url.query).items()}
-        is_ours = url.path == self.server.path and secrets.compare_digest(
+        is_callback = url.path == self.server.path and secrets.compare_digest(
             fields.get("state", "").encode(), self.server.state.encode()
         )
-        body = _PAGE.encode() if is_ours else b""
-        self.send_response(200 if is_ours else 404)
+        body = _PAGE.encode() if is_callback else b""
+        self.send_response(200 if is_callback else 404)
         self.send_header("Content-Type", "text/html; charset=utf-8")
         self.send_header("Content-Length", str(len(body)))
         self.send_header("Referrer-Policy", "no-referrer")
         self.end_headers()
         self.wfile.write(body)
-        if is_ours:
+        if is_callback:
             self.server.answers.put(fields)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Write nothing: the terminal belongs to the command."""
+        """Suppress the access log, which would clutter the output of the command."""
 
 
 def log_in_with_browser(
@@ -117,9 +117,9 @@ def log_in_with_code(client: Client, project: str) -> pb.FinishLoginResponse:
     started = client.call(lambda stubs: stubs.logins.StartLogin, pb.StartLoginRequest())
     sys.stderr.write(f"Open {started.url}\nand enter the code {started.user_code}\n")
     request = pb.FinishLoginRequest(device_code=started.device_code, project=project)
-    end_s = time.monotonic() + started.valid.seconds
+    deadline_s = time.monotonic() + started.valid.seconds
     delay_s = started.interval.seconds
-    while time.monotonic() + delay_s < end_s:
+    while time.monotonic() + delay_s < deadline_s:
         time.sleep(delay_s)
         finished = client.call(lambda stubs: stubs.logins.FinishLogin, request)
         if finished.HasField("token"):

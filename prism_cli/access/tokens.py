@@ -66,7 +66,7 @@ def create(settings: Settings, name: Name, role: RoleOption, ttl: Ttl = None) ->
 def create_token(
     client: Client, name: str, role: str, ttl: float | None
 ) -> access_pb2.CreateTokenResponse:
-    """Create a token that is valid for `ttl` seconds; None: forever."""
+    """Create a token that is valid for `ttl` seconds, or forever if `ttl` is None."""
     request = access_pb2.CreateTokenRequest(
         name=name, role=access_pb2.Role.Value(f"ROLE_{role.upper()}")
     )
@@ -84,8 +84,10 @@ def ls(settings: Settings) -> None:
     """
     config = settings.client_config()
     with Client(config) as client:
-        found = client.call(lambda stubs: stubs.access.ListTokens, access_pb2.ListTokensRequest())
-        tokens = [token for token in found.tokens if _is_in_project(config.project, token)]
+        response = client.call(
+            lambda stubs: stubs.access.ListTokens, access_pb2.ListTokensRequest()
+        )
+        tokens = [token for token in response.tokens if _is_in_project(config.project, token)]
         if not tokens:
             check_project(client)
     region = Column(

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from prism_cli.bench.figures import Outcome
     from prism_cli.bench.runner import Part, Size
 
-#: Default of --request-timeout. A sandbox can have to wait for thousands of others.
+#: Default of --request-timeout. A sandbox may be queued behind thousands of others.
 _TIMEOUT_S: Final = 120.0
-_SECONDS: Final = 60.0
+_DURATION_DEFAULT_S: Final = 60.0
 _ROUNDS_MAX: Final = 100
 _COUNT_MAX: Final = 1_000_000
 
@@ -36,7 +36,7 @@ Seconds = Annotated[
         metavar="TIME",
         parser=quantities.parse_positive_duration,
         help="Duration of workloads with a fixed number of creates per second.  "
-        f"[default: {_SECONDS:.0f}s]",
+        f"[default: {_DURATION_DEFAULT_S:.0f}s]",
     ),
 ]
 Count = Annotated[
@@ -90,7 +90,7 @@ def bench(
     if settings.request_timeout is None:
         config = replace(config, timeout_s=_TIMEOUT_S)
     part = Part(lambda _: connect(config), (*SANDBOXES, *CONTROL_PLANE, FULL_CLUSTER))
-    size = Size(_SECONDS if seconds is None else seconds, count)
+    size = Size(_DURATION_DEFAULT_S if seconds is None else seconds, count)
     measure(settings, [part], workloads or [], rounds, size, json_file, markdown)
 
 
@@ -98,12 +98,12 @@ def measure(
     settings: Settings, parts: "Sequence[Part]", names: Sequence[str], rounds: int, size: "Size",
     json_file: Path | None, markdown: bool,
 ) -> None:  # fmt: skip
-    """Run workloads, and print the results, also those of an interrupted run.
+    """Run workloads and print the results, even if the run is interrupted.
 
     Args:
         settings: The global options, which include the output format.
         parts: All workloads, with the clusters that they need.
-        names: Names of the chosen workloads, or `list`; if empty, all.
+        names: The names of the chosen workloads, or `list`. If empty, all workloads run.
         rounds: Number of rounds.
         size: Size of the workloads.
         json_file: Where to write the results as JSON.
@@ -140,7 +140,7 @@ def measure(
 
 
 def _choose(parts: "Sequence[Part]", names: Sequence[str]) -> "list[Part]":
-    """Return the parts with only the named workloads; without names, all."""
+    """Return the parts with only the named workloads, or all parts if there are no names."""
     known = {workload.name for part in parts for workload in part.workloads}
     for name in names:
         if name not in known:

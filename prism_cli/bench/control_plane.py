@@ -10,16 +10,18 @@ from prism_cli.bench.runner import Size, Workload
 from prism_cli.bench.target import Target
 from prism_client.sync.event_loop import run
 
-#: Creates in the full cluster.
+#: Number of creates that are timed in the full cluster.
 _CREATES: Final = 100
 
 
-def burst(usual: int, in_flight: int, *, ready: bool = True) -> Callable[[Target, Size], Round]:
-    """Return a workload that creates sandboxes with single calls, some at a time."""
+def burst(
+    default_count: int, in_flight: int, *, ready: bool = True
+) -> Callable[[Target, Size], Round]:
+    """Return a workload that creates sandboxes with one call each, `in_flight` at a time."""
 
     def work(target: Target, size: Size) -> Round:
         load = Load(target, ready=ready)
-        run(load.burst(size.limit(usual), in_flight))
+        run(load.burst(size.limit(default_count), in_flight))
         return load.result()
 
     return work
@@ -40,11 +42,11 @@ def create_many(target: Target, size: Size) -> Round:
     """Create many sandboxes with few calls, and delete them."""
     count = size.limit(10_000)
     started = time.perf_counter()
-    made = target.prism.create_many(count, **target.options("fake"))
+    sandboxes = target.prism.create_many(count, **target.options("fake"))
     created = time.perf_counter()
-    errors = target.count_errors([each.id for each in made])
+    errors = target.count_errors([each.id for each in sandboxes])
     deleting = time.perf_counter()
-    target.prism.delete_many(made)
+    target.prism.delete_many(sandboxes)
     return Round(
         {
             "created_per_s": count / (created - started),

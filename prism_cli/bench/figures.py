@@ -28,7 +28,8 @@ class Round:
 
     #: Values by name. The name ends with the unit, for example `p99_ms`.
     figures: dict[str, float]
-    #: Number of errors by reason. LOST and DUPLICATED count sandboxes, the others failed calls.
+    #: Number of errors by reason. LOST and DUPLICATED count sandboxes. All other reasons count
+    #: failed calls.
     errors: Mapping[str, int] = field(default_factory=dict)
     #: CPU usage of the benchmark itself, in cores.
     client_cpu: float = 0.0

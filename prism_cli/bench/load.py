@@ -1,7 +1,7 @@
 """Generates a load of create requests, like many concurrent clients.
 
-One Python process with the SDK could not create sandboxes as fast as the control plane can. So the
-load makes only the calls that create, with the retries of the SDK.
+One Python process with the SDK cannot create sandboxes as fast as the control plane can. So the
+load generator sends only the CreateSandbox calls, with the SDK's retry logic.
 """
 
 import asyncio
@@ -34,8 +34,8 @@ class Load:
 
     Attributes:
         ids: Ids of the acknowledged sandboxes.
-        successes: For each, the seconds from the start of the load to the response, and the
-            latency.
+        successes: For each successful create, the seconds from the start of the load to the
+            response, and the latency.
         errors: Number of failed creates by reason.
     """
 
@@ -60,7 +60,7 @@ class Load:
         return request
 
     async def _create(self, request: pb.CreateSandboxRequest, due: float) -> None:
-        """Create a sandbox. Its latency counts from the time at which it was due."""
+        """Create a sandbox. The latency is measured from the scheduled time `due`."""
         try:
             sandbox = await self._target.client.connection.call(
                 lambda stubs: stubs.sandboxes.CreateSandbox, request
@@ -73,7 +73,7 @@ class Load:
         self.successes.append((now - self._started, now - due))
 
     async def burst(self, count: int, in_flight: int) -> None:
-        """Create sandboxes as fast as possible, with a number of calls at a time."""
+        """Create sandboxes as fast as possible, with `in_flight` concurrent calls."""
         requests = [self._make_request() for _ in range(count)]
         with self._measured():
             await run_concurrently(
@@ -82,10 +82,10 @@ class Load:
 
     async def keep_rate(self, rate: int, seconds: float) -> None:
         """Create sandboxes at a fixed rate, however long the calls take."""
-        room = asyncio.Semaphore(_IN_FLIGHT_MAX)
+        in_flight_limit = asyncio.Semaphore(_IN_FLIGHT_MAX)
 
         async def create(due: float) -> None:
-            async with room:
+            async with in_flight_limit:
                 await self._create(self._make_request(), due)
 
         with self._measured():
@@ -108,10 +108,10 @@ async def run_concurrently(
     items: Iterable[Item], in_flight: int, work: Callable[[Item], Awaitable[object]]
 ) -> None:
     """Call `work` for all items, with at most `in_flight` calls at the same time."""
-    rest = iter(items)
+    remaining = iter(items)
 
     async def worker() -> None:
-        for item in rest:
+        for item in remaining:
             await work(item)
 
     async with asyncio.TaskGroup() as group:

@@ -17,7 +17,7 @@ from prism_contract import __version__
 
 #: Suffixes of figure names, and the units that are printed instead. `_per_s` also ends with `_s`.
 _UNITS: Final = {"_per_s": "/s", "_cores": " cores", "_ms": " ms", "_mb": " MB", "_s": " s"}
-_SYNCS: Final = 50
+_FSYNC_SAMPLES: Final = 50
 _BLOCK: Final = b"x" * 4096
 
 
@@ -34,22 +34,22 @@ class Row(NamedTuple):
 def rows(outcome: Outcome) -> list[Row]:
     """Return the rows of a workload: its figures with their targets, then its errors."""
     bars = {bar.figure: bar for bar in outcome.bars}
-    found = []
+    result = []
     for name in dict.fromkeys(name for one in outcome.rounds for name in one.figures):
         values = outcome.values_of(name)
         label, value = format_figure(name, values)
         target = _describe(bars[name], statistics.median(values)) if name in bars else ""
-        found.append(Row(label, value, target, name))
+        result.append(Row(label, value, target, name))
     if not outcome.is_valid:
-        found.append(Row("invalid", "the benchmark itself used too much CPU", ""))
+        result.append(Row("invalid", "the benchmark itself used too much CPU", ""))
     if outcome.errors:
         reasons = ", ".join(f"{count} {reason}" for reason, count in outcome.errors.items())
-        found.append(Row("errors", reasons, ""))
+        result.append(Row("errors", reasons, ""))
     if outcome.skipped or outcome.error:
-        found.append(
+        result.append(
             Row("skipped" if outcome.skipped else "failed", outcome.skipped or outcome.error, "")
         )
-    return found
+    return result
 
 
 def format_figure(name: str, values: Sequence[float]) -> tuple[str, str]:
@@ -112,9 +112,9 @@ def markdown(machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> str:
     lines = ["; ".join(f"{key}: {value}" for key, value in machine.items()), ""]
     lines += ["| workload | median [min–max] | target |", "|---|---|---|"]
     for outcome in outcomes:
-        found = rows(outcome)
-        measured = "; ".join(f"{row.figure} {row.value}" for row in found)
-        targets = "; ".join(f"{row.figure} {row.target}" for row in found if row.target)
+        outcome_rows = rows(outcome)
+        measured = "; ".join(f"{row.figure} {row.value}" for row in outcome_rows)
+        targets = "; ".join(f"{row.figure} {row.target}" for row in outcome_rows if row.target)
         lines.append(f"| {outcome.summary} | {measured.replace('|', '/')} | {targets} |")
     return "\n".join(lines)
 
@@ -134,7 +134,7 @@ def fsync_p50_ms(directory: Path) -> float:
     """Return the median time of an fdatasync of 4 KiB in a directory."""
     took: list[float] = []
     with tempfile.TemporaryFile(dir=directory) as file:
-        for _ in range(_SYNCS):
+        for _ in range(_FSYNC_SAMPLES):
             file.write(_BLOCK)
             file.flush()
             started = time.perf_counter()

@@ -22,9 +22,9 @@ class Size:
     #: Limit for the number of sandboxes, commands and simulated agents.
     count_max: int | None = None
 
-    def limit(self, usual: int) -> int:
-        """Return `usual`, or the user's limit if that is lower."""
-        return usual if self.count_max is None else min(usual, self.count_max)
+    def limit(self, default: int) -> int:
+        """Return `default`, or the user's limit if that is lower."""
+        return default if self.count_max is None else min(default, self.count_max)
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,7 +35,7 @@ class Workload:
     summary: str
     run: Callable[[Target, Size], Round]
     bars: tuple[Bar, ...] = ()
-    #: Returns why the workload cannot run on a cluster; "" if it can.
+    #: Returns why the workload cannot run on a cluster, or "" if it can run.
     why_not: Callable[[Target], str] = Target.why_no_simulation
 
 
@@ -49,7 +49,7 @@ class Part(NamedTuple):
 def run_rounds(
     parts: Sequence[Part], rounds: int, size: Size, save: Callable[[Sequence[Outcome]], None]
 ) -> None:
-    """Run each round through all workloads, and save all outcomes after each workload.
+    """Run all workloads once per round, and save all outcomes after each workload.
 
     This puts minutes between two rounds of the same workload, so a short disturbance of the machine
     affects only one of them.
@@ -72,33 +72,33 @@ def run_rounds(
                         sys.stderr.write(f"{time.monotonic() - started:.1f} s{problem}\n")
                         save(list(outcomes.values()))
             except AssertionError as error:
-                # A cluster of bench/ did not start in time, or has left something on the machine.
+                # A cluster that bench/ manages did not start in time, or did not clean up.
                 for workload in part.workloads:
                     outcomes[workload.name].error = describe_error(error)
                 save(list(outcomes.values()))
 
 
 def _run_one(target: Target, workload: Workload, size: Size, outcome: Outcome) -> str:
-    """Run a round of a workload, and return why there is no result."""
+    """Run one round of a workload. Return why it was skipped or failed, or "" on success."""
     load_average = os.getloadavg()[0]
     try:
         outcome.skipped = workload.why_not(target)
         if outcome.skipped:
             return f", skipped: {outcome.skipped}"
-        found = workload.run(target, size)
+        result = workload.run(target, size)
         target.remove_run()
     # The other workloads may still work, and the earlier results must be kept. AssertionError comes
     # from the functions with which bench/ waits for its clusters.
     except (PrismError, TimeoutError, AssertionError, ExceptionGroup) as error:
         outcome.error = describe_error(error)
         return f", failed: {outcome.error}"
-    found.load_average = load_average
-    outcome.rounds.append(found)
+    result.load_average = load_average
+    outcome.rounds.append(result)
     return ""
 
 
 def describe_error(error: Exception) -> str:
-    """Return an error as one line. Of an exception group, the first error is used.
+    """Return an error as one line. For an exception group, describe its first error.
 
     Raises:
         Exception: The error is not one that can be expected from a workload.

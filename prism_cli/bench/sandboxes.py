@@ -1,4 +1,4 @@
-"""Workloads that run code in real sandboxes, as programs with the SDK do, and prismctl itself."""
+"""Workloads that run code in real sandboxes through the SDK, and one that times prismctl."""
 
 import asyncio
 import os
@@ -26,8 +26,8 @@ _COMMANDS: Final = 500
 _COMMANDS_IN_FLIGHT: Final = 16
 _FORKS: Final = 20
 _STARTS: Final = 15
-#: Bytes that the original of the forks has written.
-_WRITTEN: Final = 20_000_000
+#: Number of bytes that are written to a sandbox before it is forked.
+_FORK_DATA_BYTES: Final = 20_000_000
 #: Starts /bin/true in bwrap with the same namespaces and system directories as in Prism.
 _BWRAP: Final = (
     "bwrap", "--unshare-all", "--ro-bind", "/usr", "/usr", "--symlink", "usr/bin", "/bin",
@@ -37,7 +37,7 @@ _BWRAP: Final = (
 #: Starts /bin/true in gVisor with the platform that Prism uses, and without a network.
 _RUNSC: Final = ("--platform=ptrace", "--network=none", "--ignore-cgroups", "do", "/bin/true")
 #: Directories to which deploy/fetch_gvisor.sh installs runsc.
-_RUNSC_PLACES: Final = ("/usr/local/lib/prism/runsc", "~/.local/lib/prism/runsc")
+_RUNSC_PATHS: Final = ("/usr/local/lib/prism/runsc", "~/.local/lib/prism/runsc")
 
 
 def _time(work: Callable[[], object]) -> float:
@@ -65,9 +65,9 @@ def _bare_command(runtime: str) -> tuple[str, ...]:
     if runtime == "namespaces" and shutil.which("bwrap") is not None:
         return _BWRAP
     if runtime == "gvisor" and os.geteuid() == 0:
-        places = (os.environ.get("PRISM_RUNSC"), shutil.which("runsc"), *_RUNSC_PLACES)
-        found = (os.path.expanduser(place) for place in places if place)
-        runsc = next((path for path in found if os.access(path, os.X_OK)), "")
+        candidates = (os.environ.get("PRISM_RUNSC"), shutil.which("runsc"), *_RUNSC_PATHS)
+        paths = (os.path.expanduser(candidate) for candidate in candidates if candidate)
+        runsc = next((path for path in paths if os.access(path, os.X_OK)), "")
         return (runsc, *_RUNSC) if runsc else ()
     return ()
 
@@ -78,15 +78,15 @@ def _call_api(target: Target, runtime: str) -> None:
     async def call() -> None:
         connection = target.client.connection
         request = make_request("host", target.usual_options(runtime))
-        made = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
+        sandbox = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
         argv = ["/bin/sh", "-c", "true"]  # as the SDK does
         start = pb.ExecStart(
-            sandbox=made.id, request_id=request.request_id, argv=argv, wait_ready=True
+            sandbox=sandbox.id, request_id=request.request_id, argv=argv, wait_ready=True
         )
         requests = [pb.ExecRequest(start=start)]
         async for response in connection.stream(lambda stubs: stubs.sandboxes.Exec, requests):
             if response.HasField("exit") and response.exit.exit_code:
-                raise CliError(f"a command failed in {made.id}")
+                raise CliError(f"a command failed in {sandbox.id}")
 
     run(call())
 
@@ -107,7 +107,7 @@ def first_command(target: Target, size: Size) -> Round:
 
 
 def _first_command(target: Target, runtime: str, count: int) -> dict[str, float]:
-    """Measure the SDK in turn with the API alone and, on this machine, with the bare runtime."""
+    """Measure the SDK, the raw API and, on a local cluster, the bare runtime, alternately."""
     sdk, api, bare = list[float](), list[float](), list[float]()
     bare_argv = _bare_command(runtime) if target.is_local else ()
     for _ in range(count):
@@ -123,14 +123,15 @@ def _first_command(target: Target, runtime: str, count: int) -> dict[str, float]
     if bare:
         figures["ratio_to_bare"] = median(sdk) / median(bare)
     if target.is_local:
-        figures["cpu_ms"] = _life_cpu_s(target, runtime, count) * 1e3
+        figures["cpu_ms"] = _lifecycle_cpu_s(target, runtime, count) * 1e3
     return figures
 
 
-def _life_cpu_s(target: Target, runtime: str, count: int) -> float:
+def _lifecycle_cpu_s(target: Target, runtime: str, count: int) -> float:
     """Return the CPU time of the whole machine for a create, a command and a delete.
 
-    A node removes a sandbox after the delete has returned, so the time counts until all are gone.
+    A node removes a sandbox only after the delete call has returned, so the measurement continues
+    until all sandboxes are removed.
     """
     target.remove_run()
     before_s = _machine_cpu_s()
@@ -147,12 +148,12 @@ def _runtime(target: Target) -> str:
 
 
 def at_once(
-    usual: int, use: Callable[[AsyncSandbox], Awaitable[object]]
+    default_count: int, use: Callable[[AsyncSandbox], Awaitable[object]]
 ) -> Callable[[Target, Size], Round]:
     """Return a workload that creates sandboxes at once, and uses each of them."""
 
     def work(target: Target, size: Size) -> Round:
-        count, options = size.limit(usual), target.options(_runtime(target))
+        count, options = size.limit(default_count), target.options(_runtime(target))
 
         async def start(_: int) -> AsyncSandbox:
             sandbox = await target.async_prism.create(**options)
@@ -163,9 +164,9 @@ def at_once(
             return await asyncio.gather(*map(start, range(count)))
 
         started = time.perf_counter()
-        made = run(start_all())
+        sandboxes = run(start_all())
         took_s = time.perf_counter() - started
-        errors = target.count_errors([each.id for each in made])
+        errors = target.count_errors([each.id for each in sandboxes])
         return Round({"sandboxes_per_s": count / took_s, "took_s": took_s}, errors)
 
     return work
@@ -178,9 +179,11 @@ def commands(target: Target, size: Size) -> Round:
         took_s = [_time(lambda: sandbox.exec(["true"], check=True)) for _ in range(count)]
 
         async def run_many() -> None:
-            same = await target.async_prism.connect(sandbox.id)
+            async_sandbox = await target.async_prism.connect(sandbox.id)
             await run_concurrently(
-                range(count), _COMMANDS_IN_FLIGHT, lambda _: same.exec(["true"], check=True)
+                range(count),
+                _COMMANDS_IN_FLIGHT,
+                lambda _: async_sandbox.exec(["true"], check=True),
             )
 
         return Round({"commands_per_s": count / _time(lambda: run(run_many())),
@@ -191,7 +194,7 @@ def fork(target: Target, size: Size) -> Round:
     """Fork a running sandbox, and run a command in the copy."""
     took_s = []
     with target.prism.create(**target.usual_options(_runtime(target))) as original:
-        original.files.write("/opt/data", os.urandom(_WRITTEN))
+        original.files.write("/opt/data", os.urandom(_FORK_DATA_BYTES))
         for _ in range(size.limit(_FORKS)):
             started = time.perf_counter()
             (copy,) = original.fork(history=0)

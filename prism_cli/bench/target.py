@@ -28,9 +28,9 @@ class Target:
 
     Attributes:
         labels: Labels of all sandboxes of this run.
-        client: Calls the API itself, to measure it without the rest of the SDK.
-        prism: The SDK as programs without asyncio use it.
-        async_prism: The SDK for asyncio. `prism_client.sync.event_loop.run` runs its calls.
+        client: Calls the API directly, to measure the API without the rest of the SDK.
+        prism: The synchronous SDK.
+        async_prism: The asynchronous SDK. `prism_client.sync.event_loop.run` runs its calls.
     """
 
     def __init__(self, config: ClientConfig) -> None:
@@ -79,7 +79,7 @@ class Target:
         return "no node has a runtime that can run code; start a prism-agent"
 
     def options(self, runtime: str) -> SandboxOptions:
-        """Return the options of sandboxes of this run. Their limits are small: hundreds fit."""
+        """Return the sandbox options of this run, with limits so small that hundreds fit."""
         if runtime == "fake":
             return {**self.usual_options(runtime), "cpu": 0.01, "memory": "16Mi", "disk": "1Mi"}
         # With less CPU time, the limit would slow the start.
@@ -109,7 +109,7 @@ class Target:
         }
 
     def remove_run(self) -> None:
-        """Delete all sandboxes of this run, and wait until their nodes have done so.
+        """Delete all sandboxes of this run, and wait until their nodes have removed them.
 
         Raises:
             CliError: Some sandboxes could not be deleted.
@@ -120,7 +120,8 @@ class Target:
         batch = delete_sandboxes(self.client.connection, requests)
         run(batch.send())
         for error in batch.failed.values():
-            if error.reason != "NOT_FOUND":  # the workload had deleted it, and its node did so now
+            # NOT_FOUND means that an earlier delete by the workload has just completed.
+            if error.reason != "NOT_FOUND":
                 raise CliError(
                     f"some sandboxes of this run were not deleted ({error.message}); delete them: "
                     f"prismctl rm --label {LABEL}={self.labels[LABEL]}"

@@ -34,8 +34,8 @@ def info(
     node: Annotated[str, typer.Argument(metavar="NODE", help="Name, id, or a unique prefix.")],
 ) -> None:
     """Show a control node."""
-    found = _find(_list_nodes(settings), node)
-    write_one(settings.format, found, found.name, CONTROL_NODE_FACTS)
+    control_node = _find(_list_nodes(settings), node)
+    write_one(settings.format, control_node, control_node.name, CONTROL_NODE_FACTS)
 
 
 @command("add", examples=["prismctl control-node add node4:4200"])
@@ -47,9 +47,9 @@ def add(
 ) -> None:
     """Add a control node to the cluster.
 
-    Use this for a control node that was started with --join, but without the token of `prismctl
-    invite control-node`, and so waits. The server at this address gets the key of the cluster's
-    certificate authority and a copy of the state, and then becomes a voter.
+    Use this for a control node that is waiting because it was started with --join, but without the
+    token from `prismctl invite control-node`. The server at this address gets the key of the
+    cluster's certificate authority and a copy of the state, and then becomes a voter.
     """
     request = cluster_pb2.AddControlNodeRequest(raft_address=address)
     node = call(settings, lambda stubs: stubs.cluster.AddControlNode, request)

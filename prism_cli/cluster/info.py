@@ -7,7 +7,7 @@ import typer
 from prism.cluster.v1 import cluster_pb2
 
 from prism_cli.calls import call
-from prism_cli.cluster.views import facts
+from prism_cli.cluster.views import info_rows
 from prism_cli.command import command
 from prism_cli.files import errors_of, write_atomically
 from prism_cli.settings import Settings
@@ -24,7 +24,7 @@ def info(settings: Settings) -> None:
     """
     request = cluster_pb2.GetClusterRequest()
     cluster = call(settings, lambda stubs: stubs.cluster.GetCluster, request)
-    write_facts(settings.format, cluster, cluster.id, facts(cluster))
+    write_facts(settings.format, cluster, cluster.id, info_rows(cluster))
 
 
 @command("backup", examples=["prismctl backup prism.backup"])

@@ -74,23 +74,23 @@ def _invite(settings: Settings, ttl: float | None, *, for_control_nodes: bool) -
         request.ttl.FromMilliseconds(int(ttl * 1000))
     with Client(settings.client_config()) as client:
         nodes = _control_nodes(client)
-        made = client.call(lambda stubs: stubs.joining.CreateJoinToken, request)
+        invitation = client.call(lambda stubs: stubs.joining.CreateJoinToken, request)
     if for_control_nodes:
         words = ["prismd", f"--join={','.join(node.raft_address for node in nodes)}"]
     else:
         words = ["prism-agent", f"--control={','.join(node.api_address for node in nodes)}"]
-    if made.secret:
-        end = format_time(made.expire_time)
+    if invitation.secret:
+        end = format_time(invitation.expire_time)
         advice = f"Keep it secret. It works until {end}. To name the machine, add --name=NAME."
-        # All users of a machine can read the arguments of its processes, but not the variables.
-        line = f"PRISM_JOIN_TOKEN={made.secret} {shlex.join(words)}"
-        _write(settings, line, made.secret, advice)
+        # Every user of a machine can read the arguments of a process, but not its environment.
+        line = f"PRISM_JOIN_TOKEN={invitation.secret} {shlex.join(words)}"
+        _write(settings, line, invitation.secret, advice)
     else:
         _write(settings, shlex.join([*words, "--insecure"]), "", "This cluster does not use TLS.")
 
 
 def _control_nodes(client: Client) -> list[cluster_pb2.ControlNode]:
-    """Return the control nodes, if other machines can reach them."""
+    """Return the control nodes. Raise CliError if they listen only on loopback."""
     nodes = client.call(
         lambda stubs: stubs.cluster.ListControlNodes, cluster_pb2.ListControlNodesRequest()
     ).control_nodes

@@ -50,7 +50,7 @@ def join(
         ),
     ] = "",
 ) -> None:
-    """Let this cluster and another one work together, with all regions that both know.
+    """Connect this cluster with another one, and with all regions that either of them knows.
 
     Each cluster stays independent, and keeps working if the others are unreachable. Tokens and
     projects of each region work in all of them.
@@ -79,7 +79,7 @@ def ls(settings: Settings) -> None:
 
 @command("info", examples=["prismctl region info west"])
 def info(settings: Settings, name: Name) -> None:
-    """Show a region as this one knows it, also if it does not answer."""
+    """Show what this cluster knows about a region, even if the region is unreachable."""
     region = next((each for each in _list(settings) if each.name == name), None)
     if region is None:
         raise NotFoundError(f"there is no region {name!r}: see `prismctl region ls`")
@@ -111,7 +111,7 @@ def leave(settings: Settings) -> None:
     """
     own = next((each for each in _list(settings) if each.is_here), None)
     if own is None:
-        raise WrongStateError("this cluster is no region")
+        raise WrongStateError("this cluster is not a region")
     _remove(settings, own.name)
 
 

@@ -43,7 +43,7 @@ def _match(node: pb.ControlNode) -> str:
     return f"up to index {node.match_index}" if node.match_index else "unknown (ask the leader)"
 
 
-def facts(cluster: pb.Cluster) -> list[tuple[str, str]]:
+def info_rows(cluster: pb.Cluster) -> list[tuple[str, str]]:
     """Return the titles and values that `prismctl info` prints. Warnings come first."""
     lines = [("Warning", warning) for warning in cluster.warnings]
     lines += [

@@ -1,7 +1,8 @@
 """Anonymous volumes: directories on the disk of a sandbox, which a later container can take over.
 
 Compose recreates a service in three steps: it creates a container that names the volumes of the old
-one, removes the old one, and starts the new one. In between, the files are on this machine.
+container, removes the old container, and starts the new one. Between the last two steps, the files
+are stored on this machine.
 """
 
 import asyncio
@@ -25,7 +26,7 @@ class AnonymousVolume:
     """A volume that exists as long as a container uses it.
 
     Attributes:
-        users: Ids of the containers that have it.
+        users: The ids of the containers that mount the volume.
     """
 
     def __init__(self, name: str) -> None:
@@ -33,27 +34,30 @@ class AnonymousVolume:
         self.users: set[str] = set()
         #: The sandbox and the path of each container that has received the files. The last entry
         #: has the current files.
-        self._places: dict[str, tuple[Box, str]] = {}
-        #: The files, while they are in no sandbox.
+        self._locations: dict[str, tuple[Box, str]] = {}
+        #: An archive of the files, while no sandbox holds them.
         self._archive: IO[bytes] | None = None
         self._lock = asyncio.Lock()
 
     @property
     def has_files(self) -> bool:
-        """Whether a container has used it. Otherwise it begins with the files of the image."""
-        return bool(self._places or self._archive)
+        """Whether a container has used the volume. If not, it starts with the image's files."""
+        return bool(self._locations or self._archive)
 
     async def copy_to(self, box: Box, path: str) -> None:
-        """Copy the files into a new sandbox. They also stay where they are, until `settle`."""
+        """Copy the files into a new sandbox. The source stays valid until `settle` is called."""
         async with self._lock:
             if not self.has_files:
                 return
             parent, name = posixpath.split((await box.follow(path)).path)
             async with AsyncExitStack() as stack:
-                saved = None if self._places else self._archive
+                saved = None if self._locations else self._archive
                 file = saved or stack.enter_context(await self._read())
-                if hidden := _mounts_below(box, path):  # the old container may not have had them
-                    file = await stack.enter_async_context(spooled(_without(_chunks(file), hidden)))
+                # The old container may not have had these mounts.
+                if hidden := _mounts_below(box, path):
+                    file = await stack.enter_async_context(
+                        spooled(_exclude_paths(_chunks(file), hidden))
+                    )
                 result = await run_copy(
                     box.connection,
                     lambda it: it.upload_parts(
@@ -67,17 +71,17 @@ class AnonymousVolume:
     async def settle(self, user: str, box: Box, path: str) -> None:
         """Record that the sandbox of a container has the files from now on."""
         async with self._lock:
-            self._places[user] = box, path
+            self._locations[user] = box, path
             self.close()
 
     async def save(self, user: str) -> None:
-        """Download the files of a container that will be removed, if another one needs them.
+        """Download the files before a container is removed, if another container needs them.
 
         Raises:
-            DockerError: They cannot be read, so the container must stay.
+            DockerError: The files cannot be read, so the container must not be removed.
         """
         async with self._lock:
-            if list(self._places) == [user] and self.users != {user}:
+            if list(self._locations) == [user] and self.users != {user}:
                 archive = await self._read()
                 self.close()
                 self._archive = archive
@@ -85,7 +89,7 @@ class AnonymousVolume:
     def leave(self, user: str) -> None:
         """Forget a container that was removed."""
         self.users.discard(user)
-        self._places.pop(user, None)
+        self._locations.pop(user, None)
         if not self.users:
             self.close()
 
@@ -96,14 +100,14 @@ class AnonymousVolume:
             self._archive = None
 
     async def _read(self) -> IO[bytes]:
-        box, path = next(reversed(self._places.values()))
+        box, path = next(reversed(self._locations.values()))
         hidden = _mounts_below(box, path)
         try:
             with ExitStack() as stack:
                 file = stack.enter_context(tempfile.TemporaryFile())
-                async for data in _without(box.read_archive(path, "volume"), hidden):
+                async for data in _exclude_paths(box.read_archive(path, "volume"), hidden):
                     file.write(data)
-                    # The second half is for the headers.
+                    # The factor of 2 leaves space for the tar headers.
                     if file.tell() > 2 * box.sandbox.spec.limits.disk_bytes:
                         raise DockerError(500, "it is larger than the disk of its sandbox")
                 file.flush()
@@ -123,7 +127,7 @@ def _mounts_below(box: Box, path: str) -> tuple[bytes, ...]:
     return tuple(os.fsencode(f"volume{each}/") for each in below)
 
 
-def _without(archive: AsyncIterator[bytes], paths: tuple[bytes, ...]) -> AsyncIterator[bytes]:
+def _exclude_paths(archive: AsyncIterator[bytes], paths: tuple[bytes, ...]) -> AsyncIterator[bytes]:
     return rewrite(archive, lambda entry: not (entry.path + b"/").startswith(paths))
 
 

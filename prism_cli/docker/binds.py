@@ -22,14 +22,14 @@ from prism_formats.archive.parts import Part
 
 #: Maximum number of concurrent calls for one mount.
 _CALLS_MAX: Final = 8
-#: A sandbox has no users with higher numbers.
+#: The highest user id that exists in a sandbox.
 _USER_ID_MAX: Final = 65_534
 #: Limit for the total length of all paths of a mount. A container chooses the paths, and the engine
 #: keeps them in memory.
 _PATHS_LENGTH_MAX: Final = 128 * FILES_MAX
 _TOO_MANY: Final = f"there are more than {FILES_MAX:,} files, or long paths; use a volume"
 
-#: Why something has failed, by path.
+#: Error messages by path.
 _Problems = dict[str, str]
 
 
@@ -38,10 +38,10 @@ class Bind:
 
     Args:
         connection: The connection to the sandbox.
-        sandbox: The sandbox. The mount may have as many bytes on this machine as its disk.
+        sandbox: The sandbox. Its disk limit also limits the size of the mount on this machine.
         source: The path on this machine, without symbolic links.
         target: The path in the sandbox.
-        others: The targets of all mounts. A mount below this mount hides a part of it.
+        others: The targets of all mounts of the sandbox. A nested mount hides a part of this one.
     """
 
     def __init__(
@@ -55,23 +55,23 @@ class Bind:
         self._connection, self._sandbox = connection, sandbox.id
         self._bytes_max = sandbox.spec.limits.disk_bytes
         self._local, self._target = LocalTree(source), target
-        #: As with a real mount, this never changes.
+        #: Whether the mount is a file or a directory. As with a real mount, this never changes.
         self._kind = DIRECTORY if os.path.isdir(source) else FILE
         inside = f"{target.rstrip('/')}/"
         self._hidden = {each.removeprefix(inside) for each in others if each.startswith(inside)}
-        #: Both sides as they were after the last copy.
-        self._here: Tree = {}
-        self._there: Tree = {}
+        #: The local and the remote file tree after the last copy.
+        self._local_state: Tree = {}
+        self._remote_state: Tree = {}
 
     def forget(self) -> None:
         """Reset the sync state for a new disk, whose missing files must not count as deleted."""
-        self._here, self._there = {}, {}
+        self._local_state, self._remote_state = {}, {}
 
     def _is_hidden(self, path: str) -> bool:
         # The file system of macOS is case-insensitive: .git and .GIT are the same file.
         return any(path.casefold() == each.casefold() for each in self._hidden)
 
-    def _remote(self, path: str) -> str:
+    def _remote_path(self, path: str) -> str:
         return posixpath.join(self._target, path) if path else self._target
 
     async def _call(self, method: str, **fields: Any) -> Any:
@@ -82,53 +82,59 @@ class Bind:
 
     async def push(self) -> None:
         """Copy local changes to the sandbox. The next call retries files that have failed."""
-        here = await asyncio.to_thread(self._local.scan, self._is_hidden)
-        if "" not in here or here[""].kind != self._kind:
+        local = await asyncio.to_thread(self._local.scan, self._is_hidden)
+        if "" not in local or local[""].kind != self._kind:
             raise ClientError("it was removed or replaced")
-        gone, changed = _compare(self._here, here)
-        if not gone and not changed:
+        removed, changed = _compare(self._local_state, local)
+        if not removed and not changed:
             return
-        if not self._here:
+        if not self._local_state:
             await self._call("MakeDirectory", path=posixpath.dirname(self._target), parents=True)
-        problems = await _for_each(_outermost(gone), self._remove_there)
-        whole = {
+        problems = await _for_each(_outermost(removed), self._remove_remote)
+        new_paths = {
             it
             for it in changed
-            if (it in gone or it not in self._here) and not self._has_hidden(it)
+            if (it in removed or it not in self._local_state) and not self._has_hidden(it)
         }
-        single = [each for each in changed if not _is_below(each, whole)]
-        directories = [it for it in single if here[it].kind == DIRECTORY and it not in whole]
-        problems |= await _for_each(directories, lambda it: self._put_there(it, here[it]), 1)
-        copied = [each for each in single if here[each].kind != DIRECTORY or each in whole]
-        problems |= await _for_each(copied, lambda path: self._upload(path, here[path]))
-        # Other files may have changed there meanwhile. `pull` must still notice that.
-        there, _ = await self._scan_there()
-        for path in (*gone, *changed):
+        top_paths = [each for each in changed if not _is_below(each, new_paths)]
+        directories = [
+            it for it in top_paths if local[it].kind == DIRECTORY and it not in new_paths
+        ]
+        problems |= await _for_each(
+            directories, lambda it: self._put_remote_directory(it, local[it]), 1
+        )
+        copied = [each for each in top_paths if local[each].kind != DIRECTORY or each in new_paths]
+        problems |= await _for_each(copied, lambda path: self._upload(path, local[path]))
+        # Other files may have changed in the sandbox meanwhile. `pull` must still detect them.
+        remote, _ = await self._scan_remote()
+        for path in (*removed, *changed):
             if path not in problems and not _is_below(path, problems):
-                _set(self._here, path, here.get(path))
-                _set(self._there, path, there.get(path) if path in here else None)
+                _set(self._local_state, path, local.get(path))
+                _set(self._remote_state, path, remote.get(path) if path in local else None)
         _raise_first(problems)
 
     def _has_hidden(self, path: str) -> bool:
         return any(_is_below(each, {path}) for each in self._hidden)
 
-    async def _remove_there(self, path: str) -> None:
+    async def _remove_remote(self, path: str) -> None:
         with suppress(NotFoundError):
             if not self._has_hidden(path):
-                await self._call("RemoveFile", path=self._remote(path), recursive=True)
+                await self._call("RemoveFile", path=self._remote_path(path), recursive=True)
                 return
-            for child in await self._list_there(path):
-                await self._remove_there(child)
+            for child in await self._list_remote(path):
+                await self._remove_remote(child)
 
-    async def _put_there(self, path: str, entry: Entry) -> None:
+    async def _put_remote_directory(self, path: str, entry: Entry) -> None:
         owner = self._local.owner(path) if _keeps_owners() else (0, 0)
-        await put_directory(self._connection, self._sandbox, self._remote(path), entry.mode, owner)
+        await put_directory(
+            self._connection, self._sandbox, self._remote_path(path), entry.mode, owner
+        )
 
     async def _upload(self, path: str, entry: Entry) -> None:
         if entry.kind == LINK:
-            await self._call("MakeLink", path=self._remote(path), target=entry.link_target)
+            await self._call("MakeLink", path=self._remote_path(path), target=entry.link_target)
             return
-        parent, name = posixpath.split(self._remote(path))
+        parent, name = posixpath.split(self._remote_path(path))
         archive = partial(self._local.pack, path, name)
         with suppress(FileNotFoundError):  # it was removed meanwhile
             result = await run_copy(
@@ -143,51 +149,62 @@ class Bind:
 
     async def pull(self, is_same_disk: Callable[[], Awaitable[bool]]) -> None:
         """Copy changes in the sandbox to this machine. The next call retries failed files."""
-        there, problems = await self._scan_there()
+        remote, problems = await self._scan_remote()
         if not await is_same_disk():
             raise ClientError("the sandbox has lost its disk")
-        if "" not in self._there:
+        if "" not in self._remote_state:
             raise ClientError("the sandbox has not received the files of this machine")
-        if "" not in there or there[""].kind != self._kind:
-            return  # a real mount can be neither removed nor replaced
-        gone, changed = await asyncio.to_thread(_compare, self._there, there, problems)
+        if "" not in remote or remote[""].kind != self._kind:
+            # A real mount can be neither removed nor replaced.
+            return
+        removed, changed = await asyncio.to_thread(_compare, self._remote_state, remote, problems)
         # First remove the files that block new paths. Other deleted files may have been renamed, so
         # they stay until all copies have arrived.
-        replaced = gone & there.keys()
-        await self._remove_here(each for each in gone if _is_below(each, replaced))
-        # After a failure, the renamed files stay permanently. So they may at most double the space
-        # that is used.
-        moved_bytes = sum(self._here[each].size_bytes for each in gone & self._here.keys())
-        room = self._bytes_max + min(moved_bytes, self._bytes_max)
-        room -= sum(each.size_bytes for each in self._here.values())
+        replaced = removed & remote.keys()
+        await self._remove_local(each for each in removed if _is_below(each, replaced))
+        # After a failure, the old copies of renamed files stay permanently. So the allowance for
+        # them is capped: they can at most double the disk usage.
+        moved_bytes = sum(
+            self._local_state[each].size_bytes for each in removed & self._local_state.keys()
+        )
+        free_bytes = self._bytes_max + min(moved_bytes, self._bytes_max)
+        free_bytes -= sum(each.size_bytes for each in self._local_state.values())
 
         async def download(path: str) -> None:
-            nonlocal room
-            more_bytes = there[path].size_bytes - self._here.get(path, Entry(FILE, 0)).size_bytes
-            if more_bytes > max(room, 0):
+            nonlocal free_bytes
+            added_bytes = (
+                remote[path].size_bytes - self._local_state.get(path, Entry(FILE, 0)).size_bytes
+            )
+            if added_bytes > max(free_bytes, 0):
                 raise ClientError("the files would be larger than the disk of the sandbox")
-            if path not in self._here and len(self._here) >= 2 * FILES_MAX:
+            if path not in self._local_state and len(self._local_state) >= 2 * FILES_MAX:
                 raise ClientError(_TOO_MANY)
-            room -= more_bytes
-            await self._download(path, there[path])
+            free_bytes -= added_bytes
+            await self._download(path, remote[path])
 
-        directories = [each for each in changed if there[each].kind == DIRECTORY]
+        directories = [each for each in changed if remote[each].kind == DIRECTORY]
         problems |= await _for_each(directories, download, 1)
-        problems |= await _for_each((it for it in changed if there[it].kind != DIRECTORY), download)
+        problems |= await _for_each(
+            (it for it in changed if remote[it].kind != DIRECTORY), download
+        )
         _raise_first(problems)
-        await self._remove_here(gone - replaced)
+        await self._remove_local(removed - replaced)
 
-    async def _list_there(self, path: str) -> Tree:
-        found = {}
-        for each in (await self._call("ListFiles", path=self._remote(path))).files:
+    async def _list_remote(self, path: str) -> Tree:
+        entries = {}
+        for each in (await self._call("ListFiles", path=self._remote_path(path))).files:
             name = posixpath.basename(each.path)
             child = posixpath.join(path, name)
-            is_name = name not in ("", ".", "..") and "\0" not in name
-            if is_name and not self._is_hidden(child) and each.type in (DIRECTORY, FILE, LINK):
-                found[child] = _to_entry(each)
-        return found
+            is_valid_name = name not in ("", ".", "..") and "\0" not in name
+            if (
+                is_valid_name
+                and not self._is_hidden(child)
+                and each.type in (DIRECTORY, FILE, LINK)
+            ):
+                entries[child] = _to_entry(each)
+        return entries
 
-    async def _scan_there(self) -> tuple[Tree, _Problems]:
+    async def _scan_remote(self) -> tuple[Tree, _Problems]:
         """Return all entries in the sandbox, and the directories that could not be listed."""
         try:
             tree = {"": _to_entry(await self._call("StatFile", path=self._target))}
@@ -201,10 +218,10 @@ class Bind:
             nonlocal length
             if len(tree) > FILES_MAX or length > _PATHS_LENGTH_MAX:
                 raise ClientError(_TOO_MANY)
-            found = await self._list_there(path)
-            length += sum(map(len, found))
-            tree.update(found)
-            waiting.extend(key for key, each in found.items() if each.kind == DIRECTORY)
+            entries = await self._list_remote(path)
+            length += sum(map(len, entries))
+            tree.update(entries)
+            waiting.extend(key for key, each in entries.items() if each.kind == DIRECTORY)
 
         while waiting:
             level = waiting.copy()
@@ -212,13 +229,13 @@ class Bind:
             problems |= await _for_each(level, scan)
         return tree, problems
 
-    async def _remove_here(self, paths: Iterable[str]) -> None:
-        """Remove files that nobody has changed here, and directories that are then empty."""
+    async def _remove_local(self, paths: Iterable[str]) -> None:
+        """Remove files that have no local changes, and directories that are then empty."""
 
         def remove() -> None:
             for path in sorted(paths, reverse=True):
-                self._there.pop(path, None)
-                known = self._here.pop(path, None)
+                self._remote_state.pop(path, None)
+                known = self._local_state.pop(path, None)
                 with suppress(OSError):
                     if known is not None and known == self._local.find(path):
                         self._local.remove(path)
@@ -229,7 +246,7 @@ class Bind:
         if entry.kind != FILE:
             await asyncio.to_thread(self._local.put, path, entry)
         else:
-            request = pb.ReadFileRequest(sandbox=self._sandbox, path=self._remote(path))
+            request = pb.ReadFileRequest(sandbox=self._sandbox, path=self._remote_path(path))
             parts = self._connection.stream(
                 lambda stubs: stubs.sandboxes.ReadFile,
                 request,
@@ -237,19 +254,23 @@ class Bind:
             )
             with tempfile.TemporaryFile() as copy:
                 async for part in parts:
-                    # If it has grown, it has also changed, and the next call gets the rest.
+                    # If the file has grown since the scan, the next pull copies it again.
                     copy.write(part.data[: entry.size_bytes - copy.tell()])
                     if copy.tell() == entry.size_bytes:
                         await parts.aclose()  # type: ignore[attr-defined]
-                now = self._local.find(path)
-                # Both sides have changed it, perhaps only by a chown. The later write wins.
-                if now and now != self._here.get(path) and now.modify_ns > entry.modify_ns:
-                    self._there[path] = entry
+                current = self._local.find(path)
+                # Both sides have changed the file, perhaps only by a chown. The later write wins.
+                if (
+                    current
+                    and current != self._local_state.get(path)
+                    and current.modify_ns > entry.modify_ns
+                ):
+                    self._remote_state[path] = entry
                     return
                 copy.seek(0)
                 await asyncio.to_thread(self._local.put, path, entry, copy)
-        self._there[path] = entry
-        _set(self._here, path, self._local.find(path))
+        self._remote_state[path] = entry
+        _set(self._local_state, path, self._local.find(path))
 
 
 def _set(tree: Tree, path: str, entry: Entry | None) -> None:
@@ -262,7 +283,7 @@ def _set(tree: Tree, path: str, entry: Entry | None) -> None:
 def _raise_first(problems: _Problems) -> None:
     for path, why in problems.items():
         more = f", and {len(problems) - 1} more" if len(problems) > 1 else ""
-        # The container has chosen the name, and the user's terminal shows it.
+        # The name is untrusted and is printed to the user's terminal, so escape it.
         text = f"{path or '.'}: {why}{more}"
         raise ClientError("".join(it if it.isprintable() else ascii(it)[1:-1] for it in text))
 
@@ -296,16 +317,16 @@ def _to_entry(info: pb.FileInfo) -> Entry:
 
 
 def _compare(old: Tree, new: Tree, unread: Collection[str] = ()) -> tuple[set[str], list[str]]:
-    """Return the paths that are gone or of another kind, and those that differ, parents first.
+    """Return the removed or retyped paths, and the new or changed paths with parents first.
 
-    Nothing below the directories `unread` counts as gone.
+    Paths below the directories in `unread` never count as removed.
     """
-    gone = {
+    removed = {
         path
         for path, each in old.items()
         if (path not in new or new[path].kind != each.kind) and not _is_below(path, unread)
     }
-    return gone, sorted(path for path, each in new.items() if old.get(path) != each)
+    return removed, sorted(path for path, each in new.items() if old.get(path) != each)
 
 
 def _is_below(path: str, directories: Collection[str]) -> bool:
@@ -327,12 +348,12 @@ async def _for_each(
     waiting = iter(paths)
     problems: _Problems = {}
 
-    async def take() -> None:
+    async def worker() -> None:
         for path in waiting:
             try:
                 await work(path)
             except (OSError, PrismError, UnicodeError) as error:
                 problems[path] = str(error)
 
-    await asyncio.gather(*(take() for _ in range(at_once)))
+    await asyncio.gather(*(worker() for _ in range(at_once)))
     return problems

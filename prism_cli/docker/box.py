@@ -24,9 +24,9 @@ from prism_contract.limits import MIB
 
 #: How long a container waits for capacity in the cluster. Docker's clients wait without a limit.
 _START_TIMEOUT_S: Final = 3600.0
-#: A link in a sandbox with bind mounts. If it is missing, the sandbox has got a new disk.
+#: A marker symlink in a sandbox with bind mounts. If it is missing, the sandbox has a new disk.
 MARK: Final = "/.prism-mounts"
-#: Links that are followed in one path, as in the kernel.
+#: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
 _STOPPED: Final = pb.SANDBOX_STATE_STOPPED
 
@@ -38,7 +38,7 @@ def link_target(info: pb.FileInfo) -> str:
 
 
 class Box:
-    """A sandbox with its bind mounts. The container lets only one call change it at a time.
+    """A sandbox with its bind mounts. The container serializes all calls that change it.
 
     Attributes:
         connection: The connection to its region.
@@ -72,7 +72,7 @@ class Box:
         settings: ContainerSettings,
         fill: Callable[["Box"], Awaitable[None]],
     ) -> "Box":
-        """Create the sandbox, with the files of its mounts. If that fails, leave none.
+        """Create the sandbox with the files of its mounts. If a step fails, delete the sandbox.
 
         `fill` can add files, before any mount becomes read-only.
         """
@@ -90,8 +90,8 @@ class Box:
     async def _prepare(self, settings: ContainerSettings) -> None:
         files = self.handle.files
         if settings.hosts:
-            known = await files.read_bytes("/etc/hosts", limit=MIB)
-            await files.write("/etc/hosts", known + settings.hosts.encode())
+            existing_hosts = await files.read_bytes("/etc/hosts", limit=MIB)
+            await files.write("/etc/hosts", existing_hosts + settings.hosts.encode())
         for problem in await self.push():
             raise ClientError(problem)
         if settings.makes_directory and not await files.exists(settings.config["WorkingDir"]):
@@ -101,7 +101,8 @@ class Box:
                 await put_directory(self.connection, self.sandbox.id, mount.target, 0o1777)
         if any(each.seal for each in settings.spec.mounts):
             self._binds = [each for each in self._binds if not each[0].is_read_only]
-            await self.handle.restart()  # they are read-only from the second start on
+            # Sealed mounts become read-only at the second start.
+            await self.handle.restart()
 
     async def call(self, method: str, request: Any) -> Any:
         """Call a method of the sandbox service for this sandbox."""
@@ -128,7 +129,7 @@ class Box:
         return info
 
     async def read_archive(self, path: str, name: str) -> AsyncIterator[bytes]:
-        """Yield a tar archive in which a path has a name; without one, a directory's contents."""
+        """Yield a tar archive of `path` under `name`, or of its contents if `name` is empty."""
         request = pb.ReadArchiveRequest(
             sandbox=self.sandbox.id, path=path.encode(), name=name.encode()
         )
@@ -166,7 +167,8 @@ class Box:
         """End all processes, and free the memory. The files stay."""
         self._is_awake = False
         request = pb.StopSandboxRequest(grace_period=to_duration(0.001))
-        with suppress(PrismError):  # it has ended by itself; `wake` says if it cannot come back
+        # The sandbox may have ended already. `wake` reports it if a restart is impossible.
+        with suppress(PrismError):
             try:
                 sandbox = await self.call("StopSandbox", request)
             except WrongStateError:
@@ -183,8 +185,8 @@ class Box:
     async def measure(self) -> None:
         """Set `disk_bytes`. The cluster measures only sandboxes that run."""
         with suppress(PrismError):
-            found = await self.call("GetSandbox", pb.GetSandboxRequest(with_usage=True))
-            self.disk_bytes = found.usage.disk_bytes
+            sandbox = await self.call("GetSandbox", pb.GetSandboxRequest(with_usage=True))
+            self.disk_bytes = sandbox.usage.disk_bytes
 
     async def delete(self) -> None:
         """Delete the sandbox."""
@@ -192,13 +194,13 @@ class Box:
 
     async def _is_same_disk(self) -> bool:
         try:
-            found = await self.call("StatFile", pb.StatFileRequest(path=MARK))
+            marker = await self.call("StatFile", pb.StatFileRequest(path=MARK))
         except NotFoundError:
             return False
-        return bool(found.link_target == self.sandbox.id)
+        return bool(marker.link_target == self.sandbox.id)
 
     async def push(self) -> list[str]:
-        """Copy what has changed in the sources of the bind mounts. Return what has failed."""
+        """Copy local changes of the bind mounts to the sandbox. Return the error messages."""
         problems = []
         async with self._copying:
             if self._binds and not await self._is_same_disk():
@@ -215,7 +217,7 @@ class Box:
         return problems
 
     async def pull(self) -> list[str]:
-        """Copy what has changed in the bind mounts to this machine. Return what has failed."""
+        """Copy the sandbox's changes in bind mounts to this machine. Return the error messages."""
         problems = []
         async with self._copying:
             for mount, bind in self._binds:
@@ -228,7 +230,7 @@ class Box:
         return problems
 
     async def pull_last(self) -> list[str]:
-        """Like `pull`, at the end of a run. After a failure, retry when no process runs."""
+        """Like `pull`, at the end of a run. After a failure, stop the sandbox and retry."""
         if not await self.pull():
             return []
         await self.stop()

@@ -31,27 +31,27 @@ from prism_contract.limits import MIB
 
 _Result = TypeVar("_Result")
 
-#: Exit status if the cluster, not the program, has ended a container. Docker uses it when its
-#: daemon has lost one.
+#: The exit status if the cluster ended a container before its program exited. Docker uses the same
+#: status when its daemon loses a container.
 EXIT_LOST: Final = 255
 _EXIT_NOT_STARTED: Final = 128
 #: Minimum and maximum backoff before a restart, and the run time after which the backoff is reset.
 _RESTART_MIN_S, _RESTART_MAX_S, _RESTART_RESET_S = 0.1, 60.0, 10.0
-#: Execs of a container that can still be inspected.
+#: Maximum number of execs per container that can still be inspected.
 _EXECS_MAX: Final = 1000
-#: Size of the archives that wait for the sandbox of a container. They are kept in memory.
+#: Maximum total size of the archives that are buffered in memory until a container has a sandbox.
 _POSTPONED_BYTES_MAX: Final = 16 * MIB
 
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """What all containers of an engine share.
+    """The state and callbacks that all containers of an engine share.
 
     Attributes:
         template: The request for a sandbox without the settings of a container.
-        spawn: Runs work until it ends, or the engine closes.
+        spawn: Runs a coroutine as a task, which is cancelled when the engine closes.
         warn: Shows a warning to the user.
-        forget: Takes a container that was removed out of the engine's lists.
+        forget: Deletes a removed container from the engine's tables.
     """
 
     connection: Connection
@@ -73,19 +73,19 @@ class Container:
     """A container. Its command is an exec in a sandbox, which is stopped when the command ends.
 
     Args:
-        context: What all containers share.
-        name: The container's name; empty: a name is generated.
-        settings: What the client has asked for.
-        image: The reference, the id and the size of its image.
+        context: The state that all containers share.
+        name: The container's name. If empty, a name is generated.
+        settings: The settings that the client has requested.
+        image: The reference, the id and the size of the container's image.
 
     Attributes:
-        status: Docker's word: created, running, paused, restarting, exited, or removed.
-        runs: Number of runs that have ended.
-        networks: Its aliases on each of its networks.
-        volumes: Its anonymous volumes, by their paths.
-        box: Its sandbox; None until it is needed.
-        stream: Its command, while that runs.
-        ports: The published ports, while it runs.
+        status: Docker's status: created, running, paused, restarting, exited, or removed.
+        runs: The number of runs that have ended.
+        networks: The container's aliases on each of its networks.
+        volumes: The anonymous volumes, by mount path.
+        box: The sandbox, or None until it is needed.
+        stream: The exec stream of the running command, or None.
+        ports: The published ports. Empty unless the container is running.
         changed: Notified at each change of `status`.
     """
 
@@ -111,40 +111,40 @@ class Container:
         self.output, self.changed = Output(), Signal()
         #: Held while the sandbox is created, started, stopped or deleted.
         self._lock = asyncio.Lock()
-        #: Whether a client has stopped it, so that no restart policy applies.
+        #: Whether a client has stopped the container. The restart policy then does not apply.
         self._is_stopped = False
         #: Whether a restart or a removal by a client is in progress.
-        self._keeps = self._removes = False
-        #: Copies and commits that have begun during a run. The sandbox runs until they end.
+        self._is_restarting = self._is_removing = False
+        #: Number of copies and commits in progress. The sandbox keeps running until they end.
         self._copies = 0
-        #: Ends the wait for a sandbox, while there is one.
-        self._waiting: asyncio.Timeout | None = None
-        self._delay_s = 0.0
-        #: Archives that wait for the sandbox, each with whether its files keep their owners.
+        #: The timeout of a pending wait for the sandbox. `remove` expires it to cancel the wait.
+        self._wait_timeout: asyncio.Timeout | None = None
+        self._restart_delay_s = 0.0
+        #: Archives to write once the sandbox exists, each with its `keep_owners` flag.
         self._postponed: deque[tuple[bytes, bool]] = deque()
 
     @property
     def is_running(self) -> bool:
-        """Whether Docker would call it running: also if it is paused, or about to restart."""
+        """Whether Docker counts the container as running, which includes paused and restarting."""
         return self.status in ("running", "paused", "restarting")
 
     @property
     def start_error(self) -> str:
-        """Why its last start has failed; empty if it has not."""
+        """The error of the last start, or "" if that start did not fail."""
         return self.error if self.exit_code == _EXIT_NOT_STARTED else ""
 
     def emit_event(self, action: str, **attributes: str) -> None:
         """Record an event."""
         config = self.settings.config
-        known = {**config["Labels"], "image": config["Image"], "name": self.name}
-        self._context.events.add("container", action, self.id, known | attributes)
+        common = {**config["Labels"], "image": config["Image"], "name": self.name}
+        self._context.events.add("container", action, self.id, common | attributes)
 
-    def _tell_networks(self, action: str) -> None:
+    def _emit_network_events(self, action: str) -> None:
         for each in self.networks:
-            known = {"name": each.name, "type": each.driver, "container": self.id}
-            self._context.events.add("network", action, each.id, known)
+            attributes = {"name": each.name, "type": each.driver, "container": self.id}
+            self._context.events.add("network", action, each.id, attributes)
 
-    def _become(self, status: str, action: str, **attributes: str) -> None:
+    def _set_status(self, status: str, action: str, **attributes: str) -> None:
         self.status = status
         self.emit_event(action, **attributes)
         self.changed.notify()
@@ -155,7 +155,7 @@ class Container:
             await self.changed.wait()
 
     def running_box(self) -> Box:
-        """Return the sandbox, if it takes commands."""
+        """Return the sandbox. Raise DockerError if the container is not running or is paused."""
         if self.status == "paused":
             raise DockerError(409, f"container {self.id} is paused, unpause the container first")
         if self.status != "running" or self.box is None:
@@ -187,7 +187,8 @@ class Container:
         names = [self.name, *(alias for each in self.networks.values() for alias in each)]
         hostnames: dict[str, None] = {}
         for name in (*names, self.settings.config["Hostname"], request.name):
-            with suppress(InvalidArgumentError):  # nobody can look up such a name
+            # Skip names that are not valid host names, since DNS cannot resolve them.
+            with suppress(InvalidArgumentError):
                 hostnames[parse_hostname(name, "alias")] = None
         for network in self.networks:
             if network.private:
@@ -213,16 +214,16 @@ class Container:
         return self.box
 
     def postpone(self, archive: IO[bytes], *, keep_owners: bool) -> bool:
-        """Keep an archive for `/` until the sandbox exists. Return False if it must be written now.
+        """Buffer an archive for `/` until the sandbox exists. Return False if it is not buffered.
 
         Compose copies secrets and configs into a new container while the old one still writes to
         their anonymous volumes. A sandbox that is created then would miss the later writes.
         """
         if self.box is not None or all(it.users <= {self.id} for it in self.volumes.values()):
             return False
-        room = _POSTPONED_BYTES_MAX - sum(len(data) for data, _ in self._postponed)
-        data = archive.read(room + 1)
-        if fits := 0 < len(data) <= room:
+        free_bytes = _POSTPONED_BYTES_MAX - sum(len(data) for data, _ in self._postponed)
+        data = archive.read(free_bytes + 1)
+        if fits := 0 < len(data) <= free_bytes:
             self._postponed.append((data, keep_owners))
         return fits
 
@@ -238,14 +239,14 @@ class Container:
     async def _unless_removed(self, work: Coroutine[Any, Any, _Result]) -> _Result:
         """Return the result of work that may wait long for capacity. A removal cancels it."""
         try:
-            async with asyncio.timeout(0 if self._removes else None) as self._waiting:
+            async with asyncio.timeout(0 if self._is_removing else None) as self._wait_timeout:
                 return await work
         except TimeoutError:
             raise DockerError(
                 409, "container is marked for removal and cannot be started"
             ) from None
         finally:
-            self._waiting = None
+            self._wait_timeout = None
 
     @asynccontextmanager
     async def files(self, *, writes: bool = False) -> AsyncIterator[Box]:
@@ -292,7 +293,8 @@ class Container:
 
     async def _start(self) -> None:
         config, listeners = self.settings.config, []
-        health = Health.of(config)  # an image can have an invalid check: then nothing must run
+        # Parse the check first: if an image has an invalid one, the command must not start.
+        health = Health.of(config)
         try:
             for each in self.settings.ports:
                 listeners.append((_listen(each), each.port))
@@ -318,8 +320,8 @@ class Container:
         self.start_ns, self.exit_code, self.error = time.time_ns(), 0, ""
         self.is_out_of_memory = False
         self.health = health
-        self._tell_networks("connect")
-        self._become("running", "start")
+        self._emit_network_events("connect")
+        self._set_status("running", "start")
         self._context.spawn(self._run(box, start, self.stream, listeners))
 
     async def _run(
@@ -342,9 +344,9 @@ class Container:
                 report = self.output.log[-1].data if self.output.log else b""
                 self.error = start_errors.explain_exit(start, received.reason, report)
             elif received.reason in ("SANDBOX_ENDED", "DATA_UNAVAILABLE") and self.exit_code:
-                await self._lose(f"{received.reason}: {await box.handle.explain()}")
+                await self._record_lost(f"{received.reason}: {await box.handle.explain()}")
         except PrismError as error:
-            await self._lose(error.message)
+            await self._record_lost(error.message)
         finally:
             stream.close()
             checking.cancel()
@@ -352,55 +354,55 @@ class Container:
         await forwarding
         async with self._lock:
             for problem in await box.pull_last():
-                await self._lose_files(problem)
-            if not self.settings.is_auto_removed and not self._removes:
+                await self._record_lost_files(problem)
+            if not self.settings.is_auto_removed and not self._is_removing:
                 await box.measure()
-            restarts = self._end_run()
-            await self.wait_for(lambda: not self._copies or self._removes)
-            if self.settings.is_auto_removed and not self._keeps:
+            will_restart = self._end_run()
+            await self.wait_for(lambda: not self._copies or self._is_removing)
+            if self.settings.is_auto_removed and not self._is_restarting:
                 await self._remove(must_succeed=False)
-            elif not self._removes:
+            elif not self._is_removing:
                 await box.stop()
-        if restarts:
+        if will_restart:
             await self._restart()
 
-    async def _lose(self, why: str) -> None:
-        """Note that the cluster has ended the command. A harness must not blame the program."""
+    async def _record_lost(self, why: str) -> None:
+        """Record that the cluster ended the command, so that clients do not blame the program."""
         self.exit_code, self.error = EXIT_LOST, f"Prism has ended the container: {why}"
         self._context.warn(f"{self.name}: {self.error}")
         await self.output.add(STDERR, f"{self.error}\n".encode())
 
-    async def _lose_files(self, problem: str) -> None:
-        """Note that results are missing. A harness must not take the run for a success."""
+    async def _record_lost_files(self, problem: str) -> None:
+        """Record that output files are missing, so that the run does not look successful."""
         self.exit_code, self.error = self.exit_code or EXIT_LOST, self.error or f"Prism: {problem}"
         self._context.warn(problem)
         await self.output.add(STDERR, f"Prism: {problem}\n".encode())
 
     def _end_run(self) -> bool:
-        """Tell the clients that the command has ended. Return whether it is to start again."""
+        """Tell the clients that the command has ended. Return whether it must be restarted."""
         policy, retries = self.settings.restart_policy
         has_retries = self.exit_code != 0 and not 0 < retries <= self.restarts
         is_wanted = has_retries if policy == "on-failure" else policy != "no"
-        restarts = is_wanted and not self._is_stopped
+        will_restart = is_wanted and not self._is_stopped
         self.stream, self.ports, self.end_ns = None, [], time.time_ns()
         self.runs += 1
         if self.is_out_of_memory:
             self.emit_event("oom")
-        self._tell_networks("disconnect")
-        self._become(
-            "restarting" if restarts else "exited",
+        self._emit_network_events("disconnect")
+        self._set_status(
+            "restarting" if will_restart else "exited",
             "die",
             exitCode=str(self.exit_code),
             execDuration=str((self.end_ns - self.start_ns) // 10**9),
         )
         self.output.end()
-        return restarts
+        return will_restart
 
     async def _restart(self) -> None:
-        has_lasted = self.end_ns - self.start_ns > _RESTART_RESET_S * 1e9
-        doubled_s = 0.0 if has_lasted else min(2 * self._delay_s, _RESTART_MAX_S)
-        self._delay_s = max(doubled_s, _RESTART_MIN_S)
-        await asyncio.sleep(self._delay_s)
+        resets_backoff = self.end_ns - self.start_ns > _RESTART_RESET_S * 1e9
+        doubled_s = 0.0 if resets_backoff else min(2 * self._restart_delay_s, _RESTART_MAX_S)
+        self._restart_delay_s = max(doubled_s, _RESTART_MIN_S)
+        await asyncio.sleep(self._restart_delay_s)
         async with self._lock:
             if self.status != "restarting":
                 return
@@ -409,7 +411,7 @@ class Container:
                 await self._start()
             except (PrismError, OSError) as error:
                 self.error = str(error)
-                self._become("exited", "stop")
+                self._set_status("exited", "stop")
 
     async def _check_health(self, box: Box) -> None:
         if self.health is not None:
@@ -429,7 +431,7 @@ class Container:
         if self.status == "restarting":
             async with self._lock:
                 if self.status == "restarting":
-                    self._become("exited", "stop")
+                    self._set_status("exited", "stop")
                     return
         if self.box is not None and self.stream is not None:
             request = pb.KillExecRequest(exec_id=self.stream.exec_id, signal=signal)
@@ -445,7 +447,7 @@ class Container:
                 await self.wait_for(lambda: self.runs > runs)
 
     async def stop(self, timeout_s: float, signal: int) -> None:
-        """Ask the command to end, and kill it after a time; never if that is negative."""
+        """Send a signal, and SIGKILL after `timeout_s`. A negative timeout waits forever."""
         self._is_stopped = True
         await self.kill(signal)
         try:
@@ -458,13 +460,13 @@ class Container:
 
     async def restart(self, timeout_s: float, signal: int) -> None:
         """Stop the container if it runs, and start it. `--rm` does not remove it meanwhile."""
-        self._keeps = True
+        self._is_restarting = True
         try:
             if self.is_running:
                 await self.stop(timeout_s, signal)
             await self.start()
         finally:
-            self._keeps = False
+            self._is_restarting = False
         self.emit_event("restart")
 
     async def set_paused(self, is_paused: bool) -> None:
@@ -476,10 +478,10 @@ class Container:
                 raise DockerError(409, f"Container {self.id} is already paused")
             if is_paused:
                 await self.running_box().handle.pause()
-                self._become("paused", "pause")
+                self._set_status("paused", "pause")
             elif self.box is not None:
                 await self.box.handle.resume()
-                self._become("running", "unpause")
+                self._set_status("running", "unpause")
 
     async def remove(self, *, force: bool) -> None:
         """Remove the container with its sandbox."""
@@ -489,19 +491,20 @@ class Container:
                 f'cannot remove container "/{self.name}": container is running: stop the container '
                 "before removing or force remove",
             )
-        self._removes = True
-        if self._waiting is not None and not self._waiting.expired():
-            self._waiting.reschedule(0)
+        self._is_removing = True
+        if self._wait_timeout is not None and not self._wait_timeout.expired():
+            self._wait_timeout.reschedule(0)
         self.changed.notify()
         try:
             while self.status != "removed":
                 if self.is_running:
                     await self.kill(SIGKILL)
                 async with self._lock:
-                    if not self.is_running:  # a start can have been first
+                    # A concurrent start may have taken the lock first.
+                    if not self.is_running:
                         await self._remove()
         finally:
-            self._removes = False
+            self._is_removing = False
 
     async def _remove(self, *, must_succeed: bool = True) -> None:
         if self.status == "removed":
@@ -521,7 +524,7 @@ class Container:
                 f"the sandbox of {self.name} stays until its ttl has passed: {error}"
             )
         self._context.forget(self)
-        self._become("removed", "destroy")
+        self._set_status("removed", "destroy")
         self.output.end()
 
 
@@ -536,5 +539,6 @@ def _listen(port: PublishedPort) -> socket.socket:
 
 
 async def _forward(forwarder: PortForwarder, listeners: list[tuple[socket.socket, int]]) -> None:
-    with suppress(PrismError):  # the sandbox is gone, and its command says so
+    # If the sandbox is gone, the stream of its command reports the error.
+    with suppress(PrismError):
         await forwarder.serve(listeners)

@@ -1,4 +1,4 @@
-"""The state of one engine: its containers, and what they share."""
+"""The Docker engine: its containers, and the state that they share."""
 
 import asyncio
 import logging
@@ -28,21 +28,21 @@ from prism_contract.errors import PrismError
 
 logger = logging.getLogger(__name__)
 
-#: Label of all sandboxes of an engine, with its id.
+#: The label on all sandboxes of an engine. Its value is the engine's id.
 ENGINE_LABEL: Final = "docker-engine"
 #: If the engine is killed or its machine is lost, the cluster deletes its sandboxes after this
 #: time.
 LEASE_S: Final = 900.0
 #: Number of renewals per lease period, so that several renewals may fail.
 _RENEWALS: Final = 6
-#: Different warnings that are remembered, so that each is shown once.
+#: Maximum number of distinct warnings that are remembered, so that each is shown only once.
 _WARNINGS_MAX: Final = 1000
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
 _ROUTES: Final[list[tuple[list[str], re.Pattern[str], Callable[..., Awaitable[Any]]]]] = []
 _NO_SWARM: Final = "This node is not a swarm manager. Prism does not support Docker's swarm mode"
-#: Parts of Docker's API that the engine does not have, with the status and what to do instead.
-_MISSING: Final = (
+#: Unsupported parts of Docker's API. Each entry has a path pattern, an HTTP status and advice.
+_UNSUPPORTED_PATHS: Final = (
     (
         r"/(session|grpc)",
         501,
@@ -59,7 +59,7 @@ _MISSING: Final = (
 
 
 def route(methods: str, path: str) -> Callable[[_Handler], _Handler]:
-    """Register the handler for a path. It gets the engine, the call, and each {} of the path."""
+    """Register a handler. It receives the engine, the call, and a value for each {} in the path."""
 
     def add(handler: _Handler) -> _Handler:
         _ROUTES.append((methods.split(), re.compile(path.replace("{}", "(.+)")), handler))
@@ -73,9 +73,9 @@ class Exec:
     """A command that a client has defined for a container.
 
     Attributes:
-        streams: The numbers of the streams of output that the client wants.
-        stream: The command, while it runs.
-        exit_code: None until it has ended.
+        streams: The numbers of the output streams that the client has requested.
+        stream: The exec stream of the running command, or None.
+        exit_code: The exit code, or None until the command has ended.
     """
 
     id: str
@@ -100,7 +100,7 @@ class Engine:
         lease_s: See `LEASE_S`.
 
     Attributes:
-        volumes: Docker's name and the labels of volumes, by their names in the cluster.
+        volumes: The Docker name and the labels of each volume, by its name in the cluster.
         anonymous: The anonymous volumes of its containers, by their names.
         created: The volume ids and the untagged image references that this engine has created.
         parents: Maps the id of each committed image to the id of the container's image.
@@ -115,7 +115,7 @@ class Engine:
         lease_s: float = LEASE_S,
     ) -> None:
         self.id = new_id()[:12]
-        self.connection, self.template, self._say = connection, template, say
+        self.connection, self.template, self._print_line = connection, template, say
         self.build_options, self._lease_s = build_options, lease_s
         template.spec.labels[ENGINE_LABEL] = self.id
         template.spec.ttl.FromNanoseconds(round(lease_s * 1e9))
@@ -138,7 +138,7 @@ class Engine:
         self.spawn(self._renew_leases())
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Run work until it ends, or the engine closes."""
+        """Run a coroutine as a task, which is cancelled when the engine closes."""
         task = asyncio.get_running_loop().create_task(work)  # `close` waits for it
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
@@ -154,10 +154,10 @@ class Engine:
         for message in [each for each in messages if each not in self._warnings]:
             if len(self._warnings) < _WARNINGS_MAX:
                 self._warnings.add(message)
-            self._say(message)
+            self._print_line(message)
 
     async def nodes(self) -> list[node_pb2.Node]:
-        """Return the nodes that are ready; none if the cluster does not tell."""
+        """Return the nodes that are ready. Errors of the call are ignored."""
         nodes: list[node_pb2.Node] = []
         with suppress(PrismError):
             request = node_pb2.ListNodesRequest()
@@ -166,14 +166,14 @@ class Engine:
         return nodes
 
     async def architecture(self) -> str:
-        """Return the architecture of most nodes. Until there is a node, guess the usual one."""
+        """Return the most common architecture of the nodes, or amd64 if there is no node yet."""
         if not self._architecture:
             counts = Counter(it.architecture for it in await self.nodes() if it.architecture)
             self._architecture = max(counts, key=counts.__getitem__, default="")
         return self._architecture or "amd64"
 
     async def check_platform(self, call: Call) -> None:
-        """Warn if a pull or a build asks for another platform than that of the nodes."""
+        """Warn if a pull or a build requests a platform that differs from the nodes' platform."""
         if call.text("platform") and not allows_platform(call, await self.architecture()):
             self.warn(f"Prism ignores the platform {call.text('platform')}: nodes use their own")
 
@@ -185,11 +185,11 @@ class Engine:
 
     def container(self, reference: str) -> Container:
         """Return a container by its name, its id or the beginning of its id."""
-        found = self.names.get(reference.removeprefix("/"))
-        found = found or find_by_prefix(self.containers, reference)
-        if found is None:
+        container = self.names.get(reference.removeprefix("/"))
+        container = container or find_by_prefix(self.containers, reference)
+        if container is None:
             raise DockerError(404, f"No such container: {reference}")
-        return found
+        return container
 
     def add(self, container: Container) -> None:
         """Add a new container, and give it its anonymous volumes."""
@@ -214,19 +214,19 @@ class Engine:
 
     async def handle(self, call: Call) -> Any:
         """Dispatch a request to its handler."""
-        asked = ".".join(map(str, call.version))
+        requested = ".".join(map(str, call.version))
         if call.version > tuple(map(int, API_VERSION.split("."))):
             text = f"is too new. Maximum supported API version is {API_VERSION}"
-            raise DockerError(400, f"client version {asked} {text}")
+            raise DockerError(400, f"client version {requested} {text}")
         if call.version < tuple(map(int, API_VERSION_MIN.split("."))):
             text = f"is too old. Minimum supported API version is {API_VERSION_MIN}"
-            raise DockerError(400, f"client version {asked} {text}")
-        for pattern, status, advice in _MISSING:
+            raise DockerError(400, f"client version {requested} {text}")
+        for pattern, status, advice in _UNSUPPORTED_PATHS:
             if re.fullmatch(pattern, call.path):
                 raise DockerError(status, advice or f"Prism does not support {call.path}")
         for methods, path, handler in _ROUTES:
-            if call.method in methods and (found := path.fullmatch(call.path)):
-                return await handler(self, call, *found.groups())
+            if call.method in methods and (match := path.fullmatch(call.path)):
+                return await handler(self, call, *match.groups())
         raise DockerError(404, "page not found")
 
     async def _renew_leases(self) -> None:
@@ -239,7 +239,7 @@ class Engine:
                     await box.call("UpdateSandbox", request)
 
     async def close(self) -> list[PrismError]:
-        """Save what is in bind mounts, and delete all sandboxes. Return the errors."""
+        """Copy bind mount changes to this machine, and delete all sandboxes. Return the errors."""
         for task in list(self._tasks):
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -255,8 +255,8 @@ class Engine:
         errors: list[PrismError] = []
         for connection in {self.connection, *(each.connection for each in boxes)}:
             try:
-                found, _ = await list_sandboxes(connection, request)
-                errors += await delete_all(connection, (each.id for each in found))
+                sandboxes, _ = await list_sandboxes(connection, request)
+                errors += await delete_all(connection, (each.id for each in sandboxes))
             except PrismError as error:
                 errors.append(error)
         return errors

@@ -1,4 +1,4 @@
-"""What has happened to containers, images, networks and volumes."""
+"""The event log of containers, images, networks and volumes."""
 
 import asyncio
 import time
@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Mapping
 from itertools import islice
 from typing import Any, Final
 
-#: Events that are kept, for `since` and for slow readers. Docker keeps 256.
-_KEPT_MAX: Final = 10_000
+#: Maximum number of events that are kept for `since` and for slow readers. Docker keeps 256.
+_EVENTS_MAX: Final = 10_000
 
 
 class Signal:
@@ -18,7 +18,7 @@ class Signal:
         self._event = asyncio.Event()
 
     def notify(self) -> None:
-        """Wake all that wait now."""
+        """Wake all tasks that are currently waiting."""
         self._event.set()
         self._event = asyncio.Event()
 
@@ -28,16 +28,16 @@ class Signal:
 
 
 class Events:
-    """The latest events, in Docker's shape."""
+    """The latest events, in Docker's format."""
 
     def __init__(self) -> None:
-        self._kept: deque[dict[str, Any]] = deque(maxlen=_KEPT_MAX)
+        self._events: deque[dict[str, Any]] = deque(maxlen=_EVENTS_MAX)
         #: Number of all events so far.
         self.count = 0
         self._changed = Signal()
 
     def add(self, kind: str, action: str, actor: str, attributes: Mapping[str, str]) -> None:
-        """Record that something has happened to the thing with the id `actor`."""
+        """Record an event for the object whose id is `actor`."""
         now_ns = time.time_ns()
         event = {
             "Type": kind,
@@ -49,19 +49,19 @@ class Events:
         }
         if kind in ("container", "image"):
             event |= {"status": action, "id": actor, "from": attributes.get("image", "")}
-        self._kept.append(event)
+        self._events.append(event)
         self.count += 1
         self._changed.notify()
 
     def after(self, seen: int) -> list[dict[str, Any]]:
-        """Return the kept events that follow the first `seen` of all."""
-        return list(islice(reversed(self._kept), self.count - seen))[::-1]
+        """Return the stored events, skipping the first `seen` events since the engine started."""
+        return list(islice(reversed(self._events), self.count - seen))[::-1]
 
     async def follow(self, seen: int) -> AsyncIterator[dict[str, Any]]:
-        """Yield the events that follow the first `seen` of all, forever."""
+        """Like `after`, but also yield all future events."""
         while True:
             if seen == self.count:
                 await self._changed.wait()
-            found, seen = self.after(seen), self.count
-            for event in found:
+            new_events, seen = self.after(seen), self.count
+            for event in new_events:
                 yield event

@@ -16,7 +16,7 @@ from prism_contract.errors import PrismError
 #: Docker's defaults and limits.
 _INTERVAL_NS, _TIMEOUT_NS, _START_INTERVAL_NS = 30 * 10**9, 30 * 10**9, 5 * 10**9
 _RETRIES, _RESULTS_MAX, _OUTPUT_BYTES_MAX = 3, 5, 4096
-#: An image must not keep the engine busy.
+#: The minimum interval, so that an image cannot overload the engine with health checks.
 _INTERVAL_NS_MIN: Final = 10**8
 _SHELL: Final = ("/bin/sh", "-c")
 
@@ -65,14 +65,15 @@ class Health:
         while True:
             wait_ns = self._start_interval_ns if is_starting() else self._interval_ns
             await asyncio.sleep(max(min(wait_ns, self._interval_ns), _INTERVAL_NS_MIN) / 1e9)
-            is_excused, status = is_starting(), self.status
+            is_in_start_period, status = is_starting(), self.status
             try:
                 is_healthy = await self._check(box)
-            except PrismError:  # it is paused, or the cluster does not answer: that says nothing
+            # A paused sandbox or an unreachable cluster is not a failed health check.
+            except PrismError:
                 continue
             if is_healthy:
                 self._failures, status = 0, "healthy"
-            elif not is_excused:
+            elif not is_in_start_period:
                 self._failures += 1
                 status = "unhealthy" if self._failures >= self._retries else status
             if status != self.status:
@@ -87,14 +88,14 @@ class Health:
                 output = (output + received.data)[:_OUTPUT_BYTES_MAX]
         finally:
             stream.close()
-        is_late = received.reason == "TIMEOUT"
+        has_timed_out = received.reason == "TIMEOUT"
         self._results.append(
             {
                 "Start": format_time(begin_ns),
                 "End": format_time(time.time_ns()),
-                "ExitCode": -1 if is_late else received.exit_code,
+                "ExitCode": -1 if has_timed_out else received.exit_code,
                 "Output": "Health check exceeded timeout"
-                if is_late
+                if has_timed_out
                 else output.decode(errors="replace"),
             }
         )

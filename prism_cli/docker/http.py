@@ -1,4 +1,4 @@
-"""HTTP as Docker speaks it: JSON, endless streams, and connections that become raw streams."""
+"""Docker's use of HTTP: JSON, streaming responses, and connections hijacked as raw streams."""
 
 import asyncio
 import fcntl
@@ -31,10 +31,9 @@ _HEADERS: Final = (
     ("Ostype", "linux"),
     ("Server", "Prism"),
 )
-#: Size of a JSON body, and of the head of a request, at most. Arguments of builds are in the head.
+#: Maximum size of a JSON body, and of the head of a request, which can contain build arguments.
 _JSON_BYTES_MAX: Final = 4 * MIB
-#: How long a raw stream waits until the client has read the head of the response, and how often it
-#: looks.
+#: How long a raw stream waits for the client to read the response headers, and the poll interval.
 _HEAD_READ_S, _HEAD_POLL_S = 0.1, 0.001
 _STATUS_OF: Final = (
     (errors.InvalidArgumentError, 400),
@@ -85,10 +84,12 @@ class Call:
     ) -> None:
         self._parser, self._reader, self._writer = parser, reader, writer
         path, _, query = head.target.decode().partition("?")
-        asked = _VERSION.match(path)
-        self.version = tuple(map(int, asked.groups() if asked else API_VERSION.split(".")))
+        version_match = _VERSION.match(path)
+        self.version = tuple(
+            map(int, version_match.groups() if version_match else API_VERSION.split("."))
+        )
         self.method = head.method.decode()
-        self.path = unquote(path[asked.end() :] if asked else path)
+        self.path = unquote(path[version_match.end() :] if version_match else path)
         self.headers = {name.decode(): value.decode("latin-1") for name, value in head.headers}
         self._query = parse_qs(query)
         self.has_begun = self.is_hijacked = False
@@ -176,8 +177,8 @@ class Call:
         upgrade = "101 UPGRADED\r\nConnection: Upgrade\r\nUpgrade: tcp"
         status = upgrade if "upgrade" in self.headers else "200 OK"
         self._writer.write(f"HTTP/1.1 {status}\r\nContent-Type: {kind}\r\n\r\n".encode())
-        # docker-py reads the head through a buffer and then uses the socket, so it would lose what
-        # arrives together with the head.
+        # docker-py reads the headers through a buffer and then reads the socket directly. It would
+        # lose any data that arrives together with the headers.
         for _ in range(round(_HEAD_READ_S / _HEAD_POLL_S)):
             if not self._has_unread():
                 break
@@ -192,7 +193,7 @@ class Call:
         return int.from_bytes(count, sys.byteorder) > 0
 
     async def read(self) -> AsyncIterator[bytes]:
-        """Yield what the client sends on a raw stream, until it closes its direction."""
+        """Yield the client's data on a raw stream, until the client half-closes the connection."""
         if early := self._parser.trailing_data[0]:
             yield early
         while data := await self._reader.read(CHUNK_BYTES_MAX):
@@ -232,18 +233,18 @@ class Call:
         """
         await self.skip_body()
         loop = asyncio.get_running_loop()
-        working, leaving = loop.create_task(work), loop.create_task(self._reader.read(1))
+        work_task, read_task = loop.create_task(work), loop.create_task(self._reader.read(1))
         try:
-            await asyncio.wait((working, leaving), return_when=asyncio.FIRST_COMPLETED)
-            if leaving.done() and not leaving.exception() and leaving.result():
-                self._parser.receive_data(leaving.result())  # the next request
-            elif not working.done():
+            await asyncio.wait((work_task, read_task), return_when=asyncio.FIRST_COMPLETED)
+            if read_task.done() and not read_task.exception() and read_task.result():
+                self._parser.receive_data(read_task.result())  # the next request
+            elif not work_task.done():
                 raise ConnectionResetError
-            return await working
+            return await work_task
         finally:
-            working.cancel()
-            leaving.cancel()
-            await asyncio.gather(working, leaving, return_exceptions=True)
+            work_task.cancel()
+            read_task.cancel()
+            await asyncio.gather(work_task, read_task, return_exceptions=True)
 
     def _send(self, event: h11.Event) -> None:
         self._writer.write(self._parser.send(event) or b"")
@@ -254,7 +255,8 @@ class Call:
             value, status = await handler(self), 200
         except errors.PrismError as error:
             if self.has_begun:
-                return False  # so the client sees that the response is incomplete
+                # Closing the connection tells the client that the response is incomplete.
+                return False
             value, status = {"message": error.message}, status_of(error)
         except (ConnectionError, h11.RemoteProtocolError):
             raise

@@ -17,11 +17,11 @@ from prism_client.aio.images import list_images
 from prism_contract.errors import InvalidArgumentError, NotFoundError
 from prism_contract.image_names import BUILD_CACHE, parse_image, short_name
 
-#: Each image of the cluster has a reference. Those that Docker would leave untagged get one here.
+#: Every image in the cluster needs a reference, so untagged images get one in this repository.
 _UNTAGGED: Final = "localhost/prism/untagged"
 _ID: Final = re.compile(r"(?:sha256:)?([0-9a-f]{4,64})")
 #: How long a lookup is cached. A lookup asks all nodes, and containers come in bursts.
-_KEPT_S: Final = 2.0
+_CACHE_TTL_S: Final = 2.0
 
 
 def untagged_reference() -> str:
@@ -46,8 +46,8 @@ def tags_of(image: pb.Image) -> list[str]:
 
 def configuration_of(image: pb.Image) -> dict[str, Any]:
     """Return the configuration of an image, as the OCI image specification defines it."""
-    found = json.loads(image.config_json or "{}")
-    return found if isinstance(found, dict) else {}
+    configuration = json.loads(image.config_json or "{}")
+    return configuration if isinstance(configuration, dict) else {}
 
 
 @dataclass(slots=True)
@@ -71,10 +71,10 @@ class Images:
         self._lookups.clear()
 
     async def all(self) -> list[pb.Image]:
-        """Return the images without their configurations, and without the cache of builds."""
-        found, _ = await list_images(self._connection)
+        """Return the images without their configurations. The build cache is omitted."""
+        images, _ = await list_images(self._connection)
         cache = f"{BUILD_CACHE}:"
-        return [it for it in found if not all(each.startswith(cache) for each in it.references)]
+        return [it for it in images if not all(each.startswith(cache) for each in it.references)]
 
     async def find(self, name: str) -> tuple[str, pb.Image]:
         """Return a reference of an image, and the image, by a reference or a part of its id.
@@ -84,7 +84,7 @@ class Images:
         """
         now_s = time.monotonic()
         self._lookups = {key: it for key, it in self._lookups.items() if it.end_s > now_s}
-        lookup = self._lookups.setdefault(name, _Lookup(now_s + _KEPT_S))
+        lookup = self._lookups.setdefault(name, _Lookup(now_s + _CACHE_TTL_S))
         async with lookup.lock:
             lookup.found = lookup.found or await self._look_up(name)
         if lookup.found is None:
@@ -93,21 +93,21 @@ class Images:
         return lookup.found
 
     async def _look_up(self, name: str) -> tuple[str, pb.Image] | None:
-        part = _ID.fullmatch(name)
-        if not name.startswith("sha256:") and not (part and len(name) == len(new_id())):
+        id_match = _ID.fullmatch(name)
+        if not name.startswith("sha256:") and not (id_match and len(name) == len(new_id())):
             try:
                 reference = str(parse_image(name))
             except InvalidArgumentError as error:
                 raise DockerError(400, f"invalid reference format: {error.message}") from None
             with suppress(NotFoundError):
                 return reference, await self.get(reference)
-        for each in await self.all() if part else ():
-            if part and each.digest.startswith(f"sha256:{part[1]}"):
+        for each in await self.all() if id_match else ():
+            if id_match and each.digest.startswith(f"sha256:{id_match[1]}"):
                 return each.references[0], await self.get(each.references[0])
         return None
 
     async def get(self, reference: str) -> pb.Image:
         """Return an image with its configuration."""
         request = pb.GetImageRequest(image=reference)
-        found: pb.Image = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-        return found
+        image: pb.Image = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
+        return image

@@ -1,7 +1,7 @@
 """The source of a bind mount on this machine.
 
-A container chooses the names and links in it, and in the sources of other mounts that contain it.
-So each access walks from the root directory, and follows no symbolic link on its way.
+A container can create files and links in the source, and in the sources of other mounts that
+contain it. So each access walks the path from the root directory, and follows no symbolic link.
 """
 
 import os
@@ -21,11 +21,11 @@ from prism_formats.archive.local import pack
 from prism_formats.archive.parts import Part
 
 DIRECTORY, FILE, LINK = pb.FILE_TYPE_DIRECTORY, pb.FILE_TYPE_REGULAR, pb.FILE_TYPE_SYMLINK
-#: Files of one mount, at most. The engine keeps two lists of them.
+#: Maximum number of files in one mount. The engine keeps two lists of them in memory.
 FILES_MAX: Final = 500_000
 _KINDS: Final = {stat.S_IFDIR: DIRECTORY, stat.S_IFREG: FILE, stat.S_IFLNK: LINK}
-#: With O_PATH, a directory on the way need not be readable.
-_PASS: Final = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
+#: With O_PATH, the parent directories of a path do not need read permission.
+_TRAVERSE_FLAGS: Final = getattr(os, "O_PATH", os.O_RDONLY) | os.O_DIRECTORY | os.O_NOFOLLOW
 
 
 class Entry(NamedTuple):
@@ -39,12 +39,12 @@ class Entry(NamedTuple):
     link_target: str = ""
 
 
-#: Entries by their paths below the mount; that of the mount itself is empty.
+#: Entries by their paths relative to the mount. The mount itself has the empty path.
 Tree = dict[str, Entry]
 
 
 class LocalTree:
-    """A file or a directory, with all below it. Methods block, and raise `OSError`.
+    """A local file or directory tree. The methods block, and raise `OSError`.
 
     Args:
         source: Its absolute path, without symbolic links.
@@ -54,13 +54,13 @@ class LocalTree:
         self.source = source
 
     @contextmanager
-    def _at(self, path: str) -> Iterator[tuple[int, str]]:
-        """Yield a descriptor of the directory that has a path, and its name there."""
+    def _open_parent(self, path: str) -> Iterator[tuple[int, str]]:
+        """Yield a descriptor of the parent directory of a path, and the path's base name."""
         *parents, name = filter(None, f"{self.source}/{path}".split("/"))
-        directory = os.open("/", _PASS)
+        directory = os.open("/", _TRAVERSE_FLAGS)
         try:
             for each in parents:
-                parent, directory = directory, os.open(each, _PASS, dir_fd=directory)
+                parent, directory = directory, os.open(each, _TRAVERSE_FLAGS, dir_fd=directory)
                 os.close(parent)
             yield directory, name
         finally:
@@ -68,7 +68,7 @@ class LocalTree:
 
     @contextmanager
     def _opened(self, path: str, flags: int = os.O_RDONLY) -> Iterator[int]:
-        with self._at(path) as (directory, name):
+        with self._open_parent(path) as (directory, name):
             flags |= os.O_NOFOLLOW | os.O_NONBLOCK
             descriptor = os.open(name, flags, 0o600, dir_fd=directory)
         try:
@@ -81,12 +81,15 @@ class LocalTree:
         parent = posixpath.dirname(self.source)
         if not os.path.lexists(parent):
             LocalTree(parent).create()
-        with self._at("") as (directory, name):
+        with self._open_parent("") as (directory, name):
             os.mkdir(name, dir_fd=directory)
 
     def find(self, path: str) -> Entry | None:
         """Return an entry; None if it is missing, or a device, pipe or socket."""
-        with suppress(FileNotFoundError, NotADirectoryError), self._at(path) as (directory, name):
+        with (
+            suppress(FileNotFoundError, NotADirectoryError),
+            self._open_parent(path) as (directory, name),
+        ):
             return _read_entry(directory, name)
         return None
 
@@ -114,13 +117,13 @@ class LocalTree:
         return tree
 
     def pack(self, path: str, name: str) -> Generator[Part, None, None]:
-        """Yield an archive with a file or a directory, which has this name in it."""
+        """Yield an archive that contains the file or directory `path` under the name `name`."""
         with self._opened(path) as descriptor:
             yield from pack(f"/dev/fd/{descriptor}", os.fsencode(name))
 
     def remove(self, path: str) -> None:
         """Remove a file, a link or an empty directory, if there is one."""
-        with suppress(FileNotFoundError), self._at(path) as (directory, name):
+        with suppress(FileNotFoundError), self._open_parent(path) as (directory, name):
             is_directory = stat.S_ISDIR(os.lstat(name, dir_fd=directory).st_mode)
             (os.rmdir if is_directory else os.unlink)(name, dir_fd=directory)
 
@@ -133,25 +136,25 @@ class LocalTree:
         opened.
         """
         old = self.find(path)
-        if old is not None and (old.kind != entry.kind or self._is_shared(path)):
+        if old is not None and (old.kind != entry.kind or self._has_hard_links(path)):
             self.remove(path)
             old = None
         if entry.kind == LINK:
-            with self._at(path) as (directory, name):
+            with self._open_parent(path) as (directory, name):
                 if old is None and os.access(name, os.F_OK, dir_fd=directory):
                     raise FileExistsError("a pipe, a socket or a device has this name already")
                 new = f".prism-{secrets.token_hex(8)}"
                 os.symlink(entry.link_target, new, dir_fd=directory)
                 links.place_marked(new, name, directory)
         elif content is None:
-            with suppress(FileExistsError), self._at(path) as (directory, name):
+            with suppress(FileExistsError), self._open_parent(path) as (directory, name):
                 os.mkdir(name, dir_fd=directory)
             with suppress(PermissionError), self._opened(path, os.O_DIRECTORY) as descriptor:
-                kept = os.fstat(descriptor).st_mode & (stat.S_ISVTX | stat.S_ISGID)
-                os.fchmod(descriptor, entry.mode | stat.S_IRWXU | kept)
+                special_bits = os.fstat(descriptor).st_mode & (stat.S_ISVTX | stat.S_ISGID)
+                os.fchmod(descriptor, entry.mode | stat.S_IRWXU | special_bits)
         else:
             if old is not None:
-                # Before the new content, which must not be set-user-id for a moment.
+                # Clear the setuid bit first, so that it never applies to the new content.
                 with suppress(PermissionError), self._opened(path) as descriptor:
                     os.fchmod(descriptor, old.mode | stat.S_IWUSR)
             flags = os.O_TRUNC if old else os.O_CREAT | os.O_EXCL
@@ -162,8 +165,8 @@ class LocalTree:
                     os.fchmod(descriptor, entry.mode)
                     os.utime(descriptor, ns=(entry.modify_ns, entry.modify_ns))
 
-    def _is_shared(self, path: str) -> bool:
-        with self._at(path) as (directory, name):
+    def _has_hard_links(self, path: str) -> bool:
+        with self._open_parent(path) as (directory, name):
             status = os.lstat(name, dir_fd=directory)
         return stat.S_ISREG(status.st_mode) and status.st_nlink > 1
 

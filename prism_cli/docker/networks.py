@@ -8,7 +8,8 @@ from typing import Any, Final
 from prism_cli.docker.http import DockerError, refuse
 from prism_cli.docker.values import find_by_prefix, new_id
 
-#: Networks with the same value of this label are combined at once: later may be too late.
+#: Networks with the same value of this label share a private network from their creation, because
+#: networks cannot be combined once both are in use.
 _PROJECT_LABEL: Final = "com.docker.compose.project"
 
 
@@ -17,10 +18,11 @@ class Network:
     """A network.
 
     Attributes:
-        private: Name of the private network of which it is a segment. Empty for Docker's own
-            networks, whose containers do not reach each other, and so can be on any nodes.
-        is_internal: Whether it gives no access to other machines.
-        is_used: Whether a sandbox was created with its `private`, which then cannot change.
+        private: The name of the private network of which this network is a segment. It is empty for
+            Docker's built-in networks, whose containers cannot reach each other and so can run on
+            any node.
+        is_internal: Whether the network blocks access to other machines.
+        is_used: Whether a sandbox was created in this network. After that, `private` cannot change.
     """
 
     name: str
@@ -43,24 +45,26 @@ class Networks:
     """
 
     def __init__(self) -> None:
-        own = Network("bridge"), Network("none", is_internal=True, driver="null")
-        self.by_id = {each.id: each for each in own}
+        built_in = Network("bridge"), Network("none", is_internal=True, driver="null")
+        self.by_id = {each.id: each for each in built_in}
 
     def find(self, reference: str) -> Network:
         """Return a network by its name, its id or the beginning of its id."""
         named = (each for each in self.by_id.values() if each.name == reference)
-        found = next(named, None) or find_by_prefix(self.by_id, reference)
-        if found is None:
+        network = next(named, None) or find_by_prefix(self.by_id, reference)
+        if network is None:
             raise DockerError(404, f"network {reference} not found")
-        return found
+        return network
 
     def add(self, network: Network) -> None:
         """Add a network."""
         if any(each.name == network.name for each in self.by_id.values()):
             raise DockerError(409, f"network with name {network.name} already exists")
         project = network.labels.get(_PROJECT_LABEL)
-        same = (it for it in self.by_id.values() if it.labels.get(_PROJECT_LABEL, "") == project)
-        network.private = next((each.private for each in same), f"docker-{network.id[:24]}")
+        same_project = (
+            it for it in self.by_id.values() if it.labels.get(_PROJECT_LABEL, "") == project
+        )
+        network.private = next((each.private for each in same_project), f"docker-{network.id[:24]}")
         self.by_id[network.id] = network
 
     def combine(self, networks: Iterable[Network]) -> None:

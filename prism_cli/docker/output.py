@@ -11,12 +11,12 @@ from typing import Final, NamedTuple
 from prism_contract.limits import MIB
 
 STDOUT, STDERR = 1, 2
-#: Bytes of the log of one container, as many as a node keeps of an exec.
+#: Maximum size of a container's log. A node keeps the same amount of output for an exec.
 _LOG_BYTES_MAX: Final = 16 * MIB
 #: The memory overhead of a piece, in addition to its data.
 _PIECE_BYTES: Final = 150
-#: Pieces that wait for one client. Then the container waits, as it does in Docker.
-_WAITING_MAX: Final = 8
+#: Maximum number of pieces queued for one client. Beyond it, the container blocks, as in Docker.
+_QUEUED_MAX: Final = 8
 
 
 class Piece(NamedTuple):
@@ -53,55 +53,57 @@ def _join(parts: list[Piece]) -> Piece:
 
 
 def last_lines(pieces: list[Piece], count: int) -> list[Piece]:
-    """Return the end of some output, with this number of lines."""
+    """Return the last `count` lines of the output."""
     if not count or not pieces:
         return []
-    # The end of the line before them is looked for.
-    left = count + pieces[-1].data.endswith(b"\n")
+    # Search backwards for the newline that precedes the first of these lines.
+    newlines_left = count + pieces[-1].data.endswith(b"\n")
     for index in reversed(range(len(pieces))):
         data = pieces[index].data
-        if data.count(b"\n") >= left:
-            first = pieces[index]._replace(data=data[len(data.rsplit(b"\n", left)[0]) + 1 :])
+        if data.count(b"\n") >= newlines_left:
+            first = pieces[index]._replace(
+                data=data[len(data.rsplit(b"\n", newlines_left)[0]) + 1 :]
+            )
             return [first, *pieces[index + 1 :]]
-        left -= data.count(b"\n")
+        newlines_left -= data.count(b"\n")
     return pieces
 
 
 class Reader:
-    """The output that waits for one client."""
+    """The queue of output for one client."""
 
     def __init__(self) -> None:
-        self._waiting: deque[Piece] = deque()
-        self._has_ended, self._holds_back = False, True
-        self._has_news, self._has_room = asyncio.Event(), asyncio.Event()
+        self._queue: deque[Piece] = deque()
+        self._has_ended, self._has_back_pressure = False, True
+        self._not_empty, self._not_full = asyncio.Event(), asyncio.Event()
 
     async def put(self, piece: Piece) -> None:
         """Add a piece, and wait while the client is too far behind."""
-        self._waiting.append(piece)
-        self._has_news.set()
-        while len(self._waiting) > _WAITING_MAX and self._holds_back:
-            self._has_room.clear()
-            await self._has_room.wait()
+        self._queue.append(piece)
+        self._not_empty.set()
+        while len(self._queue) > _QUEUED_MAX and self._has_back_pressure:
+            self._not_full.clear()
+            await self._not_full.wait()
 
     def disable_back_pressure(self) -> None:
         """Turn off back-pressure: `put` never waits again."""
-        self._holds_back = False
-        self._has_room.set()
+        self._has_back_pressure = False
+        self._not_full.set()
 
     def end(self) -> None:
-        """Say that no more pieces follow."""
+        """Mark the end of the output."""
         self._has_ended = True
-        self._has_news.set()
+        self._not_empty.set()
         self.disable_back_pressure()
 
     async def __aiter__(self) -> AsyncIterator[Piece]:
-        while self._waiting or not self._has_ended:
-            if self._waiting:
-                self._has_room.set()
-                yield self._waiting.popleft()
+        while self._queue or not self._has_ended:
+            if self._queue:
+                self._not_full.set()
+                yield self._queue.popleft()
             else:
-                self._has_news.clear()
-                await self._has_news.wait()
+                self._not_empty.clear()
+                await self._not_empty.wait()
 
 
 class Output:

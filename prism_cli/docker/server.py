@@ -33,8 +33,9 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError, print_message
 from prism_client.aio.connection import Connection
 
-#: Variables that let the usual clients work with the engine: Prism has its own builder, and no
-#: container may have the socket, as Ryuk, the cleanup container of Testcontainers, would.
+#: Variables that make common clients work with the engine. BuildKit is off because Prism has its
+#: own builder. Ryuk, the cleanup container of Testcontainers, is off because it mounts the socket,
+#: which no container may do.
 _VARIABLES: Final = {
     "DOCKER_BUILDKIT": "0",
     "COMPOSE_BAKE": "false",
@@ -44,9 +45,10 @@ _VARIABLES: Final = {
 }
 #: Variables that are removed, because they would send a client to another daemon, or make it expect
 #: TLS.
-_REMOVED: Final = ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
+_REMOVED_VARIABLES: Final = ("DOCKER_CONTEXT", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH")
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-#: Builds at the same time: the slow download or clone of one must not delay the others.
+#: Limits the number of concurrent builds. It is high, so that the slow download or clone of one
+#: build does not delay the others.
 _THREADS_MAX: Final = 4096
 _BACKLOG: Final = 1024
 _EXIT_NOT_FOUND, _EXIT_NOT_EXECUTABLE, _EXIT_SIGNAL = 127, 126, 128
@@ -60,7 +62,7 @@ async def run_engine(
     Args:
         settings: The global options.
         flags: Flags of `prismctl create` for all sandboxes.
-        path: Where to listen; None: in a new directory.
+        path: The path of the socket. If None, the socket is created in a new directory.
         argv: The program.
     """
     template = make_request(**flags)
@@ -115,21 +117,22 @@ async def _wait_for_signal(variables: dict[str, str]) -> int:
 
 
 async def _run_program(argv: list[str], variables: dict[str, str]) -> int:
-    environment = {key: value for key, value in os.environ.items() if key not in _REMOVED}
+    environment = {key: value for key, value in os.environ.items() if key not in _REMOVED_VARIABLES}
     try:
         program = await asyncio.create_subprocess_exec(*argv, env=environment | variables)
     except OSError as error:
         print_message(f"{argv[0]}: {error.strerror}")
         return _EXIT_NOT_FOUND if isinstance(error, FileNotFoundError) else _EXIT_NOT_EXECUTABLE
 
-    def pass_on(number: int) -> None:
-        # A terminal sends Ctrl-C to the program itself. The engine stays, since it may clean up.
+    def forward_signal(number: int) -> None:
+        # A terminal sends Ctrl-C directly to the program. The engine keeps running, because the
+        # program may need it to clean up.
         if number != signal.SIGINT or not _is_in_foreground():
             with suppress(ProcessLookupError):
                 program.send_signal(number)
 
     for number in _SIGNALS:
-        asyncio.get_running_loop().add_signal_handler(number, pass_on, number)
+        asyncio.get_running_loop().add_signal_handler(number, forward_signal, number)
     status = await program.wait()
     return _EXIT_SIGNAL - status if status < 0 else status
 
@@ -152,7 +155,7 @@ def _listening(path: Path | None) -> Iterator[socket.socket]:
         path = path.absolute()
         listener = stack.enter_context(socket.socket(socket.AF_UNIX))
         try:
-            if path.is_socket() and _is_dead(path):
+            if path.is_socket() and _is_stale_socket(path):
                 path.unlink()
             listener.bind(str(path))
             stack.callback(path.unlink, missing_ok=True)
@@ -162,7 +165,7 @@ def _listening(path: Path | None) -> Iterator[socket.socket]:
         yield listener
 
 
-def _is_dead(path: Path) -> bool:
+def _is_stale_socket(path: Path) -> bool:
     with socket.socket(socket.AF_UNIX) as probe:
         try:
             probe.connect(str(path))

@@ -19,17 +19,18 @@ from prism_client.quantities import parse_bytes
 from prism_contract.limits import MEMORY_BYTES_MIN, NAME_LENGTH_MAX
 from prism_formats.archive import links
 
-_OF_NODE: Final = "a sandbox shares nothing with its node"
-_OF_OTHERS: Final = "sandboxes share only volumes and networks"
-#: Why fields are refused. All others that nobody reads are refused too, except `_HARMLESS`.
+_NODE_NOT_SHARED: Final = "a sandbox shares nothing with its node"
+_SANDBOXES_NOT_SHARED: Final = "sandboxes share only volumes and networks"
+#: The reasons why fields are refused. Other unread fields are also refused, with a generic reason,
+#: unless they match `_HARMLESS`.
 _REFUSED: Final = {
     "privileged": "a command has the privileges of its container: create it with --privileged",
-    "pidmode": _OF_OTHERS,
+    "pidmode": _SANDBOXES_NOT_SHARED,
     "volumesfrom": "mount the same named volume in both containers",
     "links": "put both containers on one network",
     "volumedriver": "volumes are on the nodes of the cluster",
 }
-#: Fields that tune or harden a container. The sandbox works without them, and is isolated as ever.
+#: Fields that tune or harden a container. Ignoring them does not weaken the sandbox's isolation.
 _HARMLESS: Final = re.compile(
     "annotations|blkio.*|capdrop|cgroup.*|cpu.*|devicecgrouprules|dns.*|domainname|"
     "io.*|ipcmode|isolation|kernelmemory.*|macaddress|maskedpaths|memoryswap.*|oom.*|"
@@ -42,8 +43,9 @@ _CPU_PERIOD_US: Final = 100_000
 _STOP_TIMEOUT_S: Final = 10
 _PORT: Final = re.compile(r"([0-9]{1,5})(?:/(tcp|udp|sctp))?")
 _PORT_MAX: Final = 65_535
-#: The names of anonymous volumes end with this. So a removed one is never created again, empty.
-_ANONYMOUS_END: Final = "00000000"
+#: The suffix of the names of anonymous volumes. It lets the engine recognize a removed anonymous
+#: volume, instead of creating an empty named volume in its place.
+_ANONYMOUS_SUFFIX: Final = "00000000"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +57,7 @@ class Mount:
         source: A path on this machine, or the name of a volume or an image. Empty for a tmpfs.
         is_empty: Whether a new volume begins without the files of the image.
         labels: The labels of a new named volume.
-        subpath: The part of an image.
+        subpath: The path within the image that is mounted.
     """
 
     kind: str
@@ -69,12 +71,12 @@ class Mount:
     @property
     def is_anonymous(self) -> bool:
         """Whether it is a volume on the disk of the sandbox, whose name the engine has chosen."""
-        return bool(re.fullmatch(f"[0-9a-f]{{56}}{_ANONYMOUS_END}", self.source))
+        return bool(re.fullmatch(f"[0-9a-f]{{56}}{_ANONYMOUS_SUFFIX}", self.source))
 
 
 @dataclass(frozen=True, slots=True)
 class PublishedPort:
-    """A TCP port of a container, and where it is on this machine; port 0 is any free one."""
+    """A container's TCP port and its local address. A `host_port` of 0 means any free port."""
 
     port: int
     host: str
@@ -139,9 +141,9 @@ class ContainerSettings:
     Attributes:
         config: Docker's `Config`, for inspect and commit.
         host_config: Docker's `HostConfig`, as it was sent.
-        spec: What differs from the engine's defaults for sandboxes.
+        spec: The sandbox settings that differ from the engine's defaults.
         networks: The aliases on each network that the request names.
-        new_volumes: The names that its new anonymous volumes have got.
+        new_volumes: The generated names of the container's new anonymous volumes.
         warnings: Warnings about settings that have no effect.
 
     Raises:
@@ -174,8 +176,10 @@ class ContainerSettings:
         self.hosts = self._read_hosts(host.texts("ExtraHosts"))
         self.networks = self._read_networks(body, host)
         self.spec = self._make_spec(body, host)
-        host.get("Init", False)  # each sandbox has one
-        host.get("ContainerIDFile", "")  # the client writes it
+        # Mark the field as read. Every sandbox has an init process.
+        host.get("Init", False)
+        # Mark the field as read. The client writes this file itself.
+        host.get("ContainerIDFile", "")
         if config["Hostname"]:
             self.warnings.append("Prism sets Hostname only on networks, and as $HOSTNAME")
         self.warnings += (*check_unread(body), *check_unread(host))
@@ -220,8 +224,8 @@ class ContainerSettings:
             if not has_device(path := each.get("PathOnHost", ""), each.get("PathInContainer", "")):
                 raise refuse(
                     f"the device {path}",
-                    f"{_OF_NODE}; it can have its own {DEVICES_TEXT}; for GPUs use --gpus, and for "
-                    "others `prismctl docker --device`",
+                    f"{_NODE_NOT_SHARED}; it can have its own {DEVICES_TEXT}; for GPUs use "
+                    "--gpus, and for others `prismctl docker --device`",
                 )
         is_privileged = host.get("Privileged", False) or bool(devices) or needs_privileges(added)
         if added and not is_privileged:
@@ -242,13 +246,13 @@ class ContainerSettings:
         for path, options in host.part("Tmpfs").raw.items():
             mounts.append(Mount("tmpfs", "", _target(path), "ro" in str(options).split(",")))
         targets = [each.target for each in mounts]
-        if twice := [each for each in targets if targets.count(each) > 1]:
-            raise DockerError(400, f"Duplicate mount point: {twice[0]}")
+        if duplicates := [each for each in targets if targets.count(each) > 1]:
+            raise DockerError(400, f"Duplicate mount point: {duplicates[0]}")
         unnamed = {_target(path) for path in self.config["Volumes"] or ()} - set(targets)
         mounts += (Mount("volume", "", path) for path in unnamed)
         for index, each in enumerate(mounts):
             if each.kind == "volume" and not each.source:
-                mounts[index] = replace(each, source=new_id()[:56] + _ANONYMOUS_END)
+                mounts[index] = replace(each, source=new_id()[:56] + _ANONYMOUS_SUFFIX)
                 self.new_volumes.add(mounts[index].source)
         if any(each.kind == "tmpfs" for each in mounts):
             self.warnings.append(
@@ -259,10 +263,10 @@ class ContainerSettings:
     def _read_ports(self, host: Fields) -> list[PublishedPort]:
         published, ports = host.part("PortBindings"), []
         for text in published.raw:
-            found = _PORT.fullmatch(text)
-            if found is None or not 0 < int(found[1]) <= _PORT_MAX:
+            match = _PORT.fullmatch(text)
+            if match is None or not 0 < int(match[1]) <= _PORT_MAX:
                 raise DockerError(400, f"invalid port specification: {text!r}")
-            if found[2] not in (None, "tcp"):
+            if match[2] not in (None, "tcp"):
                 raise refuse(f"publishing {text}", "only TCP ports are forwarded")
             for each in published.parts(text) or [Fields({})]:
                 address, number = each.get("HostIp", ""), each.get("HostPort", "") or "0"
@@ -272,7 +276,7 @@ class ContainerSettings:
                 address = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}.get(  # noqa: S104
                     address, address
                 )
-                ports.append(PublishedPort(int(found[1]), address, int(number)))
+                ports.append(PublishedPort(int(match[1]), address, int(number)))
         if host.get("PublishAllPorts", False):
             exposed = (_PORT.fullmatch(text) for text in self.config["ExposedPorts"] or ())
             numbers = {int(each[1]) for each in exposed if each and each[2] in (None, "tcp")}
@@ -286,7 +290,7 @@ class ContainerSettings:
         for name, _, address in (text.replace("=", ":", 1).partition(":") for text in texts):
             if address == "host-gateway":
                 self.warnings.append(
-                    f"Prism ignores the host {name}: {_OF_NODE}, or of this machine"
+                    f"Prism ignores the host {name}: {_NODE_NOT_SHARED} or with this machine"
                 )
             else:
                 lines.append(f"{address}\t{name}\n")
@@ -295,9 +299,9 @@ class ContainerSettings:
     def _read_networks(self, body: Fields, host: Fields) -> dict[str, list[str]]:
         mode = host.get("NetworkMode", "")
         if mode == "host":
-            raise refuse("the network of the host", f"{_OF_NODE}; publish ports with -p")
+            raise refuse("the network of the host", f"{_NODE_NOT_SHARED}; publish ports with -p")
         if mode.startswith("container:"):
-            raise refuse("the network of another container", _OF_OTHERS)
+            raise refuse("the network of another container", _SANDBOXES_NOT_SHARED)
         if body.get("NetworkDisabled", False):
             return {"none": []}
         networks: dict[str, list[str]] = {mode or "default": []}
@@ -316,7 +320,7 @@ def read_aliases(endpoint: Fields) -> list[str]:
 
 
 def _merge_config(body: Fields, image: Fields) -> dict[str, Any]:
-    """Return Docker's `Config`: the settings of the request, and of the image where it has none."""
+    """Return Docker's `Config`: the settings of the request, with the image's as defaults."""
     has_own = body.has("Entrypoint")
     entrypoint = (body if has_own else image).texts("Entrypoint")
     command = body.texts("Cmd") or ([] if body.texts("Entrypoint") else image.texts("Cmd"))

@@ -17,15 +17,15 @@ _NO_USER: Final = re.compile(r"the sandbox has no (user|group) ['\"]?(.*?)['\"]?
 
 def is_report(start: pb.ExecStart, output: bytes) -> bool:
     """Return whether output is the line in which a sandbox says why this command cannot start."""
-    found = _REPORT.fullmatch(output)
-    return bool(found and found[2] == (start.cwd if found[1] else start.argv[0]).encode())
+    match = _REPORT.fullmatch(output)
+    return bool(match and match[2] == (start.cwd if match[1] else start.argv[0]).encode())
 
 
 def explain_exit(start: pb.ExecStart, reason: str, report: bytes) -> str:
     """Return why a command has ended with one of `REASONS`; `report` is its output."""
-    found, program = _REPORT.fullmatch(report), start.argv[0]
-    why = found[3].decode().lower() if found else REASONS[reason]
-    if found and found[1]:
+    match, program = _REPORT.fullmatch(report), start.argv[0]
+    why = match[3].decode().lower() if match else REASONS[reason]
+    if match and match[1]:
         return f'chdir to cwd ("{start.cwd}") set in config.json failed: {why}'
     if reason == "NOT_FOUND":
         why = f"stat {program}: {why}" if "/" in program else "executable file not found in $PATH"
@@ -34,6 +34,6 @@ def explain_exit(start: pb.ExecStart, reason: str, report: bytes) -> str:
 
 def explain_error(error: PrismError | OSError) -> str:
     """Return why the cluster has not started a command."""
-    if found := _NO_USER.search(str(error)):
-        return f"unable to find {found[1]} {found[2]}: no matching entries in {found[3]} file"
+    if match := _NO_USER.search(str(error)):
+        return f"unable to find {match[1]} {match[2]}: no matching entries in {match[3]} file"
     return str(error)

@@ -1,4 +1,4 @@
-"""Tar archives on their way from a container, or into one."""
+"""Buffers, decompresses and rewrites the tar archives that go to and from containers."""
 
 import bz2
 import gzip
@@ -47,7 +47,7 @@ def read_tar(file: IO[bytes]) -> Generator[Part, None, None]:
 
 
 def mark_link(entry: Entry) -> bool:
-    """Change an entry so that a client which unpacks it marks the link. Keep all entries."""
+    """Mark a symlink entry as coming from a sandbox. Return True, so `rewrite` keeps it."""
     if entry.kind is Kind.SYMLINK:
         entry.modified_ns = MARK_NS
     return True
@@ -72,17 +72,17 @@ class _Rewriter:
     def __init__(self, keep: Callable[[Entry], bool]) -> None:
         self.output: list[bytes | memoryview] = []
         self._keep = keep
-        self._kept: Entry | None = None
+        self._current_entry: Entry | None = None
 
     def begin(self, entry: Entry) -> None:
-        self._kept = entry if self._keep(entry) else None
-        if self._kept:
+        self._current_entry = entry if self._keep(entry) else None
+        if self._current_entry:
             self.output.append(encode(entry))
 
     def write(self, data: memoryview) -> None:
-        if self._kept:
+        if self._current_entry:
             self.output.append(data)
 
     def end(self) -> None:
-        if self._kept:
-            self.output.append(padding(self._kept.data_bytes))
+        if self._current_entry:
+            self.output.append(padding(self._current_entry.data_bytes))

@@ -20,7 +20,7 @@ _AGE: Final = f"({_NUMBER})({'|'.join(_UNITS_S)})"
 
 
 class Fields:
-    """A JSON object of a request. It knows which fields were read, so none is lost silently.
+    """A JSON object of a request. It tracks which fields were read, so none is ignored silently.
 
     As in Docker, the case of names does not matter, and null is the same as a missing field.
     """
@@ -43,7 +43,7 @@ class Fields:
         return value
 
     def has(self, name: str) -> bool:
-        """Return whether a field is there, also if it is empty."""
+        """Return whether a field is present, even if it is empty."""
         return self._values.get(name.lower()) is not None
 
     def part(self, name: str) -> "Fields":
@@ -55,12 +55,12 @@ class Fields:
         return [Fields(each) for each in self.get(name, list[Any]())]
 
     def texts(self, name: str) -> list[str]:
-        """Return a field that is a list of texts, or one text."""
+        """Return a field that is a list of strings. A single string becomes a list of one."""
         value = self._values.get(name.lower())
-        found = [self.get(name, "")] if isinstance(value, str) else self.get(name, list[str]())
-        if not all(isinstance(each, str) for each in found):
+        strings = [self.get(name, "")] if isinstance(value, str) else self.get(name, list[str]())
+        if not all(isinstance(each, str) for each in strings):
             raise DockerError(400, f"invalid JSON: {name} must be a list of strings")
-        return found
+        return strings
 
     def labels(self) -> dict[str, str]:
         """Return the field Labels."""
@@ -84,7 +84,7 @@ class Filters:
 
     Args:
         call: The request.
-        known: The names that this list has.
+        known: The names of the filters that this list supports.
     """
 
     def __init__(self, call: Call, known: Iterable[str]) -> None:
@@ -110,7 +110,7 @@ class Filters:
         return self.allow(name, lambda value: value in own)
 
     def allow_truth(self, name: str, is_true: bool) -> bool:
-        """Return whether a filter that is true or false is missing, or matches."""
+        """Return whether a boolean filter is missing, or matches."""
         return self.allow(name, lambda value: (value.lower() in ("1", "true")) == is_true)
 
     def allow_until(self, create_ns: int) -> bool:
@@ -128,7 +128,7 @@ class Filters:
 
 
 def _parse_until(text: str) -> float:
-    """Return the seconds since 1970 for such a number, for a date, or for an age such as 1h30m."""
+    """Parse a Unix timestamp, a date, or an age such as 1h30m, and return a Unix timestamp."""
     if re.fullmatch(_NUMBER, text):
         return float(text)
     if re.fullmatch(f"(?:{_AGE})+", text):
@@ -146,14 +146,14 @@ def parse_signal(text: str) -> int:
     return number
 
 
-def find_by_prefix(things: Mapping[str, _Value], prefix: str) -> _Value | None:
-    """Return the only thing whose id begins with a text."""
-    if prefix in things:
-        return things[prefix]
-    found = [each for key, each in things.items() if prefix and key.startswith(prefix)]
-    if len(found) > 1:
+def find_by_prefix(objects: Mapping[str, _Value], prefix: str) -> _Value | None:
+    """Return the object whose id begins with a prefix, or None. The prefix must be unique."""
+    if prefix in objects:
+        return objects[prefix]
+    matches = [each for key, each in objects.items() if prefix and key.startswith(prefix)]
+    if len(matches) > 1:
         raise DockerError(400, f"multiple IDs found with provided prefix: {prefix}")
-    return found[0] if found else None
+    return matches[0] if matches else None
 
 
 def new_id() -> str:
@@ -171,13 +171,13 @@ def format_time(time_ns: int) -> str:
 
 def time_parameter(call: Call, name: str) -> int:
     """Return a parameter of the query with seconds since 1970, in nanoseconds; 0 if missing."""
-    found = re.fullmatch(r"([0-9]*)(?:\.([0-9]*))?", call.text(name))
-    if found is None:
+    match = re.fullmatch(r"([0-9]*)(?:\.([0-9]*))?", call.text(name))
+    if match is None:
         raise DockerError(400, f"{name}: {call.text(name)!r} is not a Unix timestamp")
-    return int(found[1] or 0) * 10**9 + int((found[2] or "").ljust(9, "0")[:9])
+    return int(match[1] or 0) * 10**9 + int((match[2] or "").ljust(9, "0")[:9])
 
 
 def allows_platform(call: Call, architecture: str) -> bool:
     """Return whether the parameter `platform` is missing, or means Linux on an architecture."""
-    asked = call.text("platform").replace("x86_64", "amd64").replace("aarch64", "arm64")
-    return set(asked.split("/")[:2]) <= {"", "linux", architecture}
+    requested = call.text("platform").replace("x86_64", "amd64").replace("aarch64", "arm64")
+    return set(requested.split("/")[:2]) <= {"", "linux", architecture}

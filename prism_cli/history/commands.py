@@ -36,10 +36,10 @@ from prism_contract.errors import PrismError
 from prism_contract.image_names import step_name
 from prism_contract.limits import KIB
 
-#: Nobody reads more of a patch in a terminal, and a sandbox decides how large it is.
+#: Limit for a patch in a terminal. A sandbox can produce a patch of any size.
 _PATCH_BYTES_MAX: Final = 256 * KIB
 _PAGE_SIZE: Final = 1000
-#: The first replica of a history needs the whole image too.
+#: The timeout is long, because the first replication of a history also copies the whole image.
 _SYNC_TIMEOUT_S: Final = 600.0
 
 
@@ -74,8 +74,8 @@ def steps(
     """List the steps of a sandbox, also of a deleted one, or show one step.
 
     The sandbox needs the option --history. You can leave out the word `steps`, unless the sandbox
-    has the name of another command. The name of a step (-o name) is that of the snapshot with the
-    files after it.
+    has the same name as another command. The name of a step (-o name) is also the name of the
+    snapshot that has the files after this step.
     """
     if search and number is not None:
         raise typer.BadParameter("cannot be combined with STEP", param_hint="'--search'")
@@ -86,17 +86,17 @@ def steps(
             return
         is_table = settings.format is Format.TABLE
         request = pb.ListStepsRequest(page_size=_PAGE_SIZE, search=search, brief=is_table)
-        found = [*_read_steps(client, history, request)]
+        listed_steps = [*_read_steps(client, history, request)]
     write_list(
         settings.format,
-        [*views.with_lost(found)] if is_table and not search else found,
+        [*views.with_lost(listed_steps)] if is_table and not search else listed_steps,
         views.STEP_COLUMNS,
         lambda step: step_name(history.sandbox_id, step.number),
         empty="no step has this text" if search else "",
     )
     if is_table:
         sys.stdout.flush()
-        for line in views.legend(found):
+        for line in views.legend(listed_steps):
             print_message(line)
 
 
@@ -129,8 +129,10 @@ def _show_step(output: Format, client: Client, history: pb.History, number: int)
         return
     write_fields(views.step_facts(step))
     if step.output:
-        is_cut = step.output_bytes > len(step.output)
-        title = f"Output (the end of {format_bytes(step.output_bytes)})" if is_cut else "Output"
+        is_truncated = step.output_bytes > len(step.output)
+        title = (
+            f"Output (the end of {format_bytes(step.output_bytes)})" if is_truncated else "Output"
+        )
         sys.stdout.write(views.block(title, step.output))
     sys.stdout.flush()  # the node may need time for the diff, or fail
     if step.changed_count and step.previous_snapshot:
@@ -172,11 +174,11 @@ def _list(client: Client, label: list[str] | None) -> list[pb.History]:
 def ls(settings: Settings, label: options.Selector = None) -> None:
     """List the histories, newest first. Entries of running sandboxes can be 30 seconds behind."""
     with Client(settings.client_config()) as client:
-        found = _list(client, label)
+        histories = _list(client, label)
     hint = "has these labels" if label else "exists; to record one: prismctl create --history 7d"
     write_list(
         settings.format,
-        found,
+        histories,
         views.HISTORY_COLUMNS,
         lambda history: history.sandbox_id,
         empty=f"no history {hint}",
@@ -214,12 +216,13 @@ def export(
     failures: list[tuple[str, PrismError]] = []
     with Client(settings.client_config()) as client:
         for history in [_get(client, name) for name in names] if names else _list(client, label):
-            about = message_to_dict(history)
-            sandbox = {key: about[key] for key in ("sandbox_id", "sandbox_name", "labels")}
+            fields = message_to_dict(history)
+            sandbox = {key: fields[key] for key in ("sandbox_id", "sandbox_name", "labels")}
             try:
                 for step in _read_steps(client, history, pb.ListStepsRequest(page_size=_PAGE_SIZE)):
                     write_record(Format.JSON, sandbox | message_to_dict(step), "")
-            except PrismError as error:  # the other histories may be on nodes that answer
+            # Continue, because the other histories may be on reachable nodes.
+            except PrismError as error:
                 failures.append((history.sandbox_name, error))
     fail_if_any(settings, failures)
 
@@ -234,7 +237,8 @@ def sync(
 ) -> None:
     """Wait until all steps so far survive the loss of the sandbox's node.
 
-    Another node or the object store then has them. The command prints the number of the last step.
+    Another node or the object store then has the steps. The command prints the number of the last
+    step.
     """
     request = pb.SyncHistoryRequest(sandbox=name)
     with Client(settings.client_config()) as client, spinner("waiting for a second replica"):

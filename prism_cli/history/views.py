@@ -13,9 +13,9 @@ from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_client.aio.histories import command_of
 
-#: Characters of a command, and of the name of a file, in a list of steps.
+#: Maximum lengths of a command and of a file name in a list of steps.
 _COMMAND_LENGTH, _FILE_LENGTH = 100, 20
-#: Programs color their output with these sequences. Escaped, they would only hide the text.
+#: ANSI color sequences. They are removed, because in escaped form they make the text hard to read.
 _COLORS: Final = re.compile(r"\x1b\[[0-9;]*m")
 
 
@@ -69,7 +69,7 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
 
 
 def with_lost(steps: Iterable[pb.Step]) -> Iterator[pb.Step]:
-    """Yield all steps of a history, and one step without a kind for each run of missing numbers."""
+    """Yield the steps, with a placeholder step (without a kind) for each gap in their numbers."""
     expected = 0
     for step in steps:
         if (count := step.number - expected) > 0:
@@ -79,17 +79,17 @@ def with_lost(steps: Iterable[pb.Step]) -> Iterator[pb.Step]:
         expected = step.number + 1
 
 
-def _cut(text: str, length: int) -> str:
+def _truncate(text: str, length: int) -> str:
     return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
-def _clock(step: pb.Step) -> str:
+def _start_time(step: pb.Step) -> str:
     if not step.HasField("start_time"):
         return ""
     return f"{step.start_time.ToDatetime(UTC).astimezone():%H:%M:%S}"
 
 
-def _took(step: pb.Step) -> str:
+def _duration(step: pb.Step) -> str:
     if not step.argv:
         return ""
     seconds = (step.end_time.ToNanoseconds() - step.start_time.ToNanoseconds()) / 1e9
@@ -115,22 +115,22 @@ def _files(step: pb.Step) -> str:
         return "GAP"
     if not step.changed_paths:
         return str(step.changed_count or "")
-    name = _cut(posixpath.basename(step.changed_paths[0]), _FILE_LENGTH)
+    name = _truncate(posixpath.basename(step.changed_paths[0]), _FILE_LENGTH)
     return f"{name} +{step.changed_count - 1}" if step.changed_count > 1 else name
 
 
-def _what(step: pb.Step) -> str:
-    return _cut(command_of(step), _COMMAND_LENGTH) if step.argv else f"[{step.message}]"
+def _command_or_message(step: pb.Step) -> str:
+    return _truncate(command_of(step), _COMMAND_LENGTH) if step.argv else f"[{step.message}]"
 
 
 STEP_COLUMNS: Final = (
     Column("STEP", lambda step: f"{step.number}{'*' * step.overlaps}"),
-    Column("TIME", _clock),
-    Column("TOOK", _took),
+    Column("TIME", _start_time),
+    Column("TOOK", _duration),
     Column("EXIT", _status),
     Column("MEMORY", _memory),
     Column("FILES", _files),
-    Column("COMMAND", _what),
+    Column("COMMAND", _command_or_message),
 )
 
 
@@ -154,7 +154,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
         *listed("Command", command_of(step).splitlines()),
         ("Message", step.message),
         ("Started", format_time(step.start_time)),
-        ("Took", _took(step)),
+        ("Took", _duration(step)),
         ("Exit", _status(step)),
         ("CPU time", format_duration(cpu_s) if step.exit.HasField("usage") else ""),
         ("Memory", _memory(step)),
@@ -169,7 +169,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
 
 
 def block(title: str, data: bytes) -> str:
-    """Return output or a patch below a title. No line can control a terminal or fake a title."""
+    """Return output or a patch under a title, escaped and indented because it is untrusted."""
     text = _COLORS.sub("", data.decode(errors="replace")).replace("\r\n", "\n")
     lines = (
         "".join(it if it.isprintable() or it == "\t" else repr(it)[1:-1] for it in line)

@@ -15,7 +15,7 @@ from prism.image.v1.image_pb2 import NodeFailure
 from prism_cli.calls import as_error, call, remove_each
 from prism_cli.command import command
 from prism_cli.completion import complete_image
-from prism_cli.image.views import COLUMNS, facts, name_of
+from prism_cli.image.views import COLUMNS, info_rows, name_of
 from prism_cli.option_kinds import node_option
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any, print_message
@@ -35,7 +35,7 @@ from prism_client.sync.event_loop import iterate, run
 from prism_contract.image_names import parse_image, snapshot_name
 from prism_formats.archive import links
 
-#: Limit for the removal of an image. Its files may be many.
+#: Timeout for the removal of an image, which can have many files.
 REMOVE_TIMEOUT_S: Final = 120.0
 
 Image = Annotated[
@@ -145,10 +145,10 @@ def ls(
 )
 def info(settings: Settings, image: Image) -> None:
     """Show an image with its command, user, environment and nodes."""
-    found = call(
+    details = call(
         settings, lambda stubs: stubs.images.GetImage, image_pb2.GetImageRequest(image=image)
     )
-    write_facts(settings.format, found, name_of(found), facts(found))
+    write_facts(settings.format, details, name_of(details), info_rows(details))
 
 
 @command(
@@ -281,10 +281,10 @@ def _import_data_set(
         Client(settings.client_config()) as client,
         progress(f"importing {source}", None, "bytes") as advance,
     ):
-        made = run(import_data_set(client.connection, source, image, node, show, shared=shared))
-    sent, unchanged = format_bytes(made.sent_bytes), format_bytes(made.unchanged_bytes)
+        result = run(import_data_set(client.connection, source, image, node, show, shared=shared))
+    sent, unchanged = format_bytes(result.sent_bytes), format_bytes(result.unchanged_bytes)
     print_message(f"bytes sent: {sent}, unchanged: {unchanged}")
-    write_each(settings.format, [made.image], [name_of(made.image)])
+    write_each(settings.format, [result.image], [name_of(result.image)])
 
 
 @contextlib.contextmanager

@@ -15,8 +15,12 @@ def describe_copies(stored: _Stored) -> str:
     """Return the replica count, such as "1 of 2"; "-" if the object is not replicated."""
     if not stored.HasField("redundancy"):
         return "-"
-    found = stored.redundancy
-    return f"{found.reachable} of {found.wanted}" if found.reachable else "none reachable"
+    redundancy = stored.redundancy
+    return (
+        f"{redundancy.reachable} of {redundancy.wanted}"
+        if redundancy.reachable
+        else "none reachable"
+    )
 
 
 def node_of(copy: image_pb2.ImageCopy | snapshot_pb2.SnapshotCopy) -> str:

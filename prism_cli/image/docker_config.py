@@ -17,22 +17,22 @@ def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
 
     Args:
         path: The file.
-        registry: The registry whose credentials are wanted; empty: all that the file has.
+        registry: The registry whose credentials are returned. If empty, all are returned.
 
     Raises:
-        BadParameter: The file is invalid, or does not have them.
+        BadParameter: The file is invalid, or does not contain the credentials.
         InvalidArgumentError: A registry's address is invalid.
     """
     wanted = parse_registry(registry, "REGISTRY") if registry else ""
     try:
         content = json.loads(path.expanduser().read_bytes())
         entries = dict(content.get("auths") or {}).items()
-        found = [_to_login(key, entry) for key, entry in entries if _is_for(key, wanted)]
+        candidates = [_to_login(key, entry) for key, entry in entries if _is_for(key, wanted)]
     except OSError as error:
         raise _error(f"{path}: {error.strerror}") from None
     except (ValueError, TypeError, AttributeError):
         raise _error(f"{path} is not a config.json of docker login") from None
-    if logins := [login for login in found if login.password]:
+    if logins := [login for login in candidates if login.password]:
         return logins
     subject = f"password for {wanted}" if wanted else "passwords"
     if content.get("credsStore") or content.get("credHelpers"):
@@ -44,7 +44,7 @@ def read_logins(path: Path, registry: str) -> list[image_pb2.LoginRequest]:
 
 
 def _is_for(key: str, registry: str) -> bool:
-    """Return whether a key of `auths` stands for a registry; empty: for any."""
+    """Return whether a key of `auths` matches a registry. An empty registry matches all keys."""
     try:
         return not registry or parse_registry(key) == registry
     except InvalidArgumentError:

@@ -43,7 +43,7 @@ def _show_bars(
         DownloadColumn(), TransferSpeedColumn(), TimeRemainingColumn(),
         console=console(stderr=True), transient=True,
     ) as bars:  # fmt: skip
-        #: The bar of each node. The first one is shown until a node answers.
+        # A placeholder bar is shown until a node responds. Then each node has its own bar.
         waiting = bars.add_task(printable(f"pulling {image}"), total=None)
         tasks = {}
         for response in responses:

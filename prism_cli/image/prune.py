@@ -21,7 +21,7 @@ from prism_contract.image_names import BUILD_CACHE, BUILD_CACHE_VOLUME
 
 @command("prune", examples=["prismctl image prune"])
 def prune(settings: Settings) -> None:
-    """Remove the cache of builds: images after slow instructions, and RUN --mount=type=cache.
+    """Remove the build cache: intermediate images and the volumes of RUN --mount=type=cache.
 
     Entries that a running build uses are kept. The next builds take longer. `prismctl image ls` and
     `prismctl volume ls` show the size of the cache, whose names contain build-cache.
@@ -29,14 +29,14 @@ def prune(settings: Settings) -> None:
     with Client(settings.client_config()) as client:
         images, _ = run(list_images(client.connection))
         volumes = run(list_volumes(client.connection))
-    #: Sizes by name.
-    kept_images = {
+    # Both dictionaries map names to sizes in bytes.
+    images_to_remove = {
         name: image.size_bytes
         for image in images
         for name in image.references
         if name.startswith(f"{BUILD_CACHE}:") and not any(copy.in_use for copy in image.copies)
     }
-    kept_volumes = {
+    volumes_to_remove = {
         volume.name: volume.used_bytes
         for volume in volumes
         if volume.name.startswith(BUILD_CACHE_VOLUME) and not volume.sandbox_count
@@ -45,10 +45,10 @@ def prune(settings: Settings) -> None:
 
     def remove(client: Client, name: str) -> tuple[bool, Sequence[NodeFailure]]:
         nonlocal removed_bytes
-        if name in kept_volumes:
+        if name in volumes_to_remove:
             request = volume_pb2.DeleteVolumeRequest(name=name)
             client.call(lambda stubs: stubs.volumes.DeleteVolume, request)
-            removed_bytes += kept_volumes[name]
+            removed_bytes += volumes_to_remove[name]
             return True, ()
         timeout_s = max(client.connection.timeout_s, REMOVE_TIMEOUT_S)
         response = client.call(
@@ -56,10 +56,10 @@ def prune(settings: Settings) -> None:
             image_pb2.DeleteImageRequest(image=name),
             timeout_s,
         )
-        removed_bytes += kept_images[name]
+        removed_bytes += images_to_remove[name]
         return bool(response.node_names), response.failures
 
     try:
-        remove_each(settings, (*kept_images, *kept_volumes), remove)
+        remove_each(settings, (*images_to_remove, *volumes_to_remove), remove)
     finally:
         sys.stderr.write(f"removed {format_bytes(removed_bytes)}\n")

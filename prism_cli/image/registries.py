@@ -23,7 +23,7 @@ from prism_cli.terminal.output import (
 from prism_client.sync.client import Client
 from prism_contract.image_names import parse_registry
 
-#: More than any password that the cluster accepts.
+#: Limit for a password on standard input. The cluster accepts no password this long.
 _PASSWORD_CHARACTERS_MAX = 64 * 1024
 
 
@@ -79,8 +79,8 @@ def login(
         )
     if file is None:
         request = _read_login(registry, username, password_stdin)
-        done = call(settings, lambda stubs: stubs.registries.Login, request)
-        write_change(settings.format, done, done.registry)
+        response = call(settings, lambda stubs: stubs.registries.Login, request)
+        write_change(settings.format, response, response.registry)
         return
     requests, stored = read_logins(file, registry), []
     with Client(settings.client_config()) as client:

@@ -62,8 +62,8 @@ def commit(
     prismctl image pull IMAGE --all-nodes
     """
     with Client(settings.client_config()) as client, spinner(f"making the image {image}"):
-        found = run(commit_sandbox(client.connection, name, image, changes or ()))
-    write_change(settings.format, found, name_of(found))
+        committed = run(commit_sandbox(client.connection, name, image, changes or ()))
+    write_change(settings.format, committed, name_of(committed))
 
 
 @command(
@@ -126,7 +126,7 @@ def push(
     """Send an image from a node to a registry.
 
     The node uses the project's credentials from prismctl image login, which must allow pushing. For
-    operators, it also uses those of the project `default`.
+    operators, it also uses the credentials of the project `default`.
     """
     with Client(settings.client_config()) as client, spinner(f"pushing {target or image}"):
         pushed = run(push_image(client.connection, image, target, node))

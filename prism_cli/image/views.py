@@ -11,9 +11,9 @@ from prism_cli.terminal.output import Column, format_age, format_time, listed
 from prism_cli.terminal.quantities import format_bytes
 from prism_contract.image_names import short_name
 
-#: Digits of a digest in lists, as in the lists of Docker.
+#: Number of digits of a digest that lists show, as in Docker.
 _DIGITS: Final = 12
-#: Nodes that a list names; of more, it shows the number.
+#: Maximum number of node names in a list. Above it, only the count is shown.
 _NODES_MAX: Final = 3
 
 
@@ -43,7 +43,7 @@ COLUMNS: Final = (
 )
 
 
-def facts(image: pb.Image) -> list[tuple[str, str]]:
+def info_rows(image: pb.Image) -> list[tuple[str, str]]:
     """Return the lines of `image info` as titles and texts. An empty title continues a list."""
     config = image.config
     lines = listed("Image", image.references)

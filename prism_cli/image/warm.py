@@ -22,7 +22,7 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.image_names import parse_image
 
 EXIT_NO_ROOM: Final = 3
-#: Size of the list, at most: about 100,000 references.
+#: Maximum size of the list of images. It is enough for about 100,000 references.
 _FILE_BYTES_MAX: Final = 16 << 20
 
 
@@ -128,7 +128,7 @@ def _read_references(file: Path) -> list[str]:
 
 
 def _summarize(results: list[WarmedImage]) -> int:
-    """Say what is ready and what is not, and return the exit status."""
+    """Print a summary of the results, and return the exit status."""
     ready = [each for each in results if not each.reason]
     failed = [each for each in results if each.reason not in ("", NO_ROOM)]
     left_out = len(results) - len(ready) - len(failed)

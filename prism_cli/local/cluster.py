@@ -1,8 +1,8 @@
-"""The files and processes of the cluster that `start.py` runs on this machine, and how it stops.
+"""Manages the files and processes of the local cluster that `start.py` starts, and stops it.
 
-Uses only the standard library: as a script, it stops the cluster, also if the virtual environment
-was deleted (`make down`). The pid and start time of each process are stored in RUN, so that `down`
-stops exactly these processes.
+This module uses only the standard library, so that `make down` can run it as a script even if the
+virtual environment was deleted. The pid and start time of each process are stored in RUN, so that
+`down` stops exactly these processes.
 """
 
 import contextlib
@@ -18,9 +18,9 @@ from pathlib import Path
 from typing import Any, cast
 
 ROOT = Path(__file__).resolve().parents[2]
-#: Prism runs from a checkout, and not from a wheel or the Debian package.
+#: Whether Prism runs from a checkout, and not from a wheel or the Debian package.
 IS_CHECKOUT = (ROOT / "deploy" / "install.sh").exists()
-#: What users type before `up` and `down`.
+#: The program that users type before `up` and `down`.
 RUNNER = "make" if IS_CHECKOUT else "prismctl"
 _STATE = Path(os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state"))
 #: Sandboxes can read /usr, so the daemons refuse to keep their data there.
@@ -29,7 +29,8 @@ _IN_CHECKOUT = IS_CHECKOUT and not ROOT.is_relative_to("/usr")
 RUN = Path(
     os.environ.get("PRISM_RUN_DIR") or (ROOT / ".run" if _IN_CHECKOUT else _STATE / "prism-cluster")
 ).absolute()
-#: The programs of Prism. They are beside `prismctl`, of which users may call a symbolic link.
+#: The directory of Prism's programs, which are next to `prismctl`. The path is resolved, because
+#: users may call `prismctl` through a symbolic link.
 BIN = Path(sys.argv[0]).resolve().parent
 if IS_CHECKOUT:
     BIN = ROOT / ".venv" / "bin"
@@ -134,21 +135,21 @@ def base_variable() -> int | None:
     return integer_variable("PRISM_PORT_BASE", None, 1024, 65535 - 100)
 
 
-def port_base(kept: dict[str, Any] | None) -> int | None:
+def port_base(settings: dict[str, Any] | None) -> int | None:
     """Return the base of the port numbers: PRISM_PORT_BASE, or the base of the existing cluster.
 
     Raises:
         ClusterError: PRISM_PORT_BASE differs from the base of the existing cluster.
     """
     wanted = base_variable()
-    if kept is None or not existing_files():
+    if settings is None or not existing_files():
         return wanted
-    if wanted not in (None, kept["base"]):
+    if wanted not in (None, settings["base"]):
         raise ClusterError(
             f"PRISM_PORT_BASE={wanted}: the cluster in {RUN} uses other ports; "
             f"unset the variable, or run `{RUNNER} down` first"
         )
-    return cast("int | None", kept["base"])
+    return cast("int | None", settings["base"])
 
 
 def existing_files() -> list[Path]:
@@ -178,10 +179,10 @@ def delete_files() -> None:
             shutil.rmtree(path)
         else:
             path.unlink(missing_ok=True)
-    left = sorted(set(os.listdir(RUN)) - {"settings"})
-    if left:
+    remaining = sorted(set(os.listdir(RUN)) - {"settings"})
+    if remaining:
         # Without the settings, the next `up` would refuse to use the directory.
-        print(f"The cluster is down. {RUN} was kept, because it contains {', '.join(left)}.")
+        print(f"The cluster is down. {RUN} was kept, because it contains {', '.join(remaining)}.")
         return
     (RUN / "settings").unlink()
     RUN.rmdir()
@@ -235,21 +236,21 @@ def stop(name: str) -> None:
     started = start_time(pid)
     with contextlib.suppress(ProcessLookupError):  # The process may end at any time.
         os.kill(pid, signal.SIGTERM)
-        ends = time.monotonic() + STOP_TIMEOUT_S
+        deadline = time.monotonic() + STOP_TIMEOUT_S
         while start_time(pid) == started:
-            if time.monotonic() > ends:
+            if time.monotonic() > deadline:
                 print(f"  {name} does not stop; killing it", file=sys.stderr)
                 os.kill(pid, signal.SIGKILL)
-                ends = float("inf")
+                deadline = float("inf")
             time.sleep(0.02)
 
 
 def stop_all(names: list[str], *, with_sandboxes: bool = False) -> list[str]:
-    """Stop daemons at the same time, and return what went wrong.
+    """Stop daemons concurrently, and return the error messages.
 
     Args:
         names: The daemons.
-        with_sandboxes: They are agents whose sandboxes are deleted.
+        with_sandboxes: Whether the daemons are agents whose sandboxes must also be deleted.
     """
     problems = []
 
@@ -301,22 +302,22 @@ def stop_node_group() -> None:
     names = [path.name for path in NODES.glob("*-????????")]
     if names:
         print("  stopping the nodes of a node group")
-        given = {"group": "local", "options": {}, "names": names}
+        request = {"group": "local", "options": {}, "names": names}
         done = run(PYTHON, "-m", "prism_control.scaling.providers.local", "stop",
-                   timeout_s=START_TIMEOUT_S, text=json.dumps(given))  # fmt: skip
+                   timeout_s=START_TIMEOUT_S, text=json.dumps(request))  # fmt: skip
         if done.returncode:
             raise ClusterError(f"node group: {done.stderr.strip()}")
 
 
 def down() -> None:
     """Stop all daemons and delete their files. A failure to stop one does not skip the others."""
-    kept = read_settings()
-    if kept is None:
+    settings = read_settings()
+    if settings is None:
         print("No cluster is running.")
         return
     started = started_daemons()
     agents = [name for name in started if name.startswith("agent")]
-    # Agents are first, so that they can still report to the control nodes.
+    # Agents stop first, so that they can still report to the control nodes.
     problems = stop_all(agents, with_sandboxes=True)
     problems += stop_all([name for name in started if name not in agents])
     try:
@@ -335,7 +336,7 @@ def down_command() -> str:
 
 
 def delete_sandboxes(name: str) -> None:
-    """Delete the sandboxes of a stopped agent, which keep running without it.
+    """Delete the sandboxes of a stopped agent. Stopping an agent does not stop its sandboxes.
 
     Raises:
         ClusterError: Some sandboxes could not be deleted.

@@ -66,7 +66,8 @@ def _require_linux() -> None:
 
 def _change(settings: Settings, action: Callable[[], None]) -> None:
     """Start or stop the cluster. Print progress for people, or the final processes for programs."""
-    if settings.api:  # Who names a cluster does not mean this one.
+    # A user who passes --api means another cluster.
+    if settings.api:
         raise InvalidArgumentError(
             "this command is only for the cluster on this machine; remove --api"
         )

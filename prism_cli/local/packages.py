@@ -8,9 +8,9 @@ from typing import Final
 
 from prism_cli.terminal.errors import CliError
 
-#: By the name of their package on Debian and Ubuntu.
+#: Shared libraries, by the name of their package on Debian and Ubuntu.
 _LIBRARIES: Final = {"libnghttp2-14": "libnghttp2.so.14", "libseccomp2": "libseccomp.so.2"}
-#: With root, sandboxes get disks and networks. Without, they need more user ids.
+#: With root, sandboxes get disks and networks. Without root, they need subordinate user ids.
 _PROGRAMS_OF_ROOT: Final = {"e2fsprogs": "mkfs.ext4", "iproute2": "ip", "nftables": "nft"}
 _PROGRAMS_OF_USERS: Final = {"uidmap": "newuidmap"}
 

@@ -35,7 +35,7 @@ from prism_cli.local.cluster import (
     write_settings,
 )
 
-#: An agent that offers virtual machines first boots one.
+#: The timeout is longer, because an agent that offers virtual machines boots one when it starts.
 VM_START_TIMEOUT_S = 180.0
 COMMAND_TIMEOUT_S = 60.0
 #: The registries that the agents may use, although their addresses are not public.
@@ -87,7 +87,7 @@ class Ports:
 
 
 def vm_variable(default: str) -> str:
-    """Return PRISM_VM: what runs virtual machines, or "off".
+    """Return PRISM_VM: the accelerator for virtual machines, or "off".
 
     Raises:
         ClusterError: It has another value.
@@ -102,9 +102,9 @@ def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
     """Return all processes of the cluster, control nodes first."""
     join = ",".join(f"127.0.0.1:{ports.raft(i)}" for i in range(CONTROL_NODES))
     apis = ",".join(f"127.0.0.1:{ports.api(i)}" for i in range(CONTROL_NODES))
-    found = []
+    result = []
     argv: tuple[str, ...]
-    taken: tuple[tuple[str, int], ...]
+    used_ports: tuple[tuple[str, int], ...]
     for i in range(CONTROL_NODES):
         name = f"control{i + 1}"
         argv = (
@@ -119,12 +119,12 @@ def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
             f"--secrets-key={RUN / SECRETS_KEY}",
             "--agent=false",
         )
-        taken = (
+        used_ports = (
             ("Raft", ports.raft(i)),
             ("API", ports.api(i)),
             ("metrics", ports.control_metrics(i)),
         )
-        found.append(Daemon(name, argv, taken, ports.control_metrics(i)))
+        result.append(Daemon(name, argv, used_ports, ports.control_metrics(i)))
     for j in range(agents):
         name = f"agent{j + 1}"
         argv = (
@@ -138,11 +138,11 @@ def daemons(ports: Ports, agents: int, egress: int, vm: str) -> list[Daemon]:
             *(["--egress"] if egress else []),
             *([] if vm == "off" else [f"--vm-accelerator={vm}"]),
         )
-        taken = (("node API", ports.node(j)), ("metrics", ports.agent_metrics(j)))
-        found.append(Daemon(name, argv, taken, ports.agent_metrics(j)))
+        used_ports = (("node API", ports.node(j)), ("metrics", ports.agent_metrics(j)))
+        result.append(Daemon(name, argv, used_ports, ports.agent_metrics(j)))
     argv = (str(BIN / "prism-gateway"), f"--listen=127.0.0.1:{ports.gateway()}", f"--api={apis}")
-    found.append(Daemon("gateway", argv, (("HTTP", ports.gateway()),), ports.gateway()))
-    return found
+    result.append(Daemon("gateway", argv, (("HTTP", ports.gateway()),), ports.gateway()))
+    return result
 
 
 def create_secrets_key() -> None:
@@ -199,9 +199,9 @@ def wait_until(what: str, ready: Callable[[], bool], timeout_s: float) -> None:
     Raises:
         ClusterError: The timeout expired.
     """
-    ends = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     while not ready():
-        if time.monotonic() > ends:
+        if time.monotonic() > deadline:
             raise ClusterError(
                 f"{what} was not ready within {timeout_s:.0f} s; see {RUN}/{what}.log"
             )
@@ -230,14 +230,19 @@ def is_ready(daemon: Daemon) -> bool:
 
 def up() -> None:
     """Start the daemons that do not run yet, and run code in a sandbox."""
-    kept = read_settings()
-    agents = integer_variable("PRISM_AGENTS", (kept or {}).get("agents"), 1, AGENTS_MAX) or 2
-    ports = Ports(port_base(kept))
-    egress = integer_variable("PRISM_EGRESS", (kept or {}).get("egress"), 0, 1) or 0
-    vm_before = (kept or {}).get("vm", "off")
+    stored_settings = read_settings()
+    agents = (
+        integer_variable("PRISM_AGENTS", (stored_settings or {}).get("agents"), 1, AGENTS_MAX) or 2
+    )
+    ports = Ports(port_base(stored_settings))
+    egress = integer_variable("PRISM_EGRESS", (stored_settings or {}).get("egress"), 0, 1) or 0
+    vm_before = (stored_settings or {}).get("vm", "off")
     vm = vm_variable(vm_before)
     all_daemons = daemons(ports, agents, egress, vm)
-    if kept is not None and (egress, vm) != (kept.get("egress") or 0, vm_before):
+    if stored_settings is not None and (egress, vm) != (
+        stored_settings.get("egress") or 0,
+        vm_before,
+    ):
         # The agents start again below. Their sandboxes keep running.
         started = set(started_daemons())
         names = [each.name for each in all_daemons if each.name in started]
@@ -246,7 +251,7 @@ def up() -> None:
     missing = [daemon for daemon in all_daemons if running_pid(daemon.name) is None]
     check_ports(missing)
     settings = {"base": ports.base, "agents": agents, "egress": egress, "vm": vm}
-    if kept != settings:
+    if stored_settings != settings:
         RUN.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_settings(settings)
     create_secrets_key()
@@ -265,10 +270,10 @@ def up() -> None:
 
 
 def check_vm(ports: Ports, vm: str) -> None:
-    """Show with what the first agent runs virtual machines.
+    """Print the version of the first agent's vm runtime.
 
     Raises:
-        ClusterError: It cannot run them.
+        ClusterError: The agent cannot run virtual machines.
     """
     done = run("prismctl", f"--api={api_addresses(ports)}", "node", "info", "agent1", "-o", "json",
                timeout_s=COMMAND_TIMEOUT_S)  # fmt: skip
@@ -354,7 +359,7 @@ def run_demo(ports: Ports) -> None:
 
 def prismctl_command() -> str:
     """Return what to type to run this installation's `prismctl`."""
-    own, found = BIN / "prismctl", shutil.which("prismctl")
-    if found and os.path.samefile(found, own):
+    own, in_path = BIN / "prismctl", shutil.which("prismctl")
+    if in_path and os.path.samefile(in_path, own):
         return "prismctl"
     return str(own.relative_to(Path.cwd()) if own.is_relative_to(Path.cwd()) else own)

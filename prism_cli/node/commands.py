@@ -21,7 +21,14 @@ from prism_cli.node.draining import (
     wait_until_empty,
     wait_until_started,
 )
-from prism_cli.node.views import COLUMNS, SHORTAGE_COLUMN, TOP_COLUMNS, ask_all, facts, health_facts
+from prism_cli.node.views import (
+    COLUMNS,
+    SHORTAGE_COLUMN,
+    TOP_COLUMNS,
+    ask_all,
+    health_facts,
+    info_rows,
+)
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
@@ -77,16 +84,16 @@ def info(settings: Settings, node: Node) -> None:
     """
     lines: list[tuple[str, str]] = []
     with Client(settings.client_config()) as client:
-        found = client.call(lambda stubs: stubs.nodes.GetNode, node_pb2.GetNodeRequest(node=node))
+        details = client.call(lambda stubs: stubs.nodes.GetNode, node_pb2.GetNodeRequest(node=node))
         if settings.format is Format.TABLE:
-            lines = facts(found)
+            lines = info_rows(details)
             try:
-                request = node_pb2.GetHealthRequest(node=found.id)
+                request = node_pb2.GetHealthRequest(node=details.id)
                 health = client.call(lambda stubs: stubs.nodes.GetHealth, request, 5.0)
                 lines += health_facts(health)
             except PrismError as error:
                 lines.append(("Health", f"unknown: {error.message}"))
-    write_facts(settings.format, found, found.name, lines)
+    write_facts(settings.format, details, details.name, lines)
 
 
 @command(
@@ -139,16 +146,16 @@ def measure(client: Client) -> list[dict[str, Any]]:
 def cordon(settings: Settings, node: Node) -> None:
     """Stop placing new sandboxes on a node. Its running sandboxes are not affected."""
     request = node_pb2.CordonNodeRequest(node=node)
-    found = call(settings, lambda stubs: stubs.nodes.CordonNode, request)
-    write_change(settings.format, found, found.name)
+    updated = call(settings, lambda stubs: stubs.nodes.CordonNode, request)
+    write_change(settings.format, updated, updated.name)
 
 
 @command("uncordon", examples=["prismctl node uncordon agent-1"])
 def uncordon(settings: Settings, node: Node) -> None:
     """Allow new sandboxes on a node again. This also cancels a drain."""
     request = node_pb2.UncordonNodeRequest(node=node)
-    found = call(settings, lambda stubs: stubs.nodes.UncordonNode, request)
-    write_change(settings.format, found, found.name)
+    updated = call(settings, lambda stubs: stubs.nodes.UncordonNode, request)
+    write_change(settings.format, updated, updated.name)
 
 
 @command(
@@ -174,7 +181,7 @@ def drain(
         bool,
         typer.Option(
             "--wait/--no-wait",
-            help="Wait until its sandboxes and data have left, and those that move run again.",
+            help="Wait until the node is empty and the moved sandboxes are running.",
         ),
     ] = False,
 ) -> None:
@@ -182,10 +189,11 @@ def drain(
 
     The node gets no new sandboxes. Virtual machines move with their programs, unless they have a
     volume or use the default image `host`. Sandboxes with `--on-node-loss restore` start again on
-    other nodes with all their files, and those with `reschedule` without them. All others keep
-    running until the deadline, and are then removed: stop those that you want to keep. Stopped
-    sandboxes, volumes, snapshots and saved images move to other nodes. The command names what
-    cannot move, and says why; with --wait, its exit status is then 1.
+    other nodes with all their files. Sandboxes with `reschedule` start again without their files.
+    All other sandboxes keep running until the deadline, and are then removed, so stop any that you
+    want to keep. Stopped sandboxes, volumes, snapshots and saved images move to other nodes. The
+    command lists everything that cannot move, with the reason. With --wait, its exit status is then
+    1.
     """
     with Client(settings.client_config()) as client:
         before = sandboxes_on(client, node) if wait or not deadline else []
@@ -194,28 +202,30 @@ def drain(
         if names and asks:
             typer.confirm(f"Remove {describe(names)} now?", abort=True, err=True)
         request = node_pb2.DrainNodeRequest(node=node, deadline=to_duration(deadline))
-        found = client.call(lambda stubs: stubs.nodes.DrainNode, request)
+        drained = client.call(lambda stubs: stubs.nodes.DrainNode, request)
         if names and not asks:
             print_message(f"removing {describe(names)}, because they are not rescheduled")
         if wait:
-            found = wait_until_empty(
-                client, found.id, Deadline((deadline or 0.0) + client.connection.timeout_s)
+            drained = wait_until_empty(
+                client, drained.id, Deadline((deadline or 0.0) + client.connection.timeout_s)
             )
-            patience = Deadline(client.connection.timeout_s)
-            if late := wait_until_started(client, found.id, before, patience):
+            start_deadline = Deadline(client.connection.timeout_s)
+            if late := wait_until_started(client, drained.id, before, start_deadline):
                 print_message(f"moved, but not running yet: {describe(late)}")
-    if found.only_copies:
-        moving = f"{being_copied(found.moving)}; what stays" if found.moving else "that"
-        print_message(
-            f"{found.name} has {only_copy_of(found.only_copies)}: {moving} is lost if the machine "
-            "or its disk does not come back"
+    if drained.only_copies:
+        moving = (
+            f"{being_copied(drained.moving)}; data that stays" if drained.moving else "this data"
         )
-    elif found.moving:
-        print_message(f"{found.name}: {being_copied(found.moving)}")
-    for each in found.staying:
-        print_message(f"stays on {found.name}: {each}")
-    write_change(settings.format, found, found.name)
-    if wait and (found.only_copies or found.staying):
+        print_message(
+            f"{drained.name} has {only_copy_of(drained.only_copies)}: {moving} is lost if the "
+            "machine or its disk does not come back"
+        )
+    elif drained.moving:
+        print_message(f"{drained.name}: {being_copied(drained.moving)}")
+    for each in drained.staying:
+        print_message(f"stays on {drained.name}: {each}")
+    write_change(settings.format, drained, drained.name)
+    if wait and (drained.only_copies or drained.staying):
         raise typer.Exit(1)
 
 

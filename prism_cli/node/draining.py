@@ -20,8 +20,9 @@ _POLL_INTERVAL_S: Final = 0.5
 _NAMES_MAX: Final = 5
 
 
-#: Sandboxes in these states are no longer on the node, are being deleted, or keep their files.
-_SPARED: Final = (
+#: A drain does not delete sandboxes in these states: they are no longer on the node, are already
+#: being deleted, or keep their files.
+_STATES_NOT_DELETED: Final = (
     pb.SANDBOX_STATE_LOST, pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_STOPPING,
     pb.SANDBOX_STATE_STOPPED, pb.SANDBOX_STATE_QUEUED, pb.SANDBOX_STATE_SAVED,
 )  # fmt: skip
@@ -30,7 +31,8 @@ _RESCHEDULABLE: Final = (
     pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING, pb.SANDBOX_STATE_READY,
     pb.SANDBOX_STATE_PAUSED,
 )  # fmt: skip
-#: A machine that has just moved is QUEUED for a moment. A PENDING sandbox has found no node.
+#: The states of a moved sandbox before it runs again. A virtual machine is briefly QUEUED after a
+#: move. PENDING is not included, because it means that no node was found.
 _ARRIVING: Final = (pb.SANDBOX_STATE_QUEUED, pb.SANDBOX_STATE_SCHEDULED, pb.SANDBOX_STATE_STARTING)
 
 
@@ -48,9 +50,13 @@ def sandboxes_on(client: Client, node: str) -> Sequence[pb.Sandbox]:
         raise PermissionDeniedError("only operators can drain a node") from error
 
 
-def sandboxes_to_delete(found: Sequence[pb.Sandbox]) -> list[str]:
+def sandboxes_to_delete(sandboxes: Sequence[pb.Sandbox]) -> list[str]:
     """Return the names of the sandboxes that a drain deletes instead of moving them."""
-    return [one.name for one in found if one.state not in _SPARED and not _is_rescheduled(one)]
+    return [
+        one.name
+        for one in sandboxes
+        if one.state not in _STATES_NOT_DELETED and not _is_rescheduled(one)
+    ]
 
 
 def _is_rescheduled(sandbox: pb.Sandbox) -> bool:
@@ -67,9 +73,9 @@ def describe(names: Sequence[str]) -> str:
     return f"{len(names)} {noun} ({', '.join(names[:_NAMES_MAX])}{more})"
 
 
-def only_copy_of(things: Sequence[str]) -> str:
+def only_copy_of(names: Sequence[str]) -> str:
     """Return `only_copies` of a node as a part of a sentence."""
-    return f"the only copy of {', '.join(things)}"
+    return f"the only copy of {', '.join(names)}"
 
 
 def being_copied(count: int) -> str:
@@ -78,7 +84,7 @@ def being_copied(count: int) -> str:
 
 
 def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_pb2.Node:
-    """Wait until a node has no sandboxes and its data is on others, and return the node.
+    """Wait until a node has no sandboxes and its data is on other nodes. Return the node.
 
     Raises:
         CliError: The node is not empty at the deadline, or it is LOST.
@@ -92,9 +98,9 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
             if not node.sandboxes and not node.moving:
                 return node
             if not deadline.left_s:
-                left = f"{node.sandboxes} sandboxes" if node.sandboxes else "data to move"
+                remaining = f"{node.sandboxes} sandboxes" if node.sandboxes else "data to move"
                 raise CliError(
-                    f"{node.name} still has {left} after {deadline.time_s:g} s; the drain "
+                    f"{node.name} still has {remaining} after {deadline.time_s:g} s; the drain "
                     f"continues: prismctl node info {node.name}"
                 )
             moving = f"; {being_copied(node.moving)}" if node.moving else ""
@@ -105,7 +111,7 @@ def wait_until_empty(client: Client, node_id: str, deadline: Deadline) -> node_p
 def wait_until_started(
     client: Client, node_id: str, before: Sequence[pb.Sandbox], deadline: Deadline
 ) -> list[str]:
-    """Wait until the sandboxes that have left a node run again. Return the names of late ones.
+    """Wait until the moved sandboxes run again. Return the names of any that miss the deadline.
 
     Args:
         client: The client.
@@ -117,8 +123,8 @@ def wait_until_started(
     request = pb.ListSandboxesRequest(states=_ARRIVING, all_projects=True)
     with spinner("starting") as show:
         while ids:
-            found, _ = run(list_sandboxes(client.connection, request))
-            names = [one.name for one in found if one.id in ids and one.node_id != node_id]
+            sandboxes, _ = run(list_sandboxes(client.connection, request))
+            names = [one.name for one in sandboxes if one.id in ids and one.node_id != node_id]
             if not names or not deadline.left_s:
                 return names
             show(f"waiting for the start of {describe(names)}")

@@ -15,7 +15,7 @@ from prism_cli.terminal import quantities
 from prism_cli.terminal.output import Column, format_age, write_facts, write_list, write_removed
 from prism_client.enums import enum_name
 
-#: Latest decisions that `info` shows; the API has more.
+#: Number of recent decisions that `info` shows. The API returns more.
 _DECISIONS_SHOWN: Final = 10
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Name of the group.")]
@@ -104,7 +104,7 @@ def create(
     snapshot or an image is not stopped.
     """
     group = pb.NodeGroup(name=name, provider=provider, nodes_max=maximum)
-    _create_or_update(group, None, minimum, option, idle, start_timeout, price, schedule)
+    _apply_options(group, None, minimum, option, idle, start_timeout, price, schedule)
     _write(settings, _call(settings, "CreateNodeGroup", pb.CreateNodeGroupRequest(group=group)))
 
 
@@ -143,7 +143,7 @@ def change(
                 f"the group has no option {key!r}", param_hint="'--remove-option'"
             )
         del group.options[key]
-    _create_or_update(group, *changes)
+    _apply_options(group, *changes)
     _write(settings, _call(settings, "UpdateNodeGroup", pb.UpdateNodeGroupRequest(group=group)))
 
 
@@ -179,7 +179,7 @@ def rm(settings: Settings, name: Name) -> None:
     write_removed(settings.format, [name])
 
 
-def _create_or_update(
+def _apply_options(
     group: pb.NodeGroup,
     maximum: int | None,
     minimum: int | None,
@@ -212,7 +212,7 @@ def _call(settings: Settings, method: str, request: Any) -> Any:
 
 
 def _count(group: pb.NodeGroup) -> str:
-    """Return how many nodes run, and what the others do."""
+    """Return the number of running nodes, and of any starting and leaving nodes."""
     running = starting = leaving = 0
     for each in group.instances:
         if each.state != pb.INSTANCE_STATE_WANTED:

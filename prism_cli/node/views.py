@@ -19,7 +19,7 @@ from prism_client.failures import Deadline
 _MEASURE_TIMEOUT_S: Final = 5.0
 #: Limit of concurrent calls on the one connection.
 _IN_FLIGHT_MAX: Final = 64
-_SHOW: Final[dict[str, Callable[[int], str]]] = {
+_FORMATTERS: Final[dict[str, Callable[[int], str]]] = {
     "cpu_millicores": lambda millicores: f"{round(millicores / 1000, 2):g}",
     "memory_bytes": format_bytes,
     "disk_bytes": format_bytes,
@@ -34,27 +34,27 @@ def state_of(node: pb.Node) -> str:
     return f"{state},CORDONED" if node.cordoned else state
 
 
-def _part(kind: str, part: pb.ResourceAmounts, whole: pb.ResourceAmounts) -> str:
-    return "/".join(_SHOW[kind](getattr(each, kind)) for each in (part, whole))
+def _format_fraction(kind: str, part: pb.ResourceAmounts, whole: pb.ResourceAmounts) -> str:
+    return "/".join(_FORMATTERS[kind](getattr(each, kind)) for each in (part, whole))
 
 
 def _in_use(node: pb.Node, kind: str) -> str:
     """Return what a machine uses and what it has; empty if its agent has not reported that."""
-    return _part(kind, node.used, node.total) if node.HasField("used") else ""
+    return _format_fraction(kind, node.used, node.total) if node.HasField("used") else ""
 
 
 def _most_reserved(node: pb.Node) -> str:
     """Return the resource with the least unreserved capacity, such as `75% memory`."""
     shares = {
         kind.partition("_")[0]: getattr(node.allocated, kind) / max(1, getattr(node.capacity, kind))
-        for kind in (*_SHOW, "slots")
+        for kind in (*_FORMATTERS, "slots")
     }
     name = max(shares, key=lambda each: shares[each])
     return f"{shares[name]:.0%} {name}" if shares[name] else "0%"
 
 
 def _resource(node: pb.Node, kind: str, unit: str = "") -> str:
-    reserved = f"{_part(kind, node.allocated, node.capacity)} reserved"
+    reserved = f"{_format_fraction(kind, node.allocated, node.capacity)} reserved"
     used = _in_use(node, kind)
     return f"{used}{unit} in use; {reserved}" if used else reserved
 
@@ -81,7 +81,7 @@ SHORTAGE_COLUMN: Final = Column(
 )
 
 
-def facts(node: pb.Node) -> list[tuple[str, str]]:
+def info_rows(node: pb.Node) -> list[tuple[str, str]]:
     """Return the titles and values that `prismctl node info` prints."""
     lines = [
         ("Name", node.name),
@@ -139,7 +139,7 @@ def health_facts(health: pb.GetHealthResponse) -> list[tuple[str, str]]:
 async def ask_all(
     connection: Connection, nodes: Sequence[pb.Node]
 ) -> list[pb.GetResourcesResponse | str]:
-    """Ask all nodes for their usage. Returns the response or an error message of each."""
+    """Ask all nodes for their usage. Return the response or an error message for each node."""
     link = await connection.connect(Deadline(connection.timeout_s))
     limit = asyncio.Semaphore(_IN_FLIGHT_MAX)
 

@@ -14,7 +14,7 @@ from prism_cli.global_options import nothing_to_change
 from prism_cli.option_kinds import time_option
 from prism_cli.project.quota import make_quota
 from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_days_ago, write_csv
-from prism_cli.project.views import COLUMNS, facts
+from prism_cli.project.views import COLUMNS, info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
 from prism_cli.terminal.output import write_change, write_facts, write_list, write_removed
@@ -166,7 +166,7 @@ def update(
 
 @command("ls", examples=["prismctl project ls", "prismctl project ls -o json"])
 def ls(settings: Settings) -> None:
-    """List the projects with what they use of their limits.
+    """List the projects with their usage and their limits.
 
     CPU, MEMORY and DISK add up the limits of a project's sandboxes, because these count for its
     quota. For what the sandboxes have really used: prismctl project usage
@@ -174,8 +174,8 @@ def ls(settings: Settings) -> None:
     request = project_pb2.ListProjectsRequest()
     with Client(settings.client_config()) as client:
         pages = client.pages(lambda stubs: stubs.projects.ListProjects, request)
-        found = [project for page in pages for project in page.projects]
-    write_list(settings.format, found, COLUMNS, lambda project: project.name, by_name=True)
+        projects = [project for page in pages for project in page.projects]
+    write_list(settings.format, projects, COLUMNS, lambda project: project.name, by_name=True)
 
 
 @command("info", examples=["prismctl project info evals"])
@@ -183,7 +183,7 @@ def info(settings: Settings, name: _Name) -> None:
     """Show a project with its limits and what its sandboxes use of them."""
     request = project_pb2.GetProjectRequest(name=name)
     project = call(settings, lambda stubs: stubs.projects.GetProject, request)
-    write_facts(settings.format, project, project.name, facts(project))
+    write_facts(settings.format, project, project.name, info_rows(project))
 
 
 @command("rm", examples=["prismctl project rm evals"])

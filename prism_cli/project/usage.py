@@ -1,4 +1,4 @@
-"""Adds up what the sandboxes of projects have used."""
+"""Sums the resource usage of projects."""
 
 import csv
 import sys
@@ -31,19 +31,19 @@ DAY: Final = Column("DAY", lambda one: one["day"])
 
 
 def thirty_days_ago() -> str:
-    """Return the first day that is shown if the user says nothing else."""
+    """Return the default for the first day of a report."""
     return (datetime.now(UTC).date() - timedelta(30)).isoformat()
 
 
 def fetch(client: Client, first_day: str, last_day: str) -> Iterable[pb.DayUsage]:
-    """Yield what all projects that the caller may see have used, by day."""
+    """Yield the daily usage of all projects that the caller may see."""
     request = pb.ListUsageRequest(first_day=first_day, last_day=last_day)
     for page in client.pages(lambda stubs: stubs.projects.ListUsage, request):
         yield from page.days
 
 
 def add_up(days: Iterable[pb.DayUsage], *, daily: bool) -> list[dict[str, Any]]:
-    """Return the sums of each project, ordered by name; with `daily`, of each day."""
+    """Return the sums by project, or with `daily` by day and project, in sorted order."""
     sums: dict[tuple[str, str], dict[str, Any]] = {}
     for each in days:
         key = (each.day if daily else "", each.project)

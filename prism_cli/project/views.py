@@ -44,14 +44,14 @@ COLUMNS: Final = (
 
 
 def describe_quota(project: pb.Project) -> str:
-    """Return what a project uses of each of its limits, such as `sandboxes 2 of 2, CPU 4 of 8`."""
+    """Return a project's usage of its limits, such as `sandboxes 2 of 2, CPU 4 of 8`."""
     texts = [
         (title if title.isupper() else title.lower(), text(project)) for title, text in _AMOUNTS
     ]
     return ", ".join(f"{title} {text}" for title, text in texts if " of " in text)
 
 
-def facts(project: pb.Project) -> list[tuple[str, str]]:
+def info_rows(project: pb.Project) -> list[tuple[str, str]]:
     """Return the lines of `project info` as titles and texts."""
     rate = project.quota.creates_per_second
     lines = [
@@ -66,8 +66,10 @@ def facts(project: pb.Project) -> list[tuple[str, str]]:
         lines += [("Regions", project.regions or "any"), ("Placement", project.placement)]
     if project.downloads:
         lines.append(("Downloads", project.downloads))
-    if kept_s := project.history.ToNanoseconds() / 1e9:
-        lines.append(("History", f"kept for {format_duration(kept_s)} after a sandbox is removed"))
+    if retention_s := project.history.ToNanoseconds() / 1e9:
+        lines.append(
+            ("History", f"kept for {format_duration(retention_s)} after a sandbox is removed")
+        )
     if project.isolation:
         lines.append(("Isolation", project.isolation))
     if project.independent_regions:

@@ -28,7 +28,7 @@ from prism_contract.limits import DISCONNECT_GRACE_S
 
 _FORWARDED_SIGNALS: Final = (signal.SIGINT, *ENDING_SIGNALS)
 _READ_BYTES: Final = 64 * 1024
-#: Limit for telling a command that nobody reads its output.
+#: Timeout for sending SIGPIPE to a command whose output is no longer read.
 _SIGPIPE_TIMEOUT_S: Final = 2.0
 #: Hints on how to attach to the command again after these errors, by error code.
 _ATTACH_HINTS: Final = {
@@ -58,14 +58,14 @@ class AttachedExec:
     Args:
         client: The connection to the cluster.
         sandbox: Id or exact name.
-        start: What to run; None: attach to `exec_id`.
+        start: The command to start, or None to attach to `exec_id`.
         exec_id: The exec to attach to.
         after_sequence: Skip this number of bytes of output.
         stdin: Whether to send standard input.
         forward_signals: Whether signals go to the command. If not, they end this process only.
-        terminal: The local terminal, if the command has one. With `stdin` it is raw while the
-            command runs: keys such as Ctrl-C go to the command as bytes. A signal from elsewhere
-            then ends this process only.
+        terminal: The local terminal, if the command has a terminal. With `stdin`, it is in raw mode
+            while the command runs, so keys such as Ctrl-C go to the command as bytes. A signal from
+            another source then ends only this process.
         detach_keys: Whether Ctrl-P Ctrl-Q ends this process and leaves the command running.
     """
 
@@ -105,9 +105,10 @@ class AttachedExec:
             exec_id=exec_id,
             after_sequence=after_sequence,
             may_lose_input=os.isatty(0),
-            on_notice=self._say,
+            on_notice=self._print_notice,
         )
-        #: Signal handlers use it. They must not call `current`, which has a lock.
+        #: The event loop, stored for the signal handlers. They must not call `current`, because it
+        #: takes a lock.
         self._loop = current()
 
     def run(self) -> pb.ExecExit:
@@ -197,7 +198,7 @@ class AttachedExec:
         return received
 
     def _undo_modes(self) -> None:
-        """Make the terminal usable for a shell, because the command cannot do that any more."""
+        """Reset the terminal modes that the command has set, since it can no longer do so."""
         if os.isatty(1):
             with suppress(OSError):  # the terminal is gone
                 write_all(1, self._modes.undo())
@@ -207,7 +208,8 @@ class AttachedExec:
         request = pb.KillExecRequest(
             sandbox=self._sandbox, exec_id=self._stream.exec_id, signal=SIGPIPE
         )
-        with suppress(PrismError):  # without the signal it blocks until the sandbox ends
+        # If the call fails, the command blocks until the sandbox ends.
+        with suppress(PrismError):
             self._client.call(lambda stubs: stubs.sandboxes.KillExec, request, _SIGPIPE_TIMEOUT_S)
 
     # ── Standard streams ─────────────────────────────────────────────────────────────────────────
@@ -220,7 +222,7 @@ class AttachedExec:
             if data is not None:
                 self._loop.run(self._stream.end_input())
 
-    def _say(self, message: str) -> None:
+    def _print_notice(self, message: str) -> None:
         """Write a line to standard error. A raw terminal needs carriage returns around it."""
         is_raw = self._raw_terminal is not None and self._raw_terminal.is_raw
         if is_raw:
@@ -235,7 +237,8 @@ class AttachedExec:
             try:
                 data = os.read(0, _READ_BYTES)
             except OSError:
-                data = b""  # closed, or the terminal of another process group
+                # Standard input is closed, or is the terminal of another process group.
+                data = b""
             if self._detach_keys is None or not data:
                 return data
             data, is_detaching = self._detach_keys.feed(data)
@@ -245,13 +248,14 @@ class AttachedExec:
                 if sys.platform != "win32" and main_thread is not None:
                     signal.pthread_kill(main_thread, QUIT_SIGNAL)
                 return None
-            if data:  # empty after the first of the two keys
+            # The data is empty if it consisted only of the first detach key.
+            if data:
                 return data
 
     # ── Terminal and signals ─────────────────────────────────────────────────────────────────────
 
     def _send_size(self) -> None:
-        """Send the size of the terminal, if the command has one that runs and does not know it."""
+        """Send the terminal size, if the command has started and the size has changed."""
         if self._terminal is None or not self._stream.exec_id:
             return
         size = self._terminal.size()
@@ -262,25 +266,27 @@ class AttachedExec:
     @contextmanager
     def _signal_handlers(self) -> Iterator[None]:
         handled = (*_FORWARDED_SIGNALS, QUIT_SIGNAL)
-        of_terminal: tuple[signal.Signals, ...] = ()
+        terminal_signals: tuple[signal.Signals, ...] = ()
         if sys.platform != "win32" and self._terminal is not None:
-            of_terminal = (signal.SIGWINCH, signal.SIGCONT)
-        before = {number: signal.getsignal(number) for number in (*handled, *of_terminal)}
+            terminal_signals = (signal.SIGWINCH, signal.SIGCONT)
+        old_handlers = {
+            number: signal.getsignal(number) for number in (*handled, *terminal_signals)
+        }
         for number in handled:
             # Ignored signals stay ignored, so that nohup works. But the detach keys need SIGQUIT,
             # which a shell ignores for background jobs.
-            if number == QUIT_SIGNAL or before[number] is not signal.SIG_IGN:
+            if number == QUIT_SIGNAL or old_handlers[number] is not signal.SIG_IGN:
                 signal.signal(number, self._on_signal)
-        for number in of_terminal:
+        for number in terminal_signals:
             signal.signal(number, self._on_terminal_changed)
         try:
             yield
         finally:
-            for number, handler in before.items():
+            for number, handler in old_handlers.items():
                 signal.signal(number, handler)
 
     def _on_terminal_changed(self, number: int, _frame: FrameType | None) -> None:
-        """Send the new size. After a stop the shell has changed the terminal: make it raw again."""
+        """Send the new size. After SIGCONT, also restore raw mode, which the shell has reset."""
         if sys.platform == "win32" or self._terminal is None:
             return
         if number == signal.SIGCONT and self._raw_terminal is not None and self._terminal.is_raw:
@@ -333,7 +339,7 @@ def run_attached(
         attached: The command.
         argv: What it runs; empty if that is not known.
         caller: The command of prismctl that has started it, such as "exec web".
-        shows_usage: Print what the sandbox has used meanwhile.
+        shows_usage: Whether to print the resource usage of the sandbox during the command.
     """
     ended = attached.run()
     status: int = ended.exit_code or (128 + ended.signal if ended.signal else 0)
@@ -343,8 +349,8 @@ def run_attached(
         print_message(f"{program}: {EXPLANATIONS.get(ended.reason, ended.reason)}")
     elif ended.usage.oom_kills:
         print_message(f"{program}: a process was {EXPLANATIONS['OUT_OF_MEMORY']}")
-    elif ended.reason == "NOT_FOUND" and (better := with_shell(argv)):
-        print_message(f"a shell is needed for this: prismctl {caller} {better}")
+    elif ended.reason == "NOT_FOUND" and (shell_command := with_shell(argv)):
+        print_message(f"a shell is needed for this: prismctl {caller} {shell_command}")
     elif not attached.has_stdin and misses_input(argv):
         print_message(f"{program} got no input; to send it standard input, add the option -i")
     elif status and misses_network(" ".join(argv)):

@@ -35,8 +35,8 @@ def connections(
 ) -> None:
     """List what a sandbox has connected to, and what was refused.
 
-    A line is the sum of all connections to one destination. It names the rule that has allowed
-    them, or the option that would. This also works while the sandbox is stopped.
+    Each line sums up all connections to one destination. It shows the rule that allowed them, or
+    the option that would allow them. This also works while the sandbox is stopped.
     """
     request = pb.ListConnectionsRequest(sandbox=name, only_refused=only_refused)
     log = call(settings, lambda stubs: stubs.sandboxes.ListConnections, request)
@@ -86,7 +86,7 @@ def _destination(connection: pb.Connection) -> str:
 
 
 def _short_destination(connection: pb.Connection) -> str:
-    """Return the end of a long name. Otherwise it would push all results out of the terminal."""
+    """Return the destination, truncated at the start so that the other columns stay visible."""
     text = _destination(connection)
     return text if len(text) <= _DESTINATION_MAX else f"...{text[3 - _DESTINATION_MAX :]}"
 

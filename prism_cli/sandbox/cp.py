@@ -25,9 +25,9 @@ class Location:
     """The source or the destination of a copy.
 
     Attributes:
-        sandbox: Name or id of a sandbox; empty: this machine.
-        path: The path. In a sandbox, a relative one begins in the working directory of commands. On
-            this machine, `-` is standard input or output.
+        sandbox: The name or id of a sandbox, or empty for this machine.
+        path: The path. In a sandbox, a relative path begins in the working directory of commands.
+            On this machine, `-` is standard input or output.
     """
 
     sandbox: str
@@ -35,7 +35,7 @@ class Location:
 
 
 #: Standard input or output.
-_STANDARD: Final = Location("", "-")
+_STDIO: Final = Location("", "-")
 
 
 def parse_location(text: str) -> Location:
@@ -112,8 +112,8 @@ def cp(
         [parse_location(each) for each in sources],
         parse_location(destination),
     )
-    _check_ends(source_locations, target)
-    is_stdout_used = target == _STANDARD
+    _check_locations(source_locations, target)
+    is_stdout_used = target == _STDIO
     if is_stdout_used and sys.stdout.isatty():
         raise typer.BadParameter(
             "- writes a tar archive to standard output, which is a terminal: add > FILE or | tar x"
@@ -124,7 +124,7 @@ def cp(
     _write_result(settings, result, is_stdout_used=is_stdout_used)
 
 
-def _check_ends(sources: list[Location], destination: Location) -> None:
+def _check_locations(sources: list[Location], destination: Location) -> None:
     """Check that a copy is possible, as far as its arguments tell.
 
     Raises:
@@ -136,7 +136,7 @@ def _check_ends(sources: list[Location], destination: Location) -> None:
         )
     if any(not each.path for each in (*sources, destination)):
         raise typer.BadParameter("SRC or DST has an empty path")
-    if len(sources) > 1 and _STANDARD in (*sources, destination):
+    if len(sources) > 1 and _STDIO in (*sources, destination):
         raise typer.BadParameter("- is possible only with a single SRC")
 
 
@@ -169,10 +169,10 @@ def _copy(copier: Copier, source: Location, destination: Location) -> CopyResult
             source.sandbox, source.path, destination.sandbox, destination.path
         )
     if destination.sandbox:
-        if source == _STANDARD:
+        if source == _STDIO:
             return copier.upload_archive(0, destination.sandbox, destination.path)
         return copier.upload(source.path, destination.sandbox, destination.path)
-    if destination == _STANDARD:
+    if destination == _STDIO:
         return copier.download_archive(source.sandbox, source.path, partial(write_all, 1))
     return copier.download(source.sandbox, source.path, destination.path)
 
@@ -183,8 +183,8 @@ def _write_result(settings: Settings, result: CopyResult, *, is_stdout_used: boo
     Args:
         settings: The global options of prismctl.
         result: What was copied.
-        is_stdout_used: Whether an archive was written to standard output, where nothing else may
-            be.
+        is_stdout_used: Whether an archive was written to standard output. Nothing else may be
+            written there in that case.
     """
     if settings.format in (Format.JSON, Format.YAML) and not is_stdout_used:
         write_data(

@@ -1,4 +1,4 @@
-"""`prismctl sandbox diff`, and what it shares with `prismctl snapshot diff`."""
+"""`prismctl sandbox diff`, and the code that it shares with `prismctl snapshot diff`."""
 
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -77,7 +77,7 @@ def diff(
 def write_diff(
     settings: Settings, given: dict[str, str], patch: bool, text: bool, tar: bool
 ) -> None:
-    """Write the changes for the fields of a request, as the flags say."""
+    """Write the changes as a list, a patch or an archive. `given` has the request's fields."""
     fields: dict[str, Any] = {key: check_text(key, value) for key, value in given.items()}
     if tar and (patch or text):
         raise typer.BadParameter("use either --tar or a patch")
@@ -102,7 +102,7 @@ def write_diff(
 
 @contextmanager
 def _suggesting_since(path: str) -> Iterator[None]:
-    """Explain the error for a path that may be meant as the name of a snapshot."""
+    """Add a hint about --since if a missing path may be the name of a snapshot."""
     try:
         yield
     except NotFoundError as error:

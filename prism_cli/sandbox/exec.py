@@ -44,7 +44,7 @@ Terminal = Annotated[
 Cwd = Annotated[
     str,
     typer.Option(
-        "--cwd", "-w", metavar="DIR", help="Working directory.  [default: that of the image]"
+        "--cwd", "-w", metavar="DIR", help="Working directory.  [default: as in the image]"
     ),
 ]
 User = Annotated[
@@ -245,7 +245,7 @@ def attach(
 
 
 def _newest_terminal(client: Client, name: str) -> str:
-    """Return the id of the newest running command with a terminal, or else the image's own."""
+    """Return the id of the newest running command with a terminal, or else `main`."""
     request = sandbox_pb2.ListExecsRequest(sandbox=name)
     listed = client.call(lambda stubs: stubs.sandboxes.ListExecs, request).execs
     for each in reversed(listed):

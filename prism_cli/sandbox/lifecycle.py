@@ -58,15 +58,15 @@ def change_each(
         activity: Text for the progress, such as "starting".
         method: Returns the method to call for each sandbox.
         request: Its request, without the sandbox and the request id.
-        wanted: The state to wait for; None: do not wait.
-        starting_from: End states that the sandboxes leave, as for `wait_until`.
+        wanted: The state to wait for, or None to return without waiting.
+        starting_from: Terminal states that are expected at first and do not end the wait.
         extra_time_s: Added to the limit for the wait, such as a grace period.
     """
     changed: dict[str, sandbox_pb2.Sandbox] = {}
     failures: list[tuple[str, PrismError]] = []
 
     @contextmanager
-    def may_fail(name: str) -> Iterator[None]:
+    def collect_failure(name: str) -> Iterator[None]:
         try:
             yield
         except UnreachableError:
@@ -78,14 +78,14 @@ def change_each(
     with Client(settings.client_config()) as client, spinner(f"{activity} {what}") as show:
         for name in names:
             request.sandbox, request.request_id = name, new_request_id()
-            with may_fail(name):
+            with collect_failure(name):
                 changed[name] = client.call(method, request)
         if wanted is not None:
             connection, limit_s = client.connection, client.connection.timeout_s + extra_time_s
             for name in list(changed):
                 sandbox, on_change = changed.pop(name), show_progress(show)
                 waiting = wait_until(connection, sandbox, wanted, starting_from, on_change, limit_s)
-                with may_fail(name):
+                with collect_failure(name):
                     changed[name] = run(waiting)
     # For a single name, the result is not a list, and the error does not repeat the name.
     if len(names) > 1:
@@ -245,15 +245,15 @@ def _find(
     with Client(settings.client_config()) as client:
         request = sandbox_pb2.ListSandboxesRequest(label_selector=labels)
         if all_regions:
-            found, silent = run(list_everywhere(client.connection, request))
+            sandboxes, unreachable_regions = run(list_everywhere(client.connection, request))
         else:
-            found, silent = run(list_sandboxes(client.connection, request))[0], []
-    for region in silent:
+            sandboxes, unreachable_regions = run(list_sandboxes(client.connection, request))[0], []
+    for region in unreachable_regions:
         print_message(describe_unreachable(region))
-    if not found:
+    if not sandboxes:
         print_message("no sandbox has these labels" if labels else "there are no sandboxes")
-    chosen = [(full_name(one), f"{one.region}/{one.id}".removeprefix("/")) for one in found]
-    return chosen, not silent
+    chosen = [(full_name(one), f"{one.region}/{one.id}".removeprefix("/")) for one in sandboxes]
+    return chosen, not unreachable_regions
 
 
 def _confirm(count: int) -> None:
@@ -308,7 +308,7 @@ def _remove(
 
 
 def remove_sandbox(client: Client, name: str, *, force: bool, wait: bool) -> sandbox_pb2.Sandbox:
-    """Remove one sandbox; with `wait`, return when nothing is left of it."""
+    """Remove one sandbox. With `wait`, return only after its node has removed it."""
     request = _delete_request(name, force=force, wait=wait)
     return client.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request)
 

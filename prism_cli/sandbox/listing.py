@@ -109,9 +109,9 @@ class Listing:
                 write_record(self._output, sandbox, sandbox.name)
 
     async def _check_node(self) -> None:
-        """Raise NotFoundError if there is no such node, so that it does not look empty."""
+        """Raise NotFoundError if the node does not exist, instead of showing an empty list."""
 
-        async def knows(connection: Connection, timeout_s: float) -> bool:
+        async def has_node(connection: Connection, timeout_s: float) -> bool:
             request = node_pb2.ListNodesRequest()
             async for page in connection.pages(lambda s: s.nodes.ListNodes, request, timeout_s):
                 if any(self._node in (node.id, node.name) for node in page.nodes):
@@ -122,10 +122,10 @@ class Listing:
 
         connection = self._client.connection
         if self._all_regions:
-            answers, silent = await ask_regions(connection, knows)
-            may_exist = bool(silent) or any(answer for _, answer in answers)
+            answers, unreachable_regions = await ask_regions(connection, has_node)
+            may_exist = bool(unreachable_regions) or any(answer for _, answer in answers)
         else:
-            may_exist = await knows(connection, connection.timeout_s)
+            may_exist = await has_node(connection, connection.timeout_s)
         if not may_exist:
             raise NotFoundError(f"no node {shorten(self._node)}: see `prismctl node ls`")
 
@@ -141,17 +141,17 @@ class Listing:
     def _list(self) -> None:
         connection = self._client.connection
         if self._all_regions:
-            found, silent = run(list_everywhere(connection, self._request()))
-            for region in silent:
+            sandboxes, unreachable_regions = run(list_everywhere(connection, self._request()))
+            for region in unreachable_regions:
                 self._notices.note(region)
         else:
-            found, _ = run(list_sandboxes(connection, self._request()))
-        for sandbox in found:
+            sandboxes, _ = run(list_sandboxes(connection, self._request()))
+        for sandbox in sandboxes:
             sandbox.name = full_name(sandbox)
             self._sandboxes[sandbox.id] = sandbox
 
     def _sorted(self) -> list[pb.Sandbox]:
-        # Safe although the live table calls this in another thread: `sorted` first makes a copy.
+        # The live table calls this in another thread. That is safe, since `sorted` copies first.
         return sorted(self._sandboxes.values(), key=self._key)
 
     def _matches(self, sandbox: pb.Sandbox) -> bool:
@@ -182,20 +182,21 @@ class Listing:
         Args:
             on_list: Called after each time the sandboxes were listed.
         """
-        for region, found in self._events():
+        for region, event in self._events():
             self._notices.note(region)
-            if found is None:
-                if not region.problem:  # it was removed, and its sandboxes go on
-                    self._take(region)
+            if event is None:
+                # The region was removed. Its sandboxes keep running, but are no longer listed.
+                if not region.problem:
+                    self._pop_region(region)
                 continue
-            sandboxes = found if isinstance(found, list) else [found]
+            sandboxes = event if isinstance(event, list) else [event]
             set_region(sandboxes, region)
             for sandbox in sandboxes:
                 sandbox.name = full_name(sandbox)
-            if not isinstance(found, list):
+            if not isinstance(event, list):
                 yield from filter(self._apply, sandboxes)
                 continue
-            known = self._take(region)
+            known = self._pop_region(region)
             self._sandboxes.update({sandbox.id: sandbox for sandbox in sandboxes})
             on_list()
             for sandbox in sorted(sandboxes, key=self._key):
@@ -205,7 +206,7 @@ class Listing:
             for missing in known.values():
                 yield pb.Sandbox(id=missing.id, name=missing.name, state=pb.SANDBOX_STATE_DELETED)
 
-    def _take(self, region: Region) -> dict[str, pb.Sandbox]:
+    def _pop_region(self, region: Region) -> dict[str, pb.Sandbox]:
         """Remove the sandboxes of a region from the list, and return them by id."""
         own = [each.id for each in self._sandboxes.values() if each.region == region.name]
         return {sandbox_id: self._sandboxes.pop(sandbox_id) for sandbox_id in own}

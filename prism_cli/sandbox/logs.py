@@ -102,7 +102,7 @@ def _write_record(
     decoders: dict[tuple[str, int], codecs.IncrementalDecoder],
     piece: sandbox_pb2.StreamLogsResponse,
 ) -> None:
-    """Write a piece of output as a record. A character that it cuts is in the next record.
+    """Write a piece of output as a record. A split UTF-8 character goes into the next record.
 
     Args:
         output: JSON or YAML.
@@ -121,7 +121,7 @@ class Timestamper:
     """Adds the time to the beginning of each line, and separates the lines of different execs."""
 
     def __init__(self) -> None:
-        #: By stream: the exec that has written the last, incomplete line.
+        #: For each stream whose last line is incomplete, the id of the exec that wrote the line.
         self._incomplete: dict[int, str] = {}
 
     def add_times(self, piece: sandbox_pb2.StreamLogsResponse) -> bytes:

@@ -1,4 +1,4 @@
-"""The `prismctl sandbox` command group, and the arguments and options that its commands share."""
+"""The arguments and options that the commands of `prismctl sandbox` share."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -15,7 +15,7 @@ from prism_cli.option_kinds import cpu_option, size_option
 from prism_client.spec_texts import parse_network
 from prism_contract.errors import InvalidArgumentError
 
-#: A larger number is a typing error: the largest cluster that was measured had fewer sandboxes.
+#: A larger count is probably a typo. The largest cluster that was measured had fewer sandboxes.
 COUNT_MAX: Final = 100_000
 
 
@@ -154,7 +154,7 @@ Downloads = Annotated[
         "--downloads",
         metavar="MODE",
         help="Where HTTP and HTTPS downloads come from: direct; cache, which the project shares; "
-        "record:NAME, which also keeps them; or replay:NAME, without a network.  [default: that of "
+        "record:NAME, which also keeps them; or replay:NAME, without a network.  [default: as in "
         "the project]",
     ),
 ]

@@ -119,8 +119,10 @@ def url(
     """
     with Client(settings.client_config()) as client:
         connection, sandbox = run(find_sandbox(client.connection, name))
-        made = run(create_url(connection, sandbox, port, ttl, public))
-        write_change(settings.format, {"url": made, "sandbox": sandbox.name, "port": port}, made)
+        port_url = run(create_url(connection, sandbox, port, ttl, public))
+        write_change(
+            settings.format, {"url": port_url, "sandbox": sandbox.name, "port": port}, port_url
+        )
         sys.stdout.flush()
         if problem := run(_find_problem(connection, sandbox, port, settings.request_timeout)):
             print_message(problem)
@@ -129,9 +131,9 @@ def url(
 async def _find_problem(
     connection: Connection, sandbox: pb.Sandbox, port: int, timeout_s: float | None
 ) -> str:
-    """Return why the URL of a port does not work yet, with the next step; empty: nothing is known.
+    """Return why a port's URL does not work yet, with advice, or "" if no problem is known.
 
-    The URL is valid in any case, so without `timeout_s` this does not wait long for a busy node.
+    The check is only advisory, so without `timeout_s` it does not wait long for a busy node.
     """
     region = connection.region
     if region and tag_of_sandbox(sandbox.id) != tag_of_region(region):

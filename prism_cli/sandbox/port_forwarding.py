@@ -23,7 +23,7 @@ from prism_client.enums import state_name
 from prism_client.sync.client import Client
 from prism_contract.errors import InvalidArgumentError, PrismError
 
-#: Connections that wait to be accepted: a browser opens a few at a time, a load test many.
+#: The listen backlog. A browser opens a few connections at a time, but a load test opens many.
 _BACKLOG = 256
 
 
@@ -116,13 +116,13 @@ def _listen_on_ipv6_loopback(
     listeners: Sequence[tuple[socket.socket, int]], stack: contextlib.ExitStack
 ) -> list[tuple[socket.socket, int]]:
     """Listen on the same ports of ::1, except those that another program uses."""
-    found = []
+    ipv6_listeners = []
     for listener, remote in listeners:
         with contextlib.suppress(OSError):
             address = ("::1", listener.getsockname()[1])
             other = socket.create_server(address, family=socket.AF_INET6, backlog=_BACKLOG)
-            found.append((stack.enter_context(other), remote))
-    return found
+            ipv6_listeners.append((stack.enter_context(other), remote))
+    return ipv6_listeners
 
 
 @contextlib.contextmanager
@@ -133,7 +133,7 @@ def _call_on_signal(callback: Callable[[], None]) -> Iterator[list[int]]:
     """
     loop = asyncio.get_running_loop()
     received: list[int] = []
-    before = {
+    old_handlers = {
         number: handler
         for number in (signal.SIGINT, *ENDING_SIGNALS)
         if (handler := signal.getsignal(number)) is not signal.SIG_IGN
@@ -143,7 +143,7 @@ def _call_on_signal(callback: Callable[[], None]) -> Iterator[list[int]]:
         received.append(number)
         callback()
 
-    for number in before:
+    for number in old_handlers:
         if sys.platform == "win32":  # Its event loop has no handlers, but a signal wakes it.
             signal.signal(number, lambda it, _: loop.call_soon_threadsafe(on_signal, it))
         else:
@@ -151,7 +151,7 @@ def _call_on_signal(callback: Callable[[], None]) -> Iterator[list[int]]:
     try:
         yield received
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             if sys.platform != "win32":
                 loop.remove_signal_handler(number)
             signal.signal(number, handler)
@@ -161,12 +161,14 @@ def _write_addresses(
     output: Format, name: str, listeners: Sequence[tuple[socket.socket, int]]
 ) -> None:
     """Write the local address of each forwarded port."""
-    found = []
+    addresses = []
     for listener, remote in listeners:
         host, port = listener.getsockname()[:2]
-        found.append((f"[{host}]:{port}" if ":" in host else f"{host}:{port}", remote))
-    items = [{"address": address, "sandbox": name, "port": remote} for address, remote in found]
+        addresses.append((f"[{host}]:{port}" if ":" in host else f"{host}:{port}", remote))
+    items = [{"address": address, "sandbox": name, "port": remote} for address, remote in addresses]
     is_table = output is Format.TABLE
-    lines = (f"{address} -> {name}:{remote}" if is_table else address for address, remote in found)
+    lines = (
+        f"{address} -> {name}:{remote}" if is_table else address for address, remote in addresses
+    )
     write_each(output, items, lines)
     sys.stdout.flush()  # a program may read the addresses from a pipe

@@ -1,4 +1,4 @@
-"""The hint that says how to allow the connections that a sandbox was refused.
+"""Builds the hint that says how to allow a sandbox's refused connections.
 
 Code in the sandbox chooses the names, and users paste the hint into a shell. So a hint has only
 rules for one name or one address, and each word is quoted.
@@ -15,7 +15,7 @@ from prism_client.spec_texts import parse_rules
 from prism_contract.egress import matches
 from prism_contract.errors import InvalidArgumentError
 
-#: Users must read each rule before they allow it.
+#: The limit is low, because users must read each rule before they allow it.
 _RULES_MAX: Final = 5
 
 
@@ -24,11 +24,11 @@ def missing_options(connections: Iterable[pb.Connection], network: pb.Network) -
 
     Args:
         connections: Entries of a sandbox's log.
-        network: Its rules now. The log keeps refusals that were allowed afterwards.
+        network: The sandbox's current rules. The log also has refusals that these rules now allow.
     """
     options = dict.fromkeys(each.allow_option for each in connections)
-    found = (option.split(" ") for option in options)
-    return [each for each in found if _is_missing(each, network)][:_RULES_MAX]
+    split_options = (option.split(" ") for option in options)
+    return [each for each in split_options if _is_missing(each, network)][:_RULES_MAX]
 
 
 def _is_missing(option: list[str], network: pb.Network) -> bool:

@@ -60,12 +60,12 @@ def write_results_at_end(
         yield
     except (KeyboardInterrupt, SignalExitError, PrismError):
         write()
-        _say_how_many(batch, participle)
+        _print_counts(batch, participle)
         raise
     write()
 
 
-def _say_how_many(batch: Batch[Any], participle: str) -> None:
+def _print_counts(batch: Batch[Any], participle: str) -> None:
     succeeded, unanswered = len(batch.succeeded), batch.unanswered
     if succeeded or unanswered:
         more = f"; up to {unanswered} more may be: see prismctl ls" if unanswered else ""

@@ -37,7 +37,7 @@ from prism_client.sync.event_loop import run as run_async
 from prism_contract.errors import PrismError
 
 #: If prismctl is killed, the cluster removes the sandbox of `run` when it was idle for this time.
-_ABANDONED_S: Final = 60.0
+_IDLE_TIMEOUT_S: Final = 60.0
 
 
 @command(
@@ -84,7 +84,7 @@ def run(
             "name a command, or choose an image that has one of its own: --image IMAGE",
             param_hint="COMMAND",
         )
-    given["idle_timeout"] = given["idle_timeout"] or _ABANDONED_S
+    given["idle_timeout"] = given["idle_timeout"] or _IDLE_TIMEOUT_S
     request = make_request(name, **given)
     if snapshot:
         # Imported here, because most runs do not need it.
@@ -111,8 +111,8 @@ def _run_in_new(
         with spinner("creating a sandbox") as show:
             sandbox = create_sandbox(client, request)
             created.CopyFrom(sandbox)
-            # Perhaps no node has enough free capacity, or the image must be pulled. Unlike the
-            # exec, this wait can say so.
+            # The sandbox may wait for capacity or for its image. The exec would also wait, but only
+            # this wait can show the reason.
             run_async(
                 wait_until(
                     client.connection,
@@ -162,7 +162,7 @@ def remove_at_end(
             if is_outcome_unknown and not sandbox.id:
                 sandbox = create_sandbox(client, request)
             if sandbox.id:
-                # The node removes it in any case. To wait for that would take 60 ms.
+                # The node removes the sandbox in any case. Waiting for it would add 60 ms.
                 remove_sandbox(client, sandbox.id, force=True, wait=False)
             if sandbox.spec.downloads:
                 # Imported here, because most runs do not need it.

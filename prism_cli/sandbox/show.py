@@ -9,7 +9,7 @@ from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.option_kinds import node_option
 from prism_cli.sandbox.options import AllRegions, Name, Selector, Stale
-from prism_cli.sandbox.views import consistency, facts
+from prism_cli.sandbox.views import consistency, info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
 from prism_cli.terminal.output import Column, write_facts, write_lines, write_one, write_table
@@ -103,7 +103,7 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
         )
         sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
         main = _find_main(client, sandbox) if settings.format is Format.TABLE else None
-    lines = facts(sandbox, main)
+    lines = info_rows(sandbox, main)
     write_facts(settings.format, sandbox, sandbox.name, lines)
 
 

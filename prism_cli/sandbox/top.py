@@ -72,6 +72,8 @@ def top(
             rounds = iterate(meter.watch(every or _EVERY_S_DEFAULT))
             write_rounds(settings.format, rounds, COLUMNS, attrgetter("name"))
         else:
-            found = run(meter.measure())
-            write_list(settings.format, found, COLUMNS, attrgetter("name"), "no sandbox is running")
+            measurements = run(meter.measure())
+            write_list(
+                settings.format, measurements, COLUMNS, attrgetter("name"), "no sandbox is running"
+            )
             meter.raise_missing()

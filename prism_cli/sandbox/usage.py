@@ -64,7 +64,7 @@ class Measured:
 
     @property
     def name(self) -> str:
-        """The sandbox's name, in a list of all regions with its region."""
+        """The sandbox's name. In a list of all regions, it has the prefix REGION/."""
         return full_name(self.sandbox)
 
     def as_data(self) -> dict[str, Any]:
@@ -161,36 +161,38 @@ class Meter:
                 return await anext(rounds)
 
         if self._all_regions:
-            answers, silent = await ask_regions(self._connection, once)
+            answers, unreachable_regions = await ask_regions(self._connection, once)
         else:
-            found = await once(self._connection, self._connection.timeout_s)
-            answers, silent = [(Region(), found)], []
-        for region, answer in [*answers, *((each, None) for each in silent)]:
-            self._note(region, answer)
+            measurements = await once(self._connection, self._connection.timeout_s)
+            answers, unreachable_regions = [(Region(), measurements)], []
+        for region, answer in [*answers, *((each, None) for each in unreachable_regions)]:
+            self._record(region, answer)
         return self._sorted()
 
     async def watch(self, every_s: float) -> AsyncIterator[list[Measured]]:
-        """Yield measurements without an end. Each region measures at its own pace."""
+        """Yield measurements forever. Each region measures at its own pace."""
         if not self._all_regions:
-            async for found in self._repeat(self._connection, self._connection.timeout_s, every_s):
-                self._note(Region(), found)
+            async for measurements in self._repeat(
+                self._connection, self._connection.timeout_s, every_s
+            ):
+                self._record(Region(), measurements)
                 yield self._sorted()
             return
         rounds = RegionWatch(self._connection, partial(self._repeat, every_s=every_s))
         async for region, answer in rounds:
-            self._note(region, answer)
+            self._record(region, answer)
             if region.is_here:
                 yield self._sorted()
 
     async def check_names(self) -> None:
-        """Raise CliError if a name matches no sandbox. One that does not run may start later."""
-        request, silent = pb.ListSandboxesRequest(), list[Region]()
+        """Raise CliError if a name matches no sandbox in any state."""
+        request, unreachable_regions = pb.ListSandboxesRequest(), list[Region]()
         if self._all_regions:
-            found, silent = await list_everywhere(self._connection, request)
+            sandboxes, unreachable_regions = await list_everywhere(self._connection, request)
         else:
-            found, _ = await list_sandboxes(self._connection, request)
-        unknown = self._names - {text for each in found for text in (each.name, each.id)}
-        if unknown and not silent:
+            sandboxes, _ = await list_sandboxes(self._connection, request)
+        unknown = self._names - {text for each in sandboxes for text in (each.name, each.id)}
+        if unknown and not unreachable_regions:
             raise CliError(f"no sandbox has this name: {', '.join(sorted(unknown))}")
 
     def raise_missing(self) -> None:
@@ -199,19 +201,19 @@ class Meter:
             listed = ", ".join(sorted(self._missing))
             raise CliError(f"no READY or PAUSED sandbox has this name: {listed}")
 
-    def _note(self, region: Region, found: list[Measured] | None) -> None:
+    def _record(self, region: Region, measurements: list[Measured] | None) -> None:
         """Record the measurements of a region; None if it is unreachable or was removed."""
         self._notices.note(region)
         known = self._latest.pop(region.name, [])
-        if found is not None:
-            set_region((each.sandbox for each in found), region)
-            self._latest[region.name] = found
+        if measurements is not None:
+            set_region((each.sandbox for each in measurements), region)
+            self._latest[region.name] = measurements
         elif region.problem:
             self._latest[region.name] = [replace(each, error=LAST_KNOWN) for each in known]
 
     def _sorted(self) -> list[Measured]:
-        found = (each for region in self._latest.values() for each in region)
-        return sorted(found, key=lambda each: (-self._amount(each), name_order(each.name)))
+        measurements = (each for region in self._latest.values() for each in region)
+        return sorted(measurements, key=lambda each: (-self._amount(each), name_order(each.name)))
 
     async def _repeat(
         self, connection: Connection, timeout_s: float, every_s: float
@@ -222,14 +224,16 @@ class Meter:
         while True:
             sandboxes = await self._list(connection, timeout_s)
             usages, errors = await self._measure(connection, sandboxes)
-            found = []
+            measurements = []
             for sandbox in sandboxes:
                 usage = usages.get(sandbox.id)
                 cpu = None if usage is None else _millicores(previous.get(sandbox.id), usage)
                 error = errors.get(sandbox.node_id, "")
-                found.append(Measured(sandbox, usage, cpu, "" if usage is not None else error))
+                measurements.append(
+                    Measured(sandbox, usage, cpu, "" if usage is not None else error)
+                )
             previous = usages
-            yield found
+            yield measurements
             await asyncio.sleep(every_s)
 
     async def _list(self, connection: Connection, timeout_s: float) -> list[pb.Sandbox]:
@@ -239,9 +243,9 @@ class Meter:
         sandboxes, _ = await list_sandboxes(connection, request, timeout_s)
         if not self._names:
             return sandboxes
-        found = [each for each in sandboxes if {each.name, each.id} & self._names]
-        self._missing -= {text for each in found for text in (each.name, each.id)}
-        return found
+        selected = [each for each in sandboxes if {each.name, each.id} & self._names]
+        self._missing -= {text for each in selected for text in (each.name, each.id)}
+        return selected
 
     async def _measure(
         self, connection: Connection, sandboxes: Sequence[pb.Sandbox]

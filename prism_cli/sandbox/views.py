@@ -53,7 +53,7 @@ def state_of(sandbox: pb.Sandbox) -> str:
 
 
 def _reason(sandbox: pb.Sandbox) -> str:
-    """Return the reason of the state; of a pending sandbox, why the first node does not take it."""
+    """Return the reason for the state. For a pending sandbox, return the first node's refusal."""
     if sandbox.state == pb.SANDBOX_STATE_PENDING and sandbox.placement:
         return f"{sandbox.placement[0].node_name}: {sandbox.placement[0].reason}"
     if sandbox.state == pb.SANDBOX_STATE_PENDING and not sandbox.reason:
@@ -117,7 +117,7 @@ def _describe_main(wanted: pb.StartCommand, main: pb.ExecInfo | None) -> str:
     return f"{status}: {shlex.join(main.argv)}"
 
 
-def facts(sandbox: pb.Sandbox, main: pb.ExecInfo | None = None) -> list[tuple[str, str]]:
+def info_rows(sandbox: pb.Sandbox, main: pb.ExecInfo | None = None) -> list[tuple[str, str]]:
     """Return the lines of `sandbox info` as titles and texts. An empty title continues a list.
 
     Args:
@@ -169,8 +169,8 @@ def facts(sandbox: pb.Sandbox, main: pb.ExecInfo | None = None) -> list[tuple[st
         )
     if sandbox.HasField("restored_step"):
         lines.append(("Restored", f"it has last gone back to step {sandbox.restored_step}"))
-    if kept_s := spec.history.ToNanoseconds() / 1e9:
-        lines.append(("History", f"kept for {format_duration(kept_s)} after it is removed"))
+    if retention_s := spec.history.ToNanoseconds() / 1e9:
+        lines.append(("History", f"kept for {format_duration(retention_s)} after it is removed"))
     if spec.priority:
         names = {number: name for name, number in PRIORITIES.items()}
         lines.append(("Priority", names.get(spec.priority, str(spec.priority))))
@@ -257,20 +257,22 @@ def describe_usage(usage: pb.SandboxUsage) -> str:
 
 def memory_of(usage: pb.SandboxUsage) -> str:
     """Return the memory usage and the limit, such as 64Mi/256Mi."""
-    return _of(usage, "memory_bytes", usage.limits.memory_bytes, format_bytes)
+    return _format_usage(usage, "memory_bytes", usage.limits.memory_bytes, format_bytes)
 
 
 def disk_of(usage: pb.SandboxUsage) -> str:
     """Return the size of the files in /workspace, and the limit."""
-    return _of(usage, "disk_bytes", usage.limits.disk_bytes, format_bytes)
+    return _format_usage(usage, "disk_bytes", usage.limits.disk_bytes, format_bytes)
 
 
 def processes_of(usage: pb.SandboxUsage) -> str:
     """Return the number of processes and the limit."""
-    return _of(usage, "processes", usage.limits.processes_max, str)
+    return _format_usage(usage, "processes", usage.limits.processes_max, str)
 
 
-def _of(usage: pb.SandboxUsage, field: str, limit: int, show: Callable[[int], str]) -> str:
+def _format_usage(
+    usage: pb.SandboxUsage, field: str, limit: int, show: Callable[[int], str]
+) -> str:
     if not usage.HasField(field):  # type: ignore[arg-type]
         return "-"
     used = show(getattr(usage, field))
@@ -290,7 +292,7 @@ def _times(sandbox: pb.Sandbox) -> list[tuple[str, str]]:
 
 
 def consistency(stale: bool) -> "pb.Consistency.ValueType":
-    """Return the consistency of a read: any copy, or the latest state."""
+    """Return the consistency level of a read: stale or linearizable."""
     return pb.CONSISTENCY_STALE if stale else pb.CONSISTENCY_LINEARIZABLE
 
 
@@ -308,9 +310,9 @@ def describe_progress(sandbox: pb.Sandbox) -> str:
 
 def _bar(message: str) -> str:
     """Return a bar for the progress in a message; empty if it has none."""
-    found = _PULLED.fullmatch(message)
-    if found is None:
+    match = _PULLED.fullmatch(message)
+    if match is None:
         return ""
-    done, total = int(found[1]), int(found[2])
+    done, total = int(match[1]), int(match[2])
     width = min(_BAR_WIDTH * done // max(total, 1), _BAR_WIDTH)
     return f"{'━' * width}{'─' * (_BAR_WIDTH - width)} "

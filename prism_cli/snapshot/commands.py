@@ -11,7 +11,7 @@ from prism_cli.command import command
 from prism_cli.completion import complete_snapshot
 from prism_cli.image.commands import AllNodes, PullNode, pull_on_nodes
 from prism_cli.settings import Settings
-from prism_cli.snapshot.views import COLUMNS, facts
+from prism_cli.snapshot.views import COLUMNS, info_rows
 from prism_cli.terminal.errors import fail_if_any
 from prism_cli.terminal.output import write_facts, write_list
 from prism_cli.terminal.quantities import parse_selector
@@ -72,8 +72,8 @@ def info(
 ) -> None:
     """Show a snapshot with its sandbox, image, limits and nodes."""
     with Client(settings.client_config()) as client:
-        found = run(get_snapshot(client.connection, name))
-    write_facts(settings.format, found, found.name, facts(found))
+        snapshot = run(get_snapshot(client.connection, name))
+    write_facts(settings.format, snapshot, snapshot.name, info_rows(snapshot))
 
 
 @command(

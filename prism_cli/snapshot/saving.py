@@ -95,7 +95,7 @@ def restore(
         ),
     ],
 ) -> None:
-    """Replace all files of a sandbox by those of a snapshot, and start it again.
+    """Replace all files of a sandbox with the files of a snapshot, and start it again.
 
     The sandbox may be running, paused or stopped. It keeps its name, node, settings and volumes.
     Its programs are killed only after its node has fetched the snapshot. If the fetch fails,

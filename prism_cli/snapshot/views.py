@@ -26,7 +26,7 @@ COLUMNS: Final = (
 )
 
 
-def facts(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
+def info_rows(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
     """Return the lines of `snapshot info` as titles and texts. An empty title continues a list."""
     limits = snapshot.spec.limits
     lines = [

@@ -41,9 +41,9 @@ def write_config(options: list[str]) -> Path:
         CliError: A file cannot be written.
     """
     directory = ssh_directory()
-    config, known = directory / "config", directory / "known_hosts"
+    config, known_hosts = directory / "config", directory / "known_hosts"
     public = load_host_key().export_public_key().decode().strip()
-    _write(known, f"{_KEY_ALIAS} {public}\n")
+    _write(known_hosts, f"{_KEY_ALIAS} {public}\n")
     # ssh gives the command to a shell, and checks host names only since its version 9.6. So the
     # name is quoted, and names with a quote do not match.
     proxy = shlex.join([*_program(), *options, "ssh", "proxy"]).replace("%", "%%")
@@ -54,7 +54,7 @@ Host *.{DOMAIN} "!*'*"
     ProxyCommand {proxy} '%h'
     User {DEFAULT_USER}
     HostKeyAlias {_KEY_ALIAS}
-    UserKnownHostsFile {_quote(known)}
+    UserKnownHostsFile {_quote(known_hosts)}
     GlobalKnownHostsFile /dev/null
     StrictHostKeyChecking yes
     UpdateHostKeys no
@@ -85,25 +85,27 @@ def include(config: Path) -> bool:
         return False
     with errors_of(path.parent):
         path.parent.mkdir(mode=0o700, exist_ok=True)
-    # At the beginning: further down the line would belong to a `Host` section.
+    # Insert the line at the top. Further down, it would become part of a `Host` section.
     _write(path, f"{_COMMENT}\n{line}\n{text and chr(10)}{text}")
     return True
 
 
 def exclude(config: Path) -> bool:
-    """Remove the line of `include`, and the file if it had nothing else.
+    """Remove the line that `include` added, and delete the file if it is then empty.
 
     Returns:
         Whether there was such a line.
     """
     path = user_config()
     text, line = _read(path), f"Include {_quote(config)}"
-    kept = text.replace(f"{_COMMENT}\n{line}\n\n", "").replace(f"{_COMMENT}\n{line}\n", "")
-    kept = "".join(each for each in kept.splitlines(keepends=True) if each.strip() != line)
-    if kept == text:
+    remaining = text.replace(f"{_COMMENT}\n{line}\n\n", "").replace(f"{_COMMENT}\n{line}\n", "")
+    remaining = "".join(
+        each for each in remaining.splitlines(keepends=True) if each.strip() != line
+    )
+    if remaining == text:
         return False
-    if kept or path.is_symlink():
-        _write(path, kept)
+    if remaining or path.is_symlink():
+        _write(path, remaining)
     else:
         with errors_of(path):
             path.unlink()

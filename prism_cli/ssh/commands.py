@@ -40,8 +40,8 @@ def setup(
     if remove:
         is_removed = client_config.exclude(ssh_directory() / "config")
         client_config.remove_files()
-        said = f"removed the line from {path}" if is_removed else f"{path} has no such line"
-        _write(settings, {"file": str(path), "changed": is_removed}, [said])
+        message = f"removed the line from {path}" if is_removed else f"{path} has no such line"
+        _write(settings, {"file": str(path), "changed": is_removed}, [message])
         return
     options = {
         "--api": settings.api,
@@ -86,7 +86,7 @@ def proxy(
         ),
     ],
 ) -> None:
-    """Speak the SSH protocol on standard input and output. ssh runs this as its ProxyCommand."""
+    """Serve SSH on standard input and output. ssh runs this command as its ProxyCommand."""
     require_unix("prismctl ssh")
     import asyncio
     from dataclasses import replace

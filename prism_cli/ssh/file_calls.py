@@ -1,4 +1,4 @@
-"""The file calls of the API, with the errors of SFTP, and paths that begin with `~`."""
+"""Wraps the file calls of the API for SFTP: converts their errors, and expands `~` in paths."""
 
 import contextlib
 import re
@@ -19,7 +19,7 @@ from prism_client.aio.streams.requests import RequestStream
 from prism_client.failures import Deadline
 from prism_contract.errors import NotFoundError, PrismError
 
-#: Links that are followed, as in the kernel.
+#: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
 _DENIED: Final = frozenset({"FILE_EACCES", "FILE_EPERM", "FILE_EROFS", "PERMISSION_DENIED"})
 #: `~` or `~USER`. Shells give other names after `~` another meaning.
@@ -117,12 +117,12 @@ def as_sftp_errors() -> Iterator[None]:
 
 
 async def find_user(calls: FileCalls) -> str:
-    """Return the user of the image, as whom commands run; empty: root."""
+    """Return the image's user as UID:GID, or "" (root) if the user cannot be determined."""
     try:
-        found = re.match(r"uid=(\d+).* gid=(\d+)", await calls.run("id"))
+        match = re.match(r"uid=(\d+).* gid=(\d+)", await calls.run("id"))
     except asyncssh.SFTPError:  # an image without programs
-        found = None
-    return ":".join(found.groups()) if found else ""
+        match = None
+    return ":".join(match.groups()) if match else ""
 
 
 async def find_home(calls: FileCalls, path: str) -> str | None:
@@ -131,17 +131,17 @@ async def find_home(calls: FileCalls, path: str) -> str | None:
     Raises:
         SFTPNoSuchFile: There is no such user.
     """
-    begin = path.partition("/")[0]
-    if _HOME.fullmatch(begin) is None:
+    first_part = path.partition("/")[0]
+    if _HOME.fullmatch(first_part) is None:
         return None
-    home = (await calls.run("sh", "-c", f"echo {begin}")).removesuffix("\n")
+    home = (await calls.run("sh", "-c", f"echo {first_part}")).removesuffix("\n")
     if not home.startswith("/"):
-        raise asyncssh.SFTPNoSuchFile(f"{begin}: the sandbox has no such home directory")
+        raise asyncssh.SFTPNoSuchFile(f"{first_part}: the sandbox has no such home directory")
     return home
 
 
 def offer_expand_path() -> None:
-    """Let the SFTP server answer a request that asyncssh lacks. It is like `realpath`."""
+    """Add the expand-path extension, which asyncssh lacks, as an alias of `realpath`."""
     if _EXPAND not in SFTPServerHandler._packet_handlers:
         SFTPServerHandler._packet_handlers[_EXPAND] = SFTPServerHandler._process_realpath
         SFTPServerHandler._return_types[_EXPAND] = asyncssh.constants.FXP_NAME

@@ -21,12 +21,12 @@ DEFAULT_USER: Final = "default"
 
 
 def to_user(username: str) -> str:
-    """Return the user for commands in the sandbox; empty: that of the image."""
+    """Return the user for commands in the sandbox, or "" for the image's user."""
     return "" if username == DEFAULT_USER else username
 
 
 def parse_host(host: str) -> tuple[str, str | None, str | None]:
-    """Return the sandbox, the project and the region in a host name; None: that of the settings.
+    """Return the sandbox, the project and the region in a host name. Missing parts are None.
 
     In NAME.WORD.prism, WORD is returned as the project. Call `is_region` to find out whether it is
     a region instead.
@@ -82,7 +82,7 @@ def ssh_directory() -> Path:
 
 
 def load_host_key() -> "asyncssh.SSHKey":
-    """Return the host key; make it the first time.
+    """Return the host key, and create it on first use.
 
     Raises:
         CliError: The key cannot be read or written.

@@ -16,7 +16,7 @@ _MODE_MIN: Final = 0o400
 
 
 class FileWriter:
-    """Writes a file in one pass, from its beginning to its end. It appears when it is closed.
+    """Writes a file sequentially. The file becomes visible when it is closed.
 
     Ranges that the client skips are copied from the old file. So a client can also append data, or
     change a part of the file.
@@ -25,7 +25,7 @@ class FileWriter:
         calls: The calls for the sandbox.
         path: Path of the file.
         mode: Permission bits.
-        old_size: Size of the file whose contents the new one keeps; 0: there is none.
+        old_size: The size of the existing file whose contents are kept, or 0 if there is none.
     """
 
     def __init__(self, calls: FileCalls, path: str, mode: int, old_size: int) -> None:
@@ -34,7 +34,7 @@ class FileWriter:
         self.mode = mode
         #: Modification time in seconds since 1970; None: the time of `close`.
         self.modified_s: int | None = None
-        #: Numbers of the user and the group that own the file; None: those of the session.
+        #: The user id and the group id of the owner. If None, the session's user owns the file.
         self.owner: tuple[int, int] | None = None
         #: Whether the client has set the owner. Otherwise the old owner is kept, if the user has
         #: permission to set it.
@@ -99,7 +99,7 @@ class FileWriter:
             self._stream.cancel()
 
     async def _fill(self, offset: int) -> None:
-        """Copy the old file up to an offset. Zeros follow its end."""
+        """Copy the old file up to an offset, and pad with zeros beyond its end."""
         if self.position < min(offset, self._old_size):
             parts = self._calls.read(self.path, self.position)
             with as_sftp_errors():
@@ -165,7 +165,8 @@ class FileReader:
     async def read(self, offset: int, size: int) -> bytes:
         """Return data at an offset; less than `size` only at the end of the file."""
         if self._is_at_end and offset >= self._offset + len(self._buffer):
-            return b""  # clients ask for more before they know the end
+            # Clients request more data before they know where the file ends.
+            return b""
         if offset != self._offset:
             await self.close()
             self._seek(offset)

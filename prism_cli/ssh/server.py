@@ -30,7 +30,8 @@ class SandboxServer(asyncssh.SSHServer):
     Args:
         connection: The connection to the cluster.
         sandbox: The sandbox.
-        group: Runs the commands. They outlive the SSH connection for a moment, to be ended.
+        group: The task group for commands. It outlives the SSH connection, so that the commands can
+            be ended cleanly.
     """
 
     def __init__(
@@ -81,9 +82,9 @@ async def serve(config: ClientConfig, name: str) -> None:
     streams = StandardStreams()
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
-        # Commands must be told when their client has disconnected. SIGHUP from ssh means that it
-        # has. Ctrl-C does not, because it reaches all programs of the terminal: in that case ssh
-        # decides, and closes its pipe.
+        # Commands must be told when their client has disconnected. SIGHUP from ssh means a
+        # disconnect. Ctrl-C does not, because it reaches all programs of the terminal. ssh itself
+        # decides how to handle Ctrl-C, and closes its pipe if it exits.
         loop.add_signal_handler(number, streams.close if number != signal.SIGINT else _ignore)
     async with asyncio.TaskGroup() as group:
         server = SandboxServer(connection, sandbox, group)

@@ -21,9 +21,8 @@ from prism_client.aio.watching import get_latest
 from prism_client.shells import bash_or_sh
 from prism_contract.errors import PrismError
 
-#: As with sshd, a shell runs the command, and knows the names of the user and of the user's shell.
-#: It is not a login shell, because /etc/profile of many images replaces the PATH that the image
-#: sets.
+#: As with sshd, a shell runs the command, with USER, LOGNAME and SHELL set. It is not a login
+#: shell, because /etc/profile of many images replaces the PATH that the image sets.
 _START: Final = """
 _id=$(id -u) && while IFS=: read -r _name _x _user _x _x _x _shell; do
   [ "$_user" = "$_id" ] || continue
@@ -33,14 +32,14 @@ _id=$(id -u) && while IFS=: read -r _name _x _user _x _x _x _shell; do
 done 2>/dev/null </etc/passwd
 """
 _READ_BYTES: Final = 256 * 1024
-#: Output that waits for the client, while the next output is received.
+#: Amount of output that is buffered for the client while more output is received.
 _WRITE_AHEAD_BYTES: Final = 1024 * 1024
 #: Exit status of a command that could not start or whose result is unknown. ssh uses the same
 #: status for its own errors.
 _FAILED: Final = 255
-#: Time in which a command may end by itself after its client has left, and after SIGHUP.
-_LEAVE_S: Final = 1.0
-#: Signals that can wait until they are sent; older ones are dropped.
+#: Grace period for a command to exit after its client has disconnected, and again after SIGHUP.
+_GRACE_PERIOD_S: Final = 1.0
+#: Maximum number of queued signals. If there are more, the oldest are dropped.
 _SIGNALS_MAX: Final = 16
 
 
@@ -50,7 +49,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
     Args:
         connection: The connection to the cluster.
         sandbox: The sandbox.
-        user: User in the sandbox; empty: that of the image.
+        user: The user in the sandbox. If empty, the image's user.
         files: Returns the SFTP server for the session's channel.
         group: Runs the command, also after the end of the SSH connection.
     """
@@ -65,18 +64,18 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
     ) -> None:
         super().__init__(self._start, self._serve_files, sftp_version=3, allow_scp=True)
         self._connection = connection
-        self._found = sandbox
+        self._sandbox_record = sandbox
         self._sandbox = AsyncSandbox(connection, sandbox)
         self._files = files
-        #: Keeps the sandbox from being idle during a session for files.
-        self._keeping: asyncio.Task[None] | None = None
+        #: The task that keeps the sandbox from being idle during an SFTP session.
+        self._keepalive_task: asyncio.Task[None] | None = None
         self._user = user
         self._group = group
         self._signals: deque[int] = deque(maxlen=_SIGNALS_MAX)
         #: Set when there is a signal or a new window size to send.
         self._changed = asyncio.Event()
         #: Set when the client has closed the session.
-        self._left = asyncio.Event()
+        self._client_closed = asyncio.Event()
 
     # ── What the client sends ────────────────────────────────────────────────────────────────────
 
@@ -87,7 +86,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         return True
 
     def signal_received(self, signal: str) -> None:
-        """Send a signal to the command. It does not wait behind the input."""
+        """Send a signal to the command, without waiting for queued input."""
         if number := find_signal(signal):
             self._signals.append(number)
             self._changed.set()
@@ -98,17 +97,17 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Record that the client has closed the session."""
-        self._left.set()
-        if self._keeping is not None:
-            self._keeping.cancel()
+        self._client_closed.set()
+        if self._keepalive_task is not None:
+            self._keepalive_task.cancel()
         super().connection_lost(exc)
 
     # ── The sandbox ──────────────────────────────────────────────────────────────────────────────
 
     async def _wake(self) -> None:
         """Wake the sandbox. Each session does this: a shared connection can outlive a pause."""
-        self._found = await get_latest(self._connection, self._found)
-        await ensure_running(self._connection, self._found)
+        self._sandbox_record = await get_latest(self._connection, self._sandbox_record)
+        await ensure_running(self._connection, self._sandbox_record)
 
     async def _serve_files(self, channel: Any) -> asyncssh.SFTPServer:
         """Return the SFTP server of this session."""
@@ -116,8 +115,8 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
             await self._wake()
         except PrismError as error:  # its files can still be read
             print_message(format_error(error))
-        if self._found.spec.HasField("idle_timeout") and not self._left.is_set():
-            self._keeping = self._group.create_task(self._keep_in_use())
+        if self._sandbox_record.spec.HasField("idle_timeout") and not self._client_closed.is_set():
+            self._keepalive_task = self._group.create_task(self._keep_in_use())
         return await self._files(channel)
 
     async def _keep_in_use(self) -> None:
@@ -139,7 +138,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         try:
             process = await self._open()
         except PrismError as error:
-            self._say(format_error(error))
+            self._print_error(format_error(error))
             status = _FAILED
         else:
             status = await self._follow(process)
@@ -151,7 +150,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         """Start the command."""
         await self._wake()
         argv = bash_or_sh(*(() if self.command is None else ("-c", self.command)), before=_START)
-        # Debian's ssh sends the language of this machine. Few images have it, and bash complains.
+        # Debian's ssh sends the local locale. Few images have it, so bash would print warnings.
         env = {
             name: value
             for name, value in self.channel.get_environment().items()
@@ -193,7 +192,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
         return status
 
     async def _send_output(self, process: AsyncExec) -> int:
-        """Pass the output on to its end, and return the exit status."""
+        """Forward all output to the client, and return the exit status."""
         try:
             async for part in process:
                 writer = self.stderr if part.stream == "stderr" else self.stdout
@@ -202,14 +201,14 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
                     await writer.drain()
             result = await process.wait()
         except PrismError as error:
-            self._say(format_error(error))
+            self._print_error(format_error(error))
             return _FAILED
         if result.reason not in ("", "NOT_FOUND", "NOT_EXECUTABLE"):
-            self._say(EXPLANATIONS.get(result.reason, result.reason))
+            self._print_error(EXPLANATIONS.get(result.reason, result.reason))
         return result.exit_code
 
     async def _send_input(self, process: AsyncExec) -> None:
-        """Pass the input on to its end."""
+        """Forward the client's input to the command, until end of file."""
         # If the connection to the command breaks, the task for the output reports it.
         with contextlib.suppress(PrismError, OSError, asyncssh.Error):
             while data := await self.stdin.read(_READ_BYTES):
@@ -234,17 +233,17 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
 
         The command gets end of file on its input, and then SIGHUP.
         """
-        await self._left.wait()
+        await self._client_closed.wait()
         loop = asyncio.get_running_loop()
         with contextlib.suppress(PrismError, TimeoutError):
-            async with asyncio.timeout(_LEAVE_S):
+            async with asyncio.timeout(_GRACE_PERIOD_S):
                 await process.close_stdin()
-        await asyncio.sleep(_LEAVE_S)
-        limit.reschedule(loop.time() + _LEAVE_S)
+        await asyncio.sleep(_GRACE_PERIOD_S)
+        limit.reschedule(loop.time() + _GRACE_PERIOD_S)
         with contextlib.suppress(PrismError):
             await process.kill(signal.SIGHUP)
 
-    def _say(self, message: str) -> None:
+    def _print_error(self, message: str) -> None:
         """Write a line to the client's standard error."""
         with contextlib.suppress(OSError):
             self.stderr.write(f"prismctl: {printable(message)}\r\n".encode())

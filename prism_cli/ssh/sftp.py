@@ -34,7 +34,7 @@ async def open_files(
     Args:
         connection: The connection to the cluster.
         sandbox: The sandbox's id.
-        user: User in the sandbox; empty: that of the image.
+        user: The user in the sandbox. If empty, the image's user.
         channel: The channel of the session.
     """
     user = user or await find_user(FileCalls(connection, sandbox, ""))
@@ -83,10 +83,11 @@ class SandboxFiles(asyncssh.SFTPServer):
         self._directory = directory
         self._homes = homes
         #: Files that are being written, by their paths. The API does not know them yet.
-        self._written: dict[str, FileWriter] = {}
-        #: Where the last new file belongs. The next one is mostly in the same directory.
+        self._open_writers: dict[str, FileWriter] = {}
+        #: The directory of the last new file, which is known to exist. The next file is usually
+        #: created in the same directory.
         self._parent = ""
-        #: Names of the users and groups that own the files which were listed, by their numbers.
+        #: The names of the users and groups of all listed files, by uid and gid.
         self._users: dict[int | None, str] = {}
         self._groups: dict[int | None, str] = {}
 
@@ -116,13 +117,13 @@ class SandboxFiles(asyncssh.SFTPServer):
 
     async def lstat(self, path: bytes) -> asyncssh.SFTPAttrs:
         """Return the attributes of a path, without following a link."""
-        if (writer := self._written.get(self._absolute(path))) is not None:
+        if (writer := self._open_writers.get(self._absolute(path))) is not None:
             return await self.fstat(writer)
         return self._attributes(await self._calls.stat(self._path(path)))
 
     async def stat(self, path: bytes) -> asyncssh.SFTPAttrs:
         """Return the attributes of a path, after following links."""
-        if (writer := self._written.get(self._absolute(path))) is not None:
+        if (writer := self._open_writers.get(self._absolute(path))) is not None:
             return await self.fstat(writer)
         return self._attributes(await self._existing(path))
 
@@ -145,14 +146,14 @@ class SandboxFiles(asyncssh.SFTPServer):
 
     async def setstat(self, path: bytes, attrs: asyncssh.SFTPAttrs) -> None:
         """Change attributes, after following links."""
-        if (writer := self._written.get(self._absolute(path))) is not None:
+        if (writer := self._open_writers.get(self._absolute(path))) is not None:
             await self.fsetstat(writer, attrs)
         else:
             await self._set_attributes((await self._existing(path)).path, attrs)
 
     async def lsetstat(self, path: bytes, attrs: asyncssh.SFTPAttrs) -> None:
         """Change attributes, but not of a link."""
-        if (writer := self._written.get(self._absolute(path))) is not None:
+        if (writer := self._open_writers.get(self._absolute(path))) is not None:
             await self.fsetstat(writer, attrs)
             return
         info = await self._calls.stat(self._path(path))
@@ -173,7 +174,7 @@ class SandboxFiles(asyncssh.SFTPServer):
             await run("touch", "-c", "-d", f"@{attrs.mtime}", path)
 
     async def fsetstat(self, file_obj: object, attrs: asyncssh.SFTPAttrs) -> None:
-        """Change the attributes of an open file. A file that is written gets them at its end."""
+        """Change the attributes of an open file. They are applied when the file is closed."""
         if not isinstance(file_obj, FileWriter):
             raise asyncssh.SFTPPermissionDenied("the file is open for reading")
         if attrs.size is not None:
@@ -196,7 +197,7 @@ class SandboxFiles(asyncssh.SFTPServer):
             await reader.fill()
             return reader
         writer = await self._open_writer(path, pflags, attrs)
-        self._written[writer.path] = writer
+        self._open_writers[writer.path] = writer
         return writer
 
     async def _open_writer(self, path: bytes, pflags: int, attrs: asyncssh.SFTPAttrs) -> FileWriter:
@@ -217,8 +218,8 @@ class SandboxFiles(asyncssh.SFTPServer):
             raise asyncssh.SFTPFileAlreadyExists(f"{info.path} already exists")
         if info.type != pb.FILE_TYPE_REGULAR:
             raise asyncssh.SFTPFailure(f"{info.path} is not a regular file")
-        kept = 0 if pflags & asyncssh.FXF_TRUNC else info.size_bytes
-        writer = FileWriter(self._calls, info.path, info.mode & 0o777, kept)
+        old_size = 0 if pflags & asyncssh.FXF_TRUNC else info.size_bytes
+        writer = FileWriter(self._calls, info.path, info.mode & 0o777, old_size)
         writer.owner = info.user_id, info.group_id
         return writer
 
@@ -243,7 +244,7 @@ class SandboxFiles(asyncssh.SFTPServer):
         if isinstance(file_obj, FileReader):
             await file_obj.close()
         elif isinstance(file_obj, FileWriter):
-            self._written.pop(file_obj.path, None)
+            self._open_writers.pop(file_obj.path, None)
             if self.channel.is_closing():
                 file_obj.abort()
             else:

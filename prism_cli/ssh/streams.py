@@ -76,5 +76,5 @@ class _PipeTransport(asyncio.Transport):
         self._writer.close()
 
     def abort(self) -> None:
-        # Not `abort` of the pipe: the client would miss the last messages.
+        # Close the pipe instead of aborting it, so that the client gets the last messages.
         self.close()

@@ -117,8 +117,8 @@ def raise_on_signals() -> Iterator[None]:
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:  # see prism_cli/main.py
         signal.signal(signal.SIGINT, signal.default_int_handler)
     SignalExitError.latest = None
-    before = {number: signal.getsignal(number) for number in ENDING_SIGNALS}
-    for number, handler in before.items():
+    old_handlers = {number: signal.getsignal(number) for number in ENDING_SIGNALS}
+    for number, handler in old_handlers.items():
         if handler is not signal.SIG_IGN:  # so that nohup works
             signal.signal(number, raise_exit)
     try:
@@ -132,7 +132,7 @@ def raise_on_signals() -> Iterator[None]:
             raise SignalExitError.latest from None
         raise
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
 
 
@@ -183,7 +183,7 @@ def print_error(error: PrismError, settings: Settings, about: str = "") -> None:
 
 
 def print_failures(settings: Settings, failures: Sequence[tuple[str, PrismError]]) -> None:
-    """Write a line for each failure; after the first 100 only their numbers by reason.
+    """Print a line for each of the first 100 failures, and only counts by reason for the rest.
 
     Args:
         settings: The global options of prismctl.

@@ -114,7 +114,7 @@ _COMMAND_OF_STATE: Final = {
     "PAUSED": "to resume it: prismctl sandbox resume",
     "SAVED": "to resume it: prismctl sandbox resume",
 }
-#: Commands that list what exists, by the first word of a NOT_FOUND message without "no".
+#: The command that lists each kind of object, for the hint after a NOT_FOUND error.
 _LIST_COMMANDS: Final = {
     "sandbox": "prismctl ls",
     "node group": "prismctl node-group ls",
@@ -135,7 +135,7 @@ _NOUN: Final = re.compile(r"(?:there is (?:no|an?|already an?) |^no |^)(node gro
 _QUOTED_NAME: Final = re.compile(r"'([\w.-]+)'")
 #: Characters in the name of a program that mean something to a shell.
 _SHELL_SYNTAX: Final = re.compile(r"[\s|&;<>()$`'\"*?=]")
-#: Commands that are part of each shell, and those that only Bash has.
+#: The builtins of every shell, followed by the builtins that only Bash has.
 _SHELL_BUILTINS: Final = frozenset({
     "alias", "cd", "eval", "exec", "exit", "export", "for", "if", "read", "set", "trap", "type",
     "ulimit", "umask", "unset", "until", "wait", "while",
@@ -212,9 +212,9 @@ def find_hint(error: PrismError, code: str) -> str:
             return ""  # it has a hint
         if _noun(error.message) == "secret":
             return "choose another name, or give it a new value with --replace"
-        if not (found := _QUOTED_NAME.search(error.message)):
+        if not (match := _QUOTED_NAME.search(error.message)):
             return "choose another name"
-        command = f"{_LIST_COMMANDS[_noun(error.message)].removesuffix('ls')}rm {found[1]}"
+        command = f"{_LIST_COMMANDS[_noun(error.message)].removesuffix('ls')}rm {match[1]}"
         return f"choose another name, or remove the old one: {command}"
     if code == "UNIMPLEMENTED" and "not supported" not in error.message:
         return "this server does not support it: is it the API port, and as new as prismctl?"
@@ -237,19 +237,19 @@ def with_shell(argv: Sequence[str]) -> str:
     if not argv:
         return ""
     program, *arguments = argv
-    is_of_bash = program in _BASH_BUILTINS
-    if not (is_of_bash or program in _SHELL_BUILTINS or _SHELL_SYNTAX.search(program)):
+    is_bash_builtin = program in _BASH_BUILTINS
+    if not (is_bash_builtin or program in _SHELL_BUILTINS or _SHELL_SYNTAX.search(program)):
         return ""
     script = " ".join((program, *map(shlex.quote, arguments)))
     if len(script) > _SCRIPT_MAX or not script.isprintable():
         script = "…"
-    return f"{'bash' if is_of_bash else 'sh'} -c {shlex.quote(script)}"
+    return f"{'bash' if is_bash_builtin else 'sh'} -c {shlex.quote(script)}"
 
 
 def _noun(message: str) -> str:
     """Return the kind of object that a message is about; "sandbox" if it does not say so."""
-    found = [noun for noun in _NOUN.findall(message) if noun in _LIST_COMMANDS]
-    return found[-1] if found else "sandbox"
+    nouns = [noun for noun in _NOUN.findall(message) if noun in _LIST_COMMANDS]
+    return nouns[-1] if nouns else "sandbox"
 
 
 def _list_command(noun: str) -> str:

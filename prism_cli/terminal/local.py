@@ -12,8 +12,9 @@ if sys.platform != "win32":
     import termios
     import tty
 
-#: Ctrl with a letter: as one byte, in kitty's keyboard protocol (also with Caps Lock and Num Lock),
-#: and with xterm's modifyOtherKeys. Programs such as Claude Code and Codex turn the last two on.
+#: Matches Ctrl plus a letter in three encodings: a single byte, kitty's keyboard protocol (also
+#: with Caps Lock and Num Lock), and xterm's modifyOtherKeys. Programs such as Claude Code and Codex
+#: turn on the last two.
 _CONTROL: Final = rb"(?:%b|\x1b\[%d(?::\d*)*;(?:5|69|133|197)(?::1)?u|\x1b\[27;5;%d~)"
 #: Ctrl-P Ctrl-Q, the same keys as in Docker. Kitty's protocol can also report released keys.
 _DETACH: Final = re.compile(
@@ -25,7 +26,7 @@ _DETACH: Final = re.compile(
 _MODES: Final = re.compile(rb"\x1b\[(?:\?([\d;]{1,40})([hl])|>\d{1,3}(u)|>4;[12](m))")
 _MODES_BYTES_MAX: Final = 44
 _ALTERNATE_SCREEN, _CURSOR = b"1049", b"25"
-#: These stay off in a shell: reports of the mouse, the focus and the colours, and bracketed paste.
+#: Modes that must be off in a shell: mouse, focus and colour reporting, and bracketed paste.
 _REPORTS: Final = (b"1000", b"1002", b"1003", b"1004", b"1006", b"2004", b"2031")
 #: Rows and columns of a terminal that does not know its size.
 _SIZE_DEFAULT: Final = (24, 80)
@@ -53,21 +54,21 @@ class LocalTerminal:
 
     def __init__(self) -> None:
         #: The settings before raw mode; None if the terminal is not raw.
-        self._before: list[int | list[bytes | int]] | None = None
+        self._saved_settings: list[int | list[bytes | int]] | None = None
 
     @property
     def is_raw(self) -> bool:
         """Whether the terminal is in raw mode."""
-        return self._before is not None
+        return self._saved_settings is not None
 
     def size(self) -> tuple[int, int]:
         """Return rows and columns, each from 1 to 65535."""
         try:
-            found = os.get_terminal_size(_STDIN)
+            terminal_size = os.get_terminal_size(_STDIN)
         except OSError:
             return _SIZE_DEFAULT
-        rows = found.lines or _SIZE_DEFAULT[0]
-        columns = found.columns or _SIZE_DEFAULT[1]
+        rows = terminal_size.lines or _SIZE_DEFAULT[0]
+        columns = terminal_size.columns or _SIZE_DEFAULT[1]
         return min(rows, _CELLS_MAX), min(columns, _CELLS_MAX)
 
     def enter_raw(self) -> None:
@@ -77,16 +78,16 @@ class LocalTerminal:
         """
         if sys.platform != "win32":
             with suppress(termios.error):  # the terminal is gone, and SIGHUP arrives
-                if self._before is None:
-                    self._before = termios.tcgetattr(_STDIN)
+                if self._saved_settings is None:
+                    self._saved_settings = termios.tcgetattr(_STDIN)
                 tty.setraw(_STDIN, termios.TCSADRAIN)
 
     def restore(self) -> None:
         """Restore the settings from before raw mode, if the terminal is raw."""
-        if sys.platform != "win32" and self._before is not None:
+        if sys.platform != "win32" and self._saved_settings is not None:
             with suppress(termios.error):
-                termios.tcsetattr(_STDIN, termios.TCSADRAIN, self._before)
-            self._before = None
+                termios.tcsetattr(_STDIN, termios.TCSADRAIN, self._saved_settings)
+            self._saved_settings = None
 
 
 class DetachKeys:
@@ -104,15 +105,15 @@ class DetachKeys:
         if not data:
             return data, False
         data, self._held = self._held + data, b""
-        found = _DETACH.search(data)
-        if found is None:
+        match = _DETACH.search(data)
+        if match is None:
             return data, False
-        self._held = found[0]
-        return data[: found.start()], found["second"] is not None
+        self._held = match[0]
+        return data[: match.start()], match["second"] is not None
 
 
 class ScreenModes:
-    """The modes that a command has set in the terminal. A shell cannot be used with them."""
+    """Tracks the terminal modes that a command sets, so that they can be reset for the shell."""
 
     def __init__(self) -> None:
         #: For each mode, the escape sequence that resets it.

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
 #: Control characters that JSON allows in texts, but some terminals execute.
 _CONTROLS: Final = re.compile("[\x7f-\x9f]")
-#: Optional numbers that are None if they are not set, because 0 would say something else.
-_NOT_ZERO: Final = frozenset({"last_exit_code", "restored_step"})
+#: Optional numeric fields that are shown as None when unset, because 0 is a valid value.
+_NULLABLE_FIELDS: Final = frozenset({"last_exit_code", "restored_step"})
 #: Spaces between two columns of a table.
 _GAP: Final = 2
 _STYLES: Final = {
@@ -94,7 +94,7 @@ def _field(message: Message, field: Any) -> Any:
         return {str(key): value[key] for key in sorted(value)}
     if field.is_repeated:
         return [_scalar(item, field) for item in value]
-    if (kind is not None or field.name in _NOT_ZERO) and not message.HasField(field.name):
+    if (kind is not None or field.name in _NULLABLE_FIELDS) and not message.HasField(field.name):
         return None
     return _scalar(value, field)
 
@@ -230,7 +230,7 @@ def _is_unicode() -> bool:
 def _as_json(data: Any, indent: int | None = None) -> str:
     """Return JSON with all control characters escaped."""
     text = json.dumps(data, indent=indent, ensure_ascii=not _is_unicode())
-    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", text)
+    return _CONTROLS.sub(lambda match: f"\\u{ord(match[0]):04x}", text)
 
 
 def write_data(output: Format, data: Any) -> None:
@@ -294,7 +294,7 @@ def are_colors_disabled() -> bool:
 
 
 def write_table(items: Sequence[Any], columns: Sequence[Column]) -> None:
-    """Write a table; on a terminal with colors and in the width of the terminal."""
+    """Write a table. On a terminal, it has colors and is fitted to the terminal's width."""
     if sys.stdout.isatty():
         if items:
             console().print(rich_table(items, columns))
@@ -323,7 +323,7 @@ def rich_table(items: Iterable[Any], columns: Sequence[Column]) -> "Table":
     from rich.text import Text
 
     rows = table_rows(items, columns)
-    shown = _fitting(rows, columns, console().width)
+    shown = _columns_that_fit(rows, columns, console().width)
     table = Table(box=None, pad_edge=False, header_style="bold", padding=(0, _GAP, 0, 0))
     for position in shown:
         # Long texts continue on the next line, but words stay whole.
@@ -339,10 +339,12 @@ def rich_table(items: Iterable[Any], columns: Sequence[Column]) -> "Table":
     return table
 
 
-def _fitting(rows: Sequence[Sequence[str]], columns: Sequence[Column], width: int) -> list[int]:
+def _columns_that_fit(
+    rows: Sequence[Sequence[str]], columns: Sequence[Column], width: int
+) -> list[int]:
     """Return the positions of the columns to show.
 
-    If not all of them fit, those without any value are left out, and then the minor ones.
+    If not all columns fit, the empty columns are left out first, and then the minor columns.
     """
     shown = list(range(len(columns)))
     widths = [

@@ -1,1 +1,1 @@
-"""The paths of Docker's API, a module for each of its subjects."""
+"""The routes of Docker's API, with one module for each kind of resource."""

@@ -1,4 +1,4 @@
-"""Files into and out of containers, as tar archives."""
+"""Copies files into and out of containers, as tar archives."""
 
 import base64
 import json
@@ -33,10 +33,10 @@ async def _stat(box: Box, path: str, container: str, *, follows: bool = False) -
     try:
         if follows:
             return await box.follow(path)
-        found: pb.FileInfo = await box.call("StatFile", pb.StatFileRequest(path=path))
+        info: pb.FileInfo = await box.call("StatFile", pb.StatFileRequest(path=path))
     except NotFoundError:
         raise DockerError(404, f"Could not find the file {path} in container {container}") from None
-    return found
+    return info
 
 
 @route("GET HEAD", "/containers/{}/archive")

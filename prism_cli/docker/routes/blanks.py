@@ -1,6 +1,7 @@
 """Fields that Docker always sends, with their values when nothing is set.
 
-Programs and the templates of `--format` fail if a field is missing. `make compare-api` finds those.
+Programs and `--format` templates fail if a field is missing. `make compare-api` finds missing
+fields.
 """
 
 from typing import Any, Final

@@ -103,7 +103,7 @@ def _sandbox_options(engine: Engine, call: Call) -> Any:
 async def _build(
     engine: Engine, call: Call, root: Path, dockerfile: Path, references: list[str]
 ) -> None:
-    def say(text: str) -> None:
+    def write_output(text: str) -> None:
         if not call.has_begun:
             call.begin()
         if not call.flag("q"):
@@ -115,7 +115,7 @@ async def _build(
         "target": "" if call.mapping("labels") else call.text("target"),
         "args": {name: str(value) for name, value in arguments.items() if value is not None},
         "cache": not call.flag("nocache"),
-        "on_output": say,
+        "on_output": write_output,
     }
     first = references[0]
     try:
@@ -125,12 +125,12 @@ async def _build(
     except BuildError as error:
         if not error.exit_code:
             raise
-        # Programs look for Docker's sentence, and the CLI ends with the code.
+        # Programs match Docker's exact message, and Docker's CLI exits with the code.
         text = (
             f"The command '{' '.join(error.command)}' returned a non-zero code: {error.exit_code}\n"
             f"{error.message}"
         )
-        say("")
+        write_output("")
         await call.write_json(
             {"errorDetail": {"code": error.exit_code, "message": text}, "error": text}
         )
@@ -142,6 +142,6 @@ async def _build(
         await call.write_json({"stream": f"{image.digest}\n"})
     else:
         await call.write_json({"aux": {"ID": image.digest}})
-    say(f"Successfully built {image.digest.removeprefix('sha256:')[:12]}\n")
+    write_output(f"Successfully built {image.digest.removeprefix('sha256:')[:12]}\n")
     for reference in references if call.text("t") else ():
-        say(f"Successfully tagged {short_name(reference)}\n")
+        write_output(f"Successfully tagged {short_name(reference)}\n")

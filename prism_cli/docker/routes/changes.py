@@ -18,19 +18,21 @@ _KINDS: Final = {pb.CHANGE_TYPE_ADDED: _ADDED, pb.CHANGE_TYPE_REMOVED: _DELETED}
 async def changes(engine: Engine, call: Call, name: str) -> None:
     """List the changes in the root file system, which has no mounts.
 
-    As in Docker, each directory above a change counts as modified, and a deleted directory stands
-    for all that was in it.
+    As in Docker, each parent directory of a change counts as modified, and the contents of a
+    deleted directory are not listed.
     """
     async with engine.container(name).files() as box:
-        found = await list_changes(box.connection, pb.ListChangesRequest(sandbox=box.sandbox.id))
-    left_out, kinds = tuple(f"{each}/" for each in (MARK, *box.targets)), dict[str, int]()
-    for change in found:
-        above = posixpath.dirname(change.path)
-        if change.path == "/" or f"{change.path}/".startswith(left_out):
+        file_changes = await list_changes(
+            box.connection, pb.ListChangesRequest(sandbox=box.sandbox.id)
+        )
+    excluded, kinds = tuple(f"{each}/" for each in (MARK, *box.targets)), dict[str, int]()
+    for change in file_changes:
+        parent = posixpath.dirname(change.path)
+        if change.path == "/" or f"{change.path}/".startswith(excluded):
             continue
         kinds[change.path] = _KINDS.get(change.type, _MODIFIED)
-        while above != "/" and above not in kinds:
-            kinds[above], above = _MODIFIED, posixpath.dirname(above)
+        while parent != "/" and parent not in kinds:
+            kinds[parent], parent = _MODIFIED, posixpath.dirname(parent)
     listed = [
         {"Path": path, "Kind": kind}
         for path, kind in sorted(kinds.items())

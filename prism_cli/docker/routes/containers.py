@@ -1,4 +1,4 @@
-"""Containers: their creation, their lists, and the changes of their state."""
+"""Routes that create, list, start, stop and remove containers."""
 
 import asyncio
 import re
@@ -28,9 +28,9 @@ _FILTERS: Final = (
     *("expose", "is-task", "publish", "status", "volume"),
 )
 _STATES: Final = ("created", "dead", "exited", "paused", "removing", "restarting", "running")
-#: Time between two statistics, as in Docker.
-_STATS_S: Final = 1.0
-_TOP_S: Final = 30.0
+#: The interval between two samples of `docker stats`, as in Docker.
+_STATS_INTERVAL_S: Final = 1.0
+_TOP_TIMEOUT_S: Final = 30.0
 #: Lists the processes with the shell alone, since many images have no `ps`.
 _TOP: Final = r"""for p in /proc/[0-9]*; do
   [ "${p#/proc/}" != $$ ] && [ "$p" != /proc/1 ] && read -r s <"$p/stat" || continue
@@ -54,19 +54,23 @@ async def create(engine: Engine, call: Call) -> None:
     """Check the settings of a new container. Its sandbox is created when it is needed."""
     body, name = Fields(await call.json()), call.text("name").removeprefix("/")
     reference, image = await engine.images.find(body.get("Image", ""))
-    described = configuration_of(image)
-    if not allows_platform(call, architecture := described.get("architecture", "")):
+    configuration = configuration_of(image)
+    if not allows_platform(call, architecture := configuration.get("architecture", "")):
         raise DockerError(
             404,
             f"image with reference {body.get('Image', '')} was found but does not match the "
             f"specified platform: wanted {call.text('platform')}, actual: linux/{architecture}",
         )
-    settings = ContainerSettings(body, described.get("config") or {})
+    settings = ContainerSettings(body, configuration.get("config") or {})
     for mounted in (each for each in settings.spec.mounts if each.image):
         mounted.image, _ = await engine.images.find(mounted.image)  # it can be an id
-    written = {it.source for it in settings.mounts if it.kind == "bind" and not it.is_read_only}
-    for other in engine.containers.values() if written else ():
-        for source in written & {it.source for it in other.settings.mounts if other.is_running}:
+    writable_sources = {
+        it.source for it in settings.mounts if it.kind == "bind" and not it.is_read_only
+    }
+    for other in engine.containers.values() if writable_sources else ():
+        for source in writable_sources & {
+            it.source for it in other.settings.mounts if other.is_running
+        }:
             settings.warnings.append(
                 f"Prism gives each container its own copy of {source}; to share files while "
                 "containers run, use a named volume"
@@ -94,12 +98,14 @@ async def list_containers(engine: Engine, call: Call) -> Any:
     takes_all = call.flag("all") or limit > 0 or filters.values("status")
     for status in set(filters.values("status")).difference(_STATES):
         raise DockerError(400, f"invalid filter 'status={status}'")
-    found = [
+    containers = [
         each
         for each in reversed(engine.containers.values())
         if (takes_all or each.is_running) and _matches(engine, each, filters)
     ]
-    return [views.summary(it) | await _sizes(call, it) for it in found[: max(limit, 0) or None]]
+    return [
+        views.summary(it) | await _sizes(call, it) for it in containers[: max(limit, 0) or None]
+    ]
 
 
 async def _sizes(call: Call, container: Container) -> dict[str, int]:
@@ -114,10 +120,10 @@ async def _sizes(call: Call, container: Container) -> dict[str, int]:
 
 def _has_port(container: Container, field: str, text: str) -> bool:
     """Return whether a container has a port in a range such as 80 or 70-80/tcp."""
-    found = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(\w+))?", text)
-    if found is None:
+    match = re.fullmatch(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(\w+))?", text)
+    if match is None:
         raise DockerError(400, f"invalid port specification: {text!r}")
-    numbers, kind = range(int(found[1]), int(found[2] or found[1]) + 1), found[3] or "tcp"
+    numbers, kind = range(int(match[1]), int(match[2] or match[1]) + 1), match[3] or "tcp"
     return any(
         it.get(field, -1) in numbers and it["Type"] == kind for it in views.ports_of(container)
     )
@@ -167,7 +173,7 @@ async def prune(engine: Engine, call: Call) -> Any:
 
 @route("GET", "/containers/{}/json")
 async def inspect(engine: Engine, call: Call, name: str) -> Any:
-    """Return all about a container."""
+    """Return the details of a container."""
     container = engine.container(name)
     execs = [key for key in container.execs if engine.execs[key].exit_code is None]
     return views.inspect(container, execs) | await _sizes(call, container)
@@ -217,7 +223,7 @@ async def pause(engine: Engine, _: Call, name: str, verb: str) -> None:
 
 @route("POST", "/containers/{}/rename")
 async def rename(engine: Engine, call: Call, name: str) -> None:
-    """Give a container another name. On its network, it keeps that of its first start."""
+    """Rename a container. On its network, it keeps the name that it had at its first start."""
     container, new = engine.container(name), call.text("name").removeprefix("/")
     _check_name(engine, new)
     old, container.name = container.name, new
@@ -271,20 +277,20 @@ async def remove(engine: Engine, call: Call, name: str) -> None:
 
 @route("GET", "/containers/{}/top")
 async def top(engine: Engine, call: Call, name: str) -> Any:
-    """Return the processes of a container, with their numbers in it."""
+    """Return the processes of a container, with their PIDs inside the container."""
     engine.ignore(call, "top", "ps_args")
-    found = (
+    result = (
         await engine.container(name)
         .running_box()
-        .handle.exec(_TOP, user="0", timeout=_TOP_S, output_limit=MIB, helper=True)
+        .handle.exec(_TOP, user="0", timeout=_TOP_TIMEOUT_S, output_limit=MIB, helper=True)
     )
-    rows = [line.strip().split(" ", 2) for line in found.stdout.splitlines()]
+    rows = [line.strip().split(" ", 2) for line in result.stdout.splitlines()]
     return {"Titles": ["PID", "PPID", "CMD"], "Processes": [it for it in rows if len(it) > 2]}
 
 
 @route("GET", "/containers/{}/stats")
 async def stats(engine: Engine, call: Call, name: str) -> None:
-    """Send what a container uses: each second, or once."""
+    """Send the resource usage of a container, either once or every second."""
     container = engine.container(name)
 
     async def measure(before: dict[str, Any]) -> dict[str, Any]:
@@ -297,7 +303,7 @@ async def stats(engine: Engine, call: Call, name: str) -> None:
         call.begin()
         while container.status != "removed":
             await call.write_json(latest)
-            await asyncio.sleep(_STATS_S)
+            await asyncio.sleep(_STATS_INTERVAL_S)
             latest = await measure(latest)
 
     first = await measure({})
@@ -305,6 +311,6 @@ async def stats(engine: Engine, call: Call, name: str) -> None:
         await call.cancel_on_disconnect(send_all(first))
         return
     if container.is_running and not call.flag("one-shot"):
-        await asyncio.sleep(_STATS_S)  # the load is the difference of two measurements
+        await asyncio.sleep(_STATS_INTERVAL_S)  # the load is the difference of two measurements
         first = await measure(first)
     call.respond(200, first)

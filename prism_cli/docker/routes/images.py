@@ -1,4 +1,4 @@
-"""Images. They are those of the project in the cluster, and outlive the engine."""
+"""Routes for images. The images belong to the project in the cluster, and outlive the engine."""
 
 import fnmatch
 import json
@@ -34,7 +34,7 @@ _IMAGE_SETTINGS: Final = (
 
 
 async def with_progress(engine: Engine, call: Call, work: Coroutine[Any, Any, None]) -> None:
-    """Run an image operation with progress messages. After the first, errors are messages too."""
+    """Run an image operation. Once the response has begun, errors are sent in its stream."""
     try:
         await call.cancel_on_disconnect(work)
     except PrismError as error:
@@ -72,7 +72,7 @@ async def _store(
 
 
 async def add_tag(engine: Engine, image: pb.Image, source: str, target: str) -> None:
-    """Give an image a further reference. The cluster has no call for that, so it is sent again."""
+    """Add a reference to an image. The API has no such call, so export and import the image."""
     if target not in image.references:
         async with spooled(export_image(engine.connection, source)) as file:
             await _store(engine, file, target)
@@ -90,7 +90,7 @@ def _labels(image: pb.Image) -> dict[str, str]:
 
 
 def _create_ns(image: pb.Image) -> int:
-    """Return when the first node has got an image."""
+    """Return the creation time of the oldest copy of an image."""
     return min((it.create_time.ToNanoseconds() for it in image.copies), default=0)
 
 
@@ -101,7 +101,7 @@ def _digests(image: pb.Image) -> list[str]:
 @route("GET", "/images/json")
 async def list_all(engine: Engine, call: Call) -> Any:
     """Return the images that any node has."""
-    filters, found = (
+    filters, summaries = (
         Filters(call, ("before", "dangling", "label", "reference", "since", "until")),
         [],
     )
@@ -129,14 +129,14 @@ async def list_all(engine: Engine, call: Call) -> Any:
         is_between = max(since_ns, default=-1) < create_ns < min(before_ns, default=create_ns + 1)
         if not is_between or not filters.allow_until(create_ns):
             continue
-        # The list of the cluster has no labels, and a call for each of all images takes long.
+        # The cluster's list has no labels. A call per image is slow, so do it only for filters.
         labels = (
             _labels(await engine.images.get(image.references[0]))
             if patterns or filters.values("label")
             else {}
         )
         if filters.allow_labels(labels):
-            found.append(
+            summaries.append(
                 {
                     "Id": image.digest,
                     "ParentId": "",
@@ -149,29 +149,32 @@ async def list_all(engine: Engine, call: Call) -> Any:
                     "Labels": labels,
                 }
             )
-    return sorted(found, key=lambda each: -each["Created"])
+    return sorted(summaries, key=lambda each: -each["Created"])
 
 
 @route("GET", "/images/{}/json")
 async def inspect(engine: Engine, _: Call, name: str) -> Any:
-    """Return all about an image."""
+    """Return the details of an image."""
     image = (await _find_on_all_nodes(engine, name))[1]
-    described = configuration_of(image)
+    configuration = configuration_of(image)
     return {
         "Id": image.digest,
         "RepoTags": tags_of(image),
         "RepoDigests": _digests(image),
         "Parent": engine.parents.get(image.digest, ""),
         "Comment": "",
-        "Created": described.get("created", ""),
-        "Author": described.get("author", ""),
-        "Config": blanks.CONFIG | (described.get("config") or {}),
+        "Created": configuration.get("created", ""),
+        "Author": configuration.get("author", ""),
+        "Config": blanks.CONFIG | (configuration.get("config") or {}),
         "ContainerConfig": blanks.CONFIG,
         "DockerVersion": "",
-        "Architecture": described.get("architecture", ""),
-        "Os": described.get("os", "linux"),
+        "Architecture": configuration.get("architecture", ""),
+        "Os": configuration.get("os", "linux"),
         "Size": image.size_bytes,
-        "RootFS": {"Type": "layers", "Layers": (described.get("rootfs") or {}).get("diff_ids", [])},
+        "RootFS": {
+            "Type": "layers",
+            "Layers": (configuration.get("rootfs") or {}).get("diff_ids", []),
+        },
         "Metadata": {"LastTagTime": format_time(0)},
         **blanks.STORAGE,
     }
@@ -192,7 +195,7 @@ async def history(engine: Engine, _: Call, name: str) -> Any:
 
 @route("POST", "/images/create")
 async def create(engine: Engine, call: Call) -> None:
-    """Let a node pull an image, or make one of an archive of files."""
+    """Pull an image on a node, or import one from an archive of a root file system."""
     await engine.check_platform(call)
     engine.ignore(call, "an import", "message")
     if name := call.text("fromImage"):
@@ -213,7 +216,8 @@ async def create(engine: Engine, call: Call) -> None:
         request.spec.image = reference
         request.spec.history.FromSeconds(0)
         async with AsyncSandbox(*await start_sandbox(engine.connection, request)) as sandbox:
-            await sandbox.info()  # it may still start
+            # Wait for the sandbox, which may still be starting.
+            await sandbox.info()
             digest = await sandbox.commit(reference, changes=changes)
     emit_image_event(engine, "import", digest, reference)
     call.begin()
@@ -319,7 +323,7 @@ async def prune(engine: Engine, call: Call) -> Any:
 
 @route("DELETE", "/images/{}")
 async def remove(engine: Engine, call: Call, name: str) -> Any:
-    """Remove a name of an image from the whole cluster; after the last one, the image too."""
+    """Remove an image's name from the whole cluster. Removing the last name removes the image."""
     engine.images.forget()
     (reference, image), force = await _find_on_all_nodes(engine, name), call.flag("force")
     is_id = (
@@ -364,7 +368,8 @@ async def commit(engine: Engine, call: Call) -> None:
         exclude=[MARK, *(each.target for each in container.settings.mounts)],
     )
     async with container.files() as box:
-        await box.handle.info()  # it may still start
+        # Wait for the sandbox, which may still be starting.
+        await box.handle.info()
         request.sandbox = box.sandbox.id
         image = await box.connection.call(
             lambda stubs: stubs.images.CommitSandbox, request, _COMMIT_TIMEOUT_S

@@ -1,4 +1,4 @@
-"""Networks."""
+"""Routes for networks."""
 
 import re
 from typing import Any
@@ -40,9 +40,9 @@ def _describe(engine: Engine, network: Network) -> dict[str, Any]:
     }
 
 
-def _tell(engine: Engine, network: Network, action: str, **attributes: str) -> None:
-    known = {"name": network.name, "type": network.driver}
-    engine.events.add("network", action, network.id, known | attributes)
+def _emit_event(engine: Engine, network: Network, action: str, **attributes: str) -> None:
+    common = {"name": network.name, "type": network.driver}
+    engine.events.add("network", action, network.id, common | attributes)
 
 
 @route("POST", "/networks/create")
@@ -69,7 +69,7 @@ async def create(engine: Engine, call: Call) -> None:
     if has_ipv6 or body.part("IPAM").parts("Config") or network.options:
         warning = f"Prism ignores the addresses and options of the network {network.name}"
         engine.warn(warning)
-    _tell(engine, network, "create")
+    _emit_event(engine, network, "create")
     call.respond(201, {"Id": network.id, "Warning": warning})
 
 
@@ -101,8 +101,10 @@ async def prune(engine: Engine, call: Call) -> Any:
     """Remove the networks on which no container runs."""
     filters, removed = Filters(call, ("label", "label!", "until")), []
     for network in list(engine.networks.by_id.values()):
-        is_meant = filters.allow_labels(network.labels) and filters.allow_until(network.create_ns)
-        if is_meant and _is_unused(engine, network):
+        matches_filters = filters.allow_labels(network.labels) and filters.allow_until(
+            network.create_ns
+        )
+        if matches_filters and _is_unused(engine, network):
             await remove(engine, call, network.id)
             removed.append(network.name)
     return {"NetworksDeleted": removed or None}
@@ -126,7 +128,7 @@ async def remove(engine: Engine, _: Call, name: str) -> None:
         why = f"network {network.name} id {network.id} has active endpoints"
         raise DockerError(403, f"error while removing network: {why}")
     del engine.networks.by_id[network.id]
-    _tell(engine, network, "destroy")
+    _emit_event(engine, network, "destroy")
 
 
 @route("POST", "/networks/{}/connect")
@@ -149,5 +151,5 @@ async def disconnect(engine: Engine, call: Call, name: str) -> None:
         why = "a sandbox keeps the network that it had at its first start"
         raise refuse("disconnecting a container that has started", why)
     del container.networks[network]
-    _tell(engine, network, "disconnect", container=container.id)
+    _emit_event(engine, network, "disconnect", container=container.id)
     call.respond(200)

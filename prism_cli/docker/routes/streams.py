@@ -32,8 +32,8 @@ from prism_contract.errors import PrismError
 #: The keys with which a person detaches from a terminal. The command keeps running.
 _DETACH_KEYS: Final = "ctrl-p,ctrl-q"
 _EXIT_NOT_STARTED, _EXIT_KILLED = 126, 137
-#: Lines of a log after which other requests get their turn.
-_LINES_AT_ONCE: Final = 256
+#: Number of log lines that are sent before yielding to the event loop.
+_YIELD_AFTER_LINES: Final = 256
 
 
 def _parse_keys(text: str) -> bytes:
@@ -63,8 +63,8 @@ def _wanted_streams(call: Call) -> set[int]:
 
 
 @asynccontextmanager
-async def _meanwhile(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Run work during the block."""
+async def _in_background(work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """Run a coroutine in the background, and cancel it at the end of the block."""
     task = asyncio.get_running_loop().create_task(work)
     try:
         yield
@@ -87,16 +87,16 @@ async def logs(engine: Engine, call: Call, name: str) -> None:
 
     async def send(lines: Iterable[Piece]) -> None:
         for number, (stream, data, time_ns) in enumerate(lines, 1):
-            if number % _LINES_AT_ONCE == 0:
+            if number % _YIELD_AFTER_LINES == 0:
                 await asyncio.sleep(0)
             if stream in streams and since_ns <= time_ns <= (until_ns or time_ns):
                 prefix = f"{format_time(time_ns)} ".encode() if has_times else b""
                 await call.write(frame(stream, prefix + data, has_terminal=has_terminal))
 
     async def follow(reader: Reader) -> None:
-        left_s = (until_ns - time.time_ns()) / 1e9 if until_ns else None
+        remaining_s = (until_ns - time.time_ns()) / 1e9 if until_ns else None
         with suppress(TimeoutError):
-            async with asyncio.timeout(left_s):
+            async with asyncio.timeout(remaining_s):
                 async for piece in reader:
                     await send(to_lines([piece]))
 
@@ -126,7 +126,7 @@ async def attach(engine: Engine, call: Call, name: str) -> None:
             reader.end()
         await call.hijack(content_type(has_terminal=has_terminal))
         container.emit_event("attach")
-        async with _meanwhile(_pass_input(call, container, reader, keys)):
+        async with _in_background(_pass_input(call, container, reader, keys)):
             for stream, data, _ in past:
                 if stream in streams:
                     await call.write(frame(stream, data, has_terminal=has_terminal))
@@ -193,29 +193,32 @@ async def create_exec(engine: Engine, call: Call, name: str) -> None:
         terminal=size if has_terminal else None,
     )
     wanted = {STDOUT: body.get("AttachStdout", False), STDERR: body.get("AttachStderr", False)}
-    # Clients send these too, but they belong to the start.
+    # Clients also send these fields, which apply only to the start. Mark them as read.
     body.get("Container", ""), body.get("Detach", False)
     keys = _parse_keys(body.get("DetachKeys", "")) if has_terminal else b""
     if container.settings.spec.privileged:
-        body.get("Privileged", False)  # all its commands are
+        # All commands of a privileged container are privileged. Mark the field as read.
+        body.get("Privileged", False)
     check_unread(body)
-    made = Exec(new_id(), container, start, {it for it in wanted if wanted[it]}, has_input, keys)
+    execution = Exec(
+        new_id(), container, start, {it for it in wanted if wanted[it]}, has_input, keys
+    )
     if len(container.execs) == container.execs.maxlen:
         del engine.execs[container.execs[0]]
-    container.execs.append(made.id)
-    engine.execs[made.id] = made
-    container.emit_event(f"exec_create: {' '.join(argv)}", execID=made.id)
-    call.respond(201, {"Id": made.id})
+    container.execs.append(execution.id)
+    engine.execs[execution.id] = execution
+    container.emit_event(f"exec_create: {' '.join(argv)}", execID=execution.id)
+    call.respond(201, {"Id": execution.id})
 
 
 @route("POST", "/exec/{}/start")
 async def start_exec(engine: Engine, call: Call, key: str) -> None:
-    """Run a command. Its stream ends when its changes of bind mounts are on this machine."""
-    body, found = Fields(await call.json()), _find(engine, key)
-    box, start = found.container.running_box(), found.start
-    if found.is_started:
+    """Run a command. Its stream ends after its changes in bind mounts are copied back."""
+    body, execution = Fields(await call.json()), _find(engine, key)
+    box, start = execution.container.running_box(), execution.start
+    if execution.is_started:
         raise DockerError(409, f"exec command {key} has already run")
-    found.is_started = True
+    execution.is_started = True
     if start.HasField("terminal") and body.has("ConsoleSize"):
         start.terminal.CopyFrom(window(body.get("ConsoleSize", [0, 0])))
     has_terminal, is_detached = body.get("Tty", False), body.get("Detach", False)
@@ -226,76 +229,80 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
 
     try:
         engine.warn(*await box.push())
-        stream = found.stream = await box.start_exec(start)
+        stream = execution.stream = await box.start_exec(start)
     except PrismError as error:
-        _end(found, _EXIT_NOT_STARTED)
+        _end(execution, _EXIT_NOT_STARTED)
         why = start_errors.explain_error(error)
         if is_detached:
             raise DockerError(500, why) from None
-        # A client that asks for a raw stream does not show the body of another response.
+        # A client that requested a raw stream would not show the body of an error response.
         await call.hijack(content_type(has_terminal=has_terminal))
         await send(STDOUT, f"{why}\r\n".encode())
         return
-    found.container.emit_event(f"exec_start: {' '.join(start.argv)}", execID=key)
+    execution.container.emit_event(f"exec_start: {' '.join(start.argv)}", execID=key)
     if is_detached:
-        engine.spawn(_finish(engine, found, box, _drop))
+        engine.spawn(_finish(engine, execution, box, _drop))
         call.respond(200)
         return
     await call.hijack(content_type(has_terminal=has_terminal))
 
     async def pass_input() -> None:
-        if not found.has_input:
+        if not execution.has_input:
             return
-        if await _send_input(call, stream, found.detach_keys):
+        if await _send_input(call, stream, execution.detach_keys):
             call.close()
         else:
             await stream.end_input()
 
-    async with _meanwhile(pass_input()):
-        await _finish(engine, found, box, send)
+    async with _in_background(pass_input()):
+        await _finish(engine, execution, box, send)
 
 
 async def _drop(_: int, __: bytes) -> None:
-    """Take output that no client wants."""
+    """Discard the output of a detached exec."""
 
 
 async def _finish(
-    engine: Engine, found: Exec, box: Box, send: Callable[[int, bytes], Coroutine[Any, Any, None]]
+    engine: Engine,
+    execution: Exec,
+    box: Box,
+    send: Callable[[int, bytes], Coroutine[Any, Any, None]],
 ) -> None:
-    if (stream := found.stream) is None:
+    if (stream := execution.stream) is None:
         return
     try:
         first = received = await stream.receive()
         report = b""
-        if isinstance(first, pb.ExecOutput) and start_errors.is_report(found.start, first.data):
+        if isinstance(first, pb.ExecOutput) and start_errors.is_report(execution.start, first.data):
             received = await stream.receive()
             if isinstance(received, pb.ExecExit) and received.reason in start_errors.REASONS:
                 report = first.data
-            elif first.stream in found.streams:
+            elif first.stream in execution.streams:
                 await send(first.stream, first.data)
         while isinstance(received, pb.ExecOutput):
-            if received.stream in found.streams:
+            if received.stream in execution.streams:
                 await send(received.stream, received.data)
             received = await stream.receive()
         exit_code = received.exit_code
         if received.reason in start_errors.REASONS:
-            why = start_errors.explain_exit(found.start, received.reason, report)
+            why = start_errors.explain_exit(execution.start, received.reason, report)
             await send(STDOUT, f"{start_errors.EXEC_FAILED}: {why}: unknown\r\n".encode())
     except PrismError as error:
-        exit_code = _EXIT_KILLED  # with its container
-        if found.container.status == "running":
+        # The command was killed together with its container.
+        exit_code = _EXIT_KILLED
+        if execution.container.status == "running":
             exit_code = EXIT_LOST
             await send(STDERR, f"Prism has ended the command: {error.message}\n".encode())
     finally:
         stream.close()
-    if found.container.status == "running":
+    if execution.container.status == "running":
         engine.warn(*await box.pull())
-    _end(found, exit_code)
+    _end(execution, exit_code)
 
 
-def _end(found: Exec, exit_code: int) -> None:
-    found.stream, found.exit_code = None, exit_code
-    found.container.emit_event("exec_die", execID=found.id, exitCode=str(exit_code))
+def _end(execution: Exec, exit_code: int) -> None:
+    execution.stream, execution.exit_code = None, exit_code
+    execution.container.emit_event("exec_die", execID=execution.id, exitCode=str(exit_code))
 
 
 @route("POST", "/exec/{}/resize")
@@ -307,23 +314,23 @@ async def resize_exec(engine: Engine, call: Call, key: str) -> None:
 @route("GET", "/exec/{}/json")
 async def inspect_exec(engine: Engine, _: Call, key: str) -> Any:
     """Return the state of an exec."""
-    found = _find(engine, key)
+    execution = _find(engine, key)
     return {
-        "ID": found.id,
-        "ContainerID": found.container.id,
-        "Running": found.is_started and found.exit_code is None,
-        "ExitCode": found.exit_code,
+        "ID": execution.id,
+        "ContainerID": execution.container.id,
+        "Running": execution.is_started and execution.exit_code is None,
+        "ExitCode": execution.exit_code,
         "Pid": 0,
         "CanRemove": False,
         "DetachKeys": "",
-        "OpenStdin": found.has_input,
-        "OpenStdout": STDOUT in found.streams,
-        "OpenStderr": STDERR in found.streams,
+        "OpenStdin": execution.has_input,
+        "OpenStdout": STDOUT in execution.streams,
+        "OpenStderr": STDERR in execution.streams,
         "ProcessConfig": {
-            "entrypoint": found.start.argv[0],
-            "arguments": found.start.argv[1:],
-            "tty": found.start.HasField("terminal"),
-            "user": found.start.user,
+            "entrypoint": execution.start.argv[0],
+            "arguments": execution.start.argv[1:],
+            "tty": execution.start.HasField("terminal"),
+            "user": execution.start.user,
             "privileged": False,
         },
     }

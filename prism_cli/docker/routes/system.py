@@ -12,7 +12,7 @@ from prism_cli.docker.routes import blanks
 from prism_cli.docker.values import Filters, format_time, time_parameter
 from prism_contract import __version__
 
-#: The release of Docker that has this version of the API. Clients compare it with their needs.
+#: The Docker release that has this API version. Clients compare it with their minimum version.
 _DOCKER_VERSION: Final = "25.0.0"
 #: `info` names architectures as the kernel does.
 _MACHINES: Final = {"amd64": "x86_64", "arm64": "aarch64"}
@@ -105,9 +105,9 @@ async def events(engine: Engine, call: Call) -> None:
             await call.write_json(event)
 
     async def follow(seen: int) -> None:
-        left_s = (until_ns - time.time_ns()) / 1e9 if until_ns else None
+        remaining_s = (until_ns - time.time_ns()) / 1e9 if until_ns else None
         with suppress(TimeoutError):
-            async with asyncio.timeout(left_s):
+            async with asyncio.timeout(remaining_s):
                 async for event in engine.events.follow(seen):
                     await send(event)
 

@@ -13,20 +13,20 @@ _UNITS: Final = ((86_400, "days"), (3600, "hours"), (60, "minutes"), (1, "second
 
 
 def _networks(container: Container, *, with_names: bool) -> dict[str, Any]:
-    """Return its endpoints. They have no addresses, since this machine could not reach them."""
-    found = {}
+    """Return a container's endpoints, without addresses: this machine could not reach them."""
+    endpoints = {}
     for network, aliases in container.networks.items():
-        found[network.name] = endpoint = blanks.ENDPOINT | {"NetworkID": network.id}
+        endpoints[network.name] = endpoint = blanks.ENDPOINT | {"NetworkID": network.id}
         if with_names and network.private:
             endpoint["Aliases"] = names = list(dict.fromkeys((*aliases, container.id[:12])))
             if container.start_ns:
                 endpoint["DNSNames"] = list(dict.fromkeys((container.name, *names)))
-    return found
+    return endpoints
 
 
 def ports_of(container: Container) -> list[dict[str, Any]]:
     """Return the published and the exposed ports of a container, while it runs."""
-    found = [
+    ports = [
         {"IP": it.host, "PrivatePort": it.port, "PublicPort": it.host_port, "Type": "tcp"}
         for it in container.ports
     ]
@@ -34,8 +34,8 @@ def ports_of(container: Container) -> list[dict[str, Any]]:
     for text in container.settings.config["ExposedPorts"] or ():
         port, _, kind = text.partition("/")
         if container.is_running and text not in published and port.isdecimal():
-            found.append({"PrivatePort": int(port), "Type": kind or "tcp"})
-    return found
+            ports.append({"PrivatePort": int(port), "Type": kind or "tcp"})
+    return ports
 
 
 def _mounts(container: Container) -> list[dict[str, Any]]:
@@ -56,14 +56,14 @@ def _mounts(container: Container) -> list[dict[str, Any]]:
 
 
 def inspect(container: Container, execs: list[str]) -> dict[str, Any]:
-    """Return Docker's ContainerInspectResponse; `execs` are those that have not ended."""
+    """Return Docker's ContainerInspectResponse. `execs` has the ids of the unfinished execs."""
     settings = container.settings
     ports: dict[str, Any] = {}
     if container.is_running:
         ports = dict.fromkeys(settings.config["ExposedPorts"] or ())
     for each in container.ports:
-        place = {"HostIp": each.host, "HostPort": str(each.host_port)}
-        ports[f"{each.port}/tcp"] = [*(ports.get(f"{each.port}/tcp") or ()), place]
+        binding = {"HostIp": each.host, "HostPort": str(each.host_port)}
+        ports[f"{each.port}/tcp"] = [*(ports.get(f"{each.port}/tcp") or ()), binding]
     policy, retries = settings.restart_policy
     config = blanks.CONFIG | settings.config
     config["Hostname"] = config["Hostname"] or container.id[:12]
@@ -88,7 +88,8 @@ def inspect(container: Container, execs: list[str]) -> dict[str, Any]:
             "Restarting": container.status == "restarting",
             "OOMKilled": container.is_out_of_memory,
             "Dead": False,
-            "Pid": 0,  # a number would name a process of this machine
+            # A client would mistake any other value for a process on this machine.
+            "Pid": 0,
             "ExitCode": container.exit_code,
             "Error": container.error,
             "StartedAt": format_time(container.start_ns),
@@ -145,19 +146,20 @@ def _status(container: Container) -> str:
 
 def _age(time_ns: int) -> str:
     age_s = (time.time_ns() - time_ns) // 10**9
-    found = (f"{age_s // size} {unit}" for size, unit in _UNITS if age_s >= 2 * size)
-    return next(found, "1 second" if age_s else "Less than a second")
+    ages = (f"{age_s // size} {unit}" for size, unit in _UNITS if age_s >= 2 * size)
+    return next(ages, "1 second" if age_s else "Less than a second")
 
 
 def stats(container: Container, usage: pb.SandboxUsage, before: dict[str, Any]) -> dict[str, Any]:
-    """Return Docker's statistics, which repeat a part of the previous ones."""
+    """Return Docker's statistics, which include the CPU usage of the previous sample."""
     time_ns = usage.measure_time.ToNanoseconds()
     return {
         "id": container.id,
         "name": f"/{container.name}",
         "read": format_time(time_ns),
         "preread": before.get("read", format_time(0)),
-        # Clients divide the CPU time by that of the machine: for one core, the time itself.
+        # Clients divide the container's CPU time by the system's CPU time. For one core, the
+        # system's CPU time equals the elapsed time.
         "cpu_stats": {
             "cpu_usage": {"total_usage": usage.cpu_time.ToNanoseconds()},
             "system_cpu_usage": time_ns,

@@ -1,4 +1,4 @@
-"""Volumes. The named ones are those of the project in the cluster, and outlive the engine."""
+"""Routes for volumes. Named volumes belong to the cluster's project, and outlive the engine."""
 
 import re
 from contextlib import suppress
@@ -31,13 +31,13 @@ async def _get(engine: Engine, name: str) -> pb.Volume:
         if not NAME.fullmatch(name):
             raise NotFoundError(name)
         request = pb.GetVolumeRequest(name=volume_name(name))
-        found: pb.Volume = await engine.connection.call(
+        volume: pb.Volume = await engine.connection.call(
             lambda stubs: stubs.volumes.GetVolume, request
         )
     except NotFoundError:
         raise DockerError(404, f"get {name}: no such volume") from None
-    engine.volumes.setdefault(found.name, (name, {}))
-    return found
+    engine.volumes.setdefault(volume.name, (name, {}))
+    return volume
 
 
 async def ensure_volume(engine: Engine, name: str, labels: dict[str, str]) -> pb.Volume:
@@ -48,9 +48,9 @@ async def ensure_volume(engine: Engine, name: str, labels: dict[str, str]) -> pb
         await AsyncVolumes(engine.connection).create(volume_name(name))
     engine.volumes[volume_name(name)] = name, labels
     engine.events.add("volume", "create", name, {"driver": "local"})
-    made = await _get(engine, name)
-    engine.created.add(made.id)
-    return made
+    volume = await _get(engine, name)
+    engine.created.add(volume.id)
+    return volume
 
 
 def _describe(engine: Engine, volume: pb.Volume) -> dict[str, Any]:
@@ -104,7 +104,7 @@ async def create(engine: Engine, call: Call) -> None:
 @route("GET", "/volumes")
 async def list_all(engine: Engine, call: Call) -> Any:
     """Return the volumes."""
-    filters, found = Filters(call, ("dangling", "driver", "label", "name")), []
+    filters, volumes = Filters(call, ("dangling", "driver", "label", "name")), []
     named = await list_volumes(engine.connection)
     for volume in (*named, *(_anonymous(engine, name) for name in engine.anonymous)):
         each = _describe(engine, volume)
@@ -115,19 +115,19 @@ async def list_all(engine: Engine, call: Call) -> Any:
             and filters.allow_one_of("driver", "local")
             and filters.allow_truth("dangling", not (_users(engine, volume) or volume.sandboxes))
         ):
-            found.append(each)
-    return {"Volumes": found, "Warnings": None}
+            volumes.append(each)
+    return {"Volumes": volumes, "Warnings": None}
 
 
 @route("POST", "/volumes/prune")
 async def prune(engine: Engine, call: Call) -> Any:
-    """Remove unused volumes, but only those that this engine has created: others share the rest."""
+    """Remove the unused volumes that this engine has created. Other users may need the rest."""
     filters, removed, size_bytes = Filters(call, ("all", "label", "label!")), [], 0
     takes_all = call.version < (1, 42) or not filters.allow_truth("all", False)
     for volume in await list_volumes(engine.connection):
         labels = engine.volumes.get(volume.name, ("", {}))[1]
-        is_meant = (takes_all or _ANONYMOUS in labels) and filters.allow_labels(labels)
-        if is_meant and volume.id in engine.created and not _users(engine, volume):
+        matches_filters = (takes_all or _ANONYMOUS in labels) and filters.allow_labels(labels)
+        if matches_filters and volume.id in engine.created and not _users(engine, volume):
             with suppress(WrongStateError):  # another sandbox uses it
                 removed.append(await _delete(engine, volume))
                 size_bytes += volume.used_bytes

@@ -69,7 +69,7 @@ def create(
     sandboxes fail, the errors are listed, the others are kept, and the exit status is 1.
 
     With --start-command, the image's own command runs in the sandbox, as with docker run. Arguments
-    after -- do the same, and replace those of the image. `sandbox logs` shows the output.
+    after -- also start it, and replace the image's arguments. `sandbox logs` shows the output.
 
     With --compose, create a sandbox for each service of a compose file. They reach each other by
     name. To remove them: prismctl rm -l compose=PROJECT

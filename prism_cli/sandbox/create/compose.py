@@ -36,7 +36,7 @@ def create_services(
         settings: The global options of prismctl.
         file: The compose file, or its directory.
         profiles: The chosen profiles.
-        name: Name of the project; empty: that in the file.
+        name: The name of the compose project. If empty, the name in the file is used.
         label: Labels for all sandboxes, as KEY=VALUE.
         ttl: Seconds until they are removed.
         idle_timeout: Seconds without a command until they are removed.
@@ -72,8 +72,8 @@ async def _start(
 
 async def _get(connection: Connection, sandbox_id: str) -> pb.Sandbox:
     request = pb.GetSandboxRequest(sandbox=sandbox_id)
-    found: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-    return found
+    sandbox: pb.Sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+    return sandbox
 
 
 def _show(text: str) -> None:

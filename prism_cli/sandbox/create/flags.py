@@ -1,6 +1,7 @@
 """The flags that describe a new sandbox. Each is declared once, in `FLAGS`.
 
-The options of `create`, `run` and `fork`, the keys of `create -f` and the request come from there.
+The options of `create`, `run` and `fork`, the keys of `create -f` and the request are all derived
+from `FLAGS`.
 """
 
 import inspect
@@ -27,11 +28,11 @@ class Flag:
     Attributes:
         name: The flag without dashes, such as idle_timeout.
         field: The field of the CreateSandboxRequest that it sets.
-        annotation: Its type and its option, as typer reads them. They also say what a file can
-            have under its key.
-        default: With this value it sets nothing, and the server chooses.
-        convert: Returns the value of the field; None: it is that of the flag.
-        plural: Its key in files, if that is not `name`.
+        annotation: The type and the typer option. They also determine which values are valid in a
+            file.
+        default: The default value. With it, the field stays unset and the server chooses.
+        convert: Converts the flag's value to the field's value. If None, no conversion is needed.
+        plural: The flag's key in files, if that differs from `name`.
         in_files: Whether `create -f` has a key for it.
         in_run: Whether it makes sense for the sandbox of `prismctl run`, which has one command.
     """
@@ -47,7 +48,7 @@ class Flag:
 
 
 def _pairs(flag: str, example: str) -> Callable[[list[str] | dict[str, str]], dict[str, str]]:
-    """Return a function that makes a mapping of texts KEY=VALUE. A file has a mapping already."""
+    """Return a converter from KEY=VALUE strings to a mapping. It passes a file's mapping on."""
     return lambda given: (
         given if isinstance(given, dict) else quantities.parse_pairs(given, flag, example)
     )
@@ -59,17 +60,17 @@ def _devices(given: list[str] | dict[str, str]) -> dict[str, int]:
         parts = [(kind, "=", number) for kind, number in given.items()]
     else:
         parts = [text.partition("=") for text in given]
-    found: dict[str, int] = {}
+    counts: dict[str, int] = {}
     for kind, equals, number in parts:
-        if kind in found or (equals and not (number.isdecimal() and 0 < int(number[:9]) < 10**8)):
-            problem = "is given twice" if kind in found else "is not KIND=NUMBER"
+        if kind in counts or (equals and not (number.isdecimal() and 0 < int(number[:9]) < 10**8)):
+            problem = "is given twice" if kind in counts else "is not KIND=NUMBER"
             raise typer.BadParameter(
                 f"{shorten(kind + equals + number)} {problem}; write {kind}=2 for two devices; "
                 "the node chooses which",
                 param_hint="'--device'",
             )
-        found[kind] = int(number or 1)
-    return found
+        counts[kind] = int(number or 1)
+    return counts
 
 
 #: In the order of the help.
@@ -390,7 +391,7 @@ FLAGS: Final = (
                 "--history",
                 "Record each command with its output and files, for `prismctl history`, and keep "
                 "that for this time after the sandbox is removed, such as 7d; 0 records nothing.  "
-                "[default: PRISM_HISTORY, or that of the project]",
+                "[default: PRISM_HISTORY, or the project's setting]",
                 may_be_zero=True,
             ),
         ],

@@ -22,7 +22,7 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
     command can show the progress and clean up.
 
     Args:
-        name: Name of the sandbox; empty: the server chooses one.
+        name: The name of the sandbox. If empty, the server chooses one.
         args: Arguments for the image's own command.
         given: Values of `FLAGS`, by name.
 
@@ -57,7 +57,7 @@ def make_request(name: str = "", args: Sequence[str] = (), **given: Any) -> pb.C
 
 
 def _set(request: pb.CreateSandboxRequest, flag: Flag, value: Any) -> None:
-    """Set the field of a flag. A mapping or a list is added to what the field has."""
+    """Set the field of a flag. A mapping or a list is merged into the field's current value."""
     *path, name = flag.field.split(".")
     parent: Any = reduce(getattr, path, request)
     field = parent.DESCRIPTOR.fields_by_name[name]
@@ -71,5 +71,5 @@ def _set(request: pb.CreateSandboxRequest, flag: Flag, value: Any) -> None:
 
 
 def create_sandbox(client: Client, request: pb.CreateSandboxRequest) -> pb.Sandbox:
-    """Create a sandbox, and return it as it was committed, mostly PENDING or SCHEDULED."""
+    """Create a sandbox, and return it as it was committed, usually PENDING or SCHEDULED."""
     return client.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)

@@ -76,7 +76,7 @@ class _Entry:
 
     Attributes:
         values: The values by key.
-        locations: For each key the text that begins an error, such as `sandboxes.yaml: line 3`.
+        locations: The prefix of error messages for each key, such as `sandboxes.yaml: line 3`.
     """
 
     values: Mapping[str, Any]
@@ -115,12 +115,12 @@ class _RepeatedKeyError(ValueError):
 
 
 def _unique_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    found: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     for key, value in pairs:
-        if key in found:
+        if key in values:
             raise _RepeatedKeyError(key)
-        found[key] = value
-    return found
+        values[key] = value
+    return values
 
 
 def _yaml_entries(text: str, path: str) -> Iterator[_Entry]:
@@ -177,8 +177,8 @@ def _arguments_of(entry: _Entry) -> dict[str, Any]:
     for key, value in entry.values.items():
         location = entry.locations[key]
         if key not in _KEYS:
-            close = difflib.get_close_matches(key.replace("-", "_"), _KEYS, 1)
-            hint = f"; did you mean {close[0]}?" if close else f"; use {', '.join(_KEYS)}"
+            similar = difflib.get_close_matches(key.replace("-", "_"), _KEYS, 1)
+            hint = f"; did you mean {similar[0]}?" if similar else f"; use {', '.join(_KEYS)}"
             raise _usage_error(f"{location}: unknown key {shorten(key)}{hint}")
         if value is None:
             continue

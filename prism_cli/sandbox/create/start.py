@@ -46,7 +46,7 @@ from prism_client.sync.event_loop import run
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import RemoteError
 
-#: How often the numbers of the quota are shown again.
+#: Interval between two updates of the displayed quota usage.
 _QUOTA_INTERVAL_S: Final = 1.0
 _WAIT_FOR_NODE: Final = "to wait for a node that joins the cluster: prismctl create --wait-for-node"
 
@@ -54,8 +54,8 @@ _WAIT_FOR_NODE: Final = "to wait for a node that joins the cluster: prismctl cre
 def create_one(settings: Settings, request: pb.CreateSandboxRequest, wait: bool) -> pb.Sandbox:
     """Create one sandbox; with `wait`, return when it is READY.
 
-    If this is interrupted or fails, the sandbox stays, and a message says how to find it. But it is
-    removed if no node can ever run it.
+    If the call is interrupted or fails, the sandbox stays, and a message says how to find it. The
+    exception is a sandbox that no node can ever run, which is removed.
     """
     sandbox = pb.Sandbox()
     try:
@@ -108,22 +108,22 @@ def _remove(client: Client, sandboxes: Sequence[pb.Sandbox]) -> None:
 async def _create_within_quota(
     connection: Connection, request: pb.CreateSandboxRequest, show: Callable[[str], None]
 ) -> pb.Sandbox:
-    """Create a sandbox that may have to wait for a quota, and show what the project uses of it."""
+    """Create a sandbox that may have to wait for quota, and show the quota usage meanwhile."""
     outcome: pb.Sandbox | PrismError
     async with asyncio.TaskGroup() as group:
-        teller = group.create_task(_show_quota(connection, show))
+        quota_display = group.create_task(_show_quota(connection, show))
         try:
             outcome = await connection.call(lambda stubs: stubs.sandboxes.CreateSandbox, request)
         except PrismError as error:
             outcome = error
-        teller.cancel()
+        quota_display.cancel()
     if isinstance(outcome, PrismError):
         raise outcome
     return outcome
 
 
 async def _show_quota(connection: Connection, show: Callable[[str], None]) -> None:
-    """Show every second what the project uses of its quota; without a terminal only once."""
+    """Show the project's quota usage every second, or only once if there is no terminal."""
     while True:
         await asyncio.sleep(_QUOTA_INTERVAL_S)
         with suppress(PrismError):
@@ -151,15 +151,15 @@ def start_from_snapshots(
 
     Args:
         settings: The global options of prismctl.
-        requests: Each with the name of its snapshot; empty: it has none.
+        requests: Pairs of a request and the name of its snapshot, which is empty for none.
     """
-    found: dict[str, snapshot_pb2.Snapshot] = {}
+    snapshots: dict[str, snapshot_pb2.Snapshot] = {}
     with Client(settings.client_config()) as client:
         for request, name in requests:
-            if name and name not in found:
-                found[name] = run(get_snapshot(client.connection, name))
+            if name and name not in snapshots:
+                snapshots[name] = run(get_snapshot(client.connection, name))
             if name:
-                apply_snapshot(found[name], request)
+                apply_snapshot(snapshots[name], request)
 
 
 def numbered_requests(
@@ -228,7 +228,7 @@ def run_creates(
 ) -> None:
     """Send a batch that creates sandboxes, as `create_many` does, and close the client.
 
-    With `is_one_call`, all fail with the same error, and that one is raised.
+    With `is_one_call`, all requests fail together with the same error, which is then raised.
     """
     requests = batch.requests
     #: Sandboxes that were created and did not become READY.
