@@ -1,8 +1,8 @@
 """Admission control: the capacity that a node offers, and when it refuses new sandboxes.
 
 Most sandboxes wait most of the time, and use far less than their limits. So a node accepts them as
-long as it has what is reserved for each. `docs/adr/0038-limits-and-reservations.md` describes what
-protects the node.
+long as it can cover their reservations. `docs/adr/0038-limits-and-reservations.md` describes how
+the node is protected.
 """
 
 import contextlib
@@ -34,12 +34,13 @@ _SYSTEM_MEMORY_BYTES: Final = 512 * MIB
 _MEMORY_FULL_SHARE: Final = 0.9
 #: Free disk space below which the node takes no new sandboxes: a twentieth, but at most this much.
 _DISK_RESERVE_BYTES: Final = 5 * GIB
-#: The highest process number of 64-bit Linux, which systemd also sets. The kernel's default of
-#: 32,768 is used up by a few sandboxes that each have the processes they may have.
+#: The highest pid of 64-bit Linux, which systemd also sets. The kernel's default of
+#: 32,768 is used up by a few sandboxes that reach their process limit.
 _PID_MAX: Final = 4_194_304
-#: Share of all process numbers that the sandboxes can use together.
+#: Share of all pids that the sandboxes can use together.
 _PID_SHARE: Final = 0.9
-#: Terminals of the machine: 256 for each of 4,096 sandboxes. Twelve would use up the default.
+#: Terminals of the machine: 256 for each of 4,096 sandboxes. Twelve sandboxes would use up the
+#: kernel's default.
 _TERMINALS_MAX: Final = 1_048_576
 
 
@@ -73,7 +74,7 @@ def sandbox_memory_bytes(usable_bytes: int) -> int:
 
 
 def protect_system(cgroups: Cgroups) -> None:
-    """Keep memory, process numbers and terminals free for the system, whatever the sandboxes do.
+    """Keep memory, pids and terminals free for the system, whatever the sandboxes do.
 
     If the sandboxes reach the memory limit, the kernel kills a process in one of them.
     """

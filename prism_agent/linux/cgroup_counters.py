@@ -17,8 +17,8 @@ class CounterFiles(NamedTuple):
     """The paths of the counters of a cgroup. Some may not exist.
 
     Attributes:
-        cpu: The file with the CPU time: alone in nanoseconds, or first after a name in
-            microseconds.
+        cpu: The file with the CPU time. In v1 it has only a number of nanoseconds. In v2 its first
+            field has microseconds.
         events: The file with the field `oom_kill`.
         stat: The file with the breakdown of the memory.
         mark: The file with the high-water mark of its memory.
@@ -42,7 +42,7 @@ class CgroupCounters:
 
     Args:
         files: Where the counters are.
-        other_kills: Returns the processes that the agent has killed for lack of memory.
+        other_kills: Returns the number of processes that the agent has killed for lack of memory.
     """
 
     def __init__(self, files: CounterFiles, other_kills: Callable[[], int] = int) -> None:
@@ -50,7 +50,7 @@ class CgroupCounters:
         self._lock = threading.Lock()
         self._descriptors: dict[str, int] = {}
         self._is_closed = False
-        #: The caches at the last reading; None: there was none.
+        #: The page cache size at the last reading; None: there was none.
         self._caches_bytes: int | None = None
         #: The last value of a mark that cannot be reset.
         self._old_mark_bytes = 0

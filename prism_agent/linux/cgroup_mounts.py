@@ -9,7 +9,7 @@ CONTROLLERS: Final = ("memory", "pids", "cpu")
 #: Controllers that only version 1 needs: to pause sandboxes, and to measure CPU time.
 FREEZER: Final = "freezer"
 ACCOUNTING: Final = "cpuacct"
-#: Sandboxes have no limit of this controller. But Java looks for its limits only if it is there.
+#: This controller sets no limit. But Java detects cgroup limits only if the controller exists.
 CPUSET: Final = "cpuset"
 
 
@@ -51,7 +51,7 @@ def limit_to_container(mounts: CgroupMounts, first_process: str) -> CgroupMounts
     """Return the mounts with the cgroup of this process's container as the root of version 2.
 
     Kubernetes lets a privileged container see the cgroups of the whole machine. The limits of the
-    container apply to sandboxes only if their cgroups are below its own one.
+    container apply to sandboxes only if their cgroups are below the container's cgroup.
 
     Args:
         mounts: The mount points that this process sees.

@@ -89,10 +89,10 @@ class Cgroups(Protocol):
         """Set the CPU limit of a cgroup."""
 
     def reserve_cpu(self, name: str, share: float) -> None:
-        """Give a cgroup a part of the node's CPU time, also if all others want more.
+        """Give a cgroup a part of the node's CPU time, even if all other cgroups are busy.
 
-        The kernel only knows weights, and this one is enough if at most 190 others (version 2: 100)
-        are busy.
+        The kernel only knows weights, so the share is guaranteed only while at most 190 other
+        cgroups (version 2: 100) are busy.
 
         Args:
             name: The cgroup.
@@ -107,7 +107,7 @@ class Cgroups(Protocol):
         """
 
     def limit_all(self, memory_bytes: int, processes_max: int) -> None:
-        """Limit what all sandboxes of the machine use together, also those of other agents.
+        """Limit the total usage of all sandboxes on the machine, including other agents' sandboxes.
 
         Raises:
             OSError: The limits are not set, for example because the sandboxes use more memory now.
@@ -191,7 +191,7 @@ class Cgroups(Protocol):
         """
 
 
-# The life of a sandbox uses some fifty files of cgroups. Their names are often plain strings,
+# Each sandbox uses about fifty cgroup files. Their paths are often plain strings,
 # because `pathlib` is slow (docs/adr/0121).
 
 
@@ -243,7 +243,7 @@ def read_needed_memory(usage: Path, prefix: str = "") -> int:
 
     Args:
         usage: The file with the memory in use.
-        prefix: What the names of the counters for the cgroup and those below it begin with.
+        prefix: The name prefix of the counters that include child cgroups.
     """
     caches = {f"{prefix}active_file", f"{prefix}inactive_file"}
     counters = (line.split() for line in read_text(usage.with_name("memory.stat")).splitlines())
@@ -303,8 +303,8 @@ class CgroupsBase:
         self._prevent_forks(name)
         while pids := self.pids(name):
             self._kill_processes(name, pids)
-            # A frozen process ends only after it is thawed. It already has the signal, so it does
-            # not run before.
+            # A frozen process ends only after it is thawed. It already has the signal, so it runs
+            # no more code.
             self.thaw(name)
             if time.monotonic() > deadline_s:
                 raise OSError(errno.EBUSY, f"processes {sorted(pids)[:10]} do not end")
@@ -314,20 +314,20 @@ class CgroupsBase:
 
     def _kill_processes(self, name: str, pids: Iterable[int]) -> None:
         """Send SIGKILL to processes of a cgroup, unless they have ended."""
-        left = sorted(pids)
-        while left:
-            batch, left = left[:_KILL_BATCH], left[_KILL_BATCH:]
-            opened: dict[int, int] = {}
+        remaining = sorted(pids)
+        while remaining:
+            batch, remaining = remaining[:_KILL_BATCH], remaining[_KILL_BATCH:]
+            pidfds: dict[int, int] = {}
             try:
                 for pid in batch:
                     with contextlib.suppress(ProcessLookupError):
-                        opened[pid] = os.pidfd_open(pid)
-                # Check after the open: a process outside may have got the pid of an ended one.
-                for pid in opened.keys() & self.pids(name):
+                        pidfds[pid] = os.pidfd_open(pid)
+                # Check after the open: a process outside the cgroup may have reused a pid.
+                for pid in pidfds.keys() & self.pids(name):
                     with contextlib.suppress(ProcessLookupError):
-                        signal.pidfd_send_signal(opened[pid], signal.SIGKILL)
+                        signal.pidfd_send_signal(pidfds[pid], signal.SIGKILL)
             finally:
-                for descriptor in opened.values():
+                for descriptor in pidfds.values():
                     os.close(descriptor)
 
     def _prevent_forks(self, name: str) -> None:

@@ -111,14 +111,14 @@ class CgroupsV1(CgroupsBase):
 
     def visible(self, name: str) -> Mapping[str, str]:
         """Return the directories with the limits of a sandbox."""
-        found = {
+        directories = {
             root.parts[-3]: f"{root}/{name}"
             for controller, root in self._controllers.items()
             if controller != FREEZER
         }
         if self._cpuset is not None:
-            found[CPUSET] = str(self._cpuset)
-        return found
+            directories[CPUSET] = str(self._cpuset)
+        return directories
 
     def procs_files(self, name: str) -> Sequence[str]:
         """Return the files to which a process writes 0 to enter the cgroup."""
@@ -173,16 +173,16 @@ class CgroupsV1(CgroupsBase):
         files = [self._file(name, "memory.limit_in_bytes")]
         if os.path.exists(with_swap):
             files.insert(1 if size_bytes <= read_number(with_swap) else 0, with_swap)
-        before = read_number(files[0])
+        old_limit = read_number(files[0])
         try:
             for file in files:
                 write_text(file, str(size_bytes))
         except OSError as error:
             if error.errno != errno.EBUSY:
                 raise
-            # With swap space, the first limit may have moved memory there before the other failed.
+            # With swap space, the first write may have swapped out memory before the second failed.
             with contextlib.suppress(OSError):
-                write_text(files[0], str(before))
+                write_text(files[0], str(old_limit))
             text = f"the sandbox uses more than {size_bytes >> 20} MiB of memory now"
             raise OSError(errno.EBUSY, text) from None
 

@@ -138,7 +138,7 @@ class CgroupsV2(CgroupsBase):
         """Kill the largest processes until the others fit into `size_bytes`. Keep the last one.
 
         The kernel would do this itself at a lower limit. But it counts the memory of a process for
-        a moment after its end, and then kills the next one too, even the supervisor.
+        a moment after the process exits, and then kills the next one too, even the supervisor.
         """
         deadline_s = time.monotonic() + _KILL_TIMEOUT_S
         killed: set[int] = set()
@@ -147,7 +147,7 @@ class CgroupsV2(CgroupsBase):
             if len(pids) < 2 or time.monotonic() > deadline_s:
                 return
             largest = max(pids, key=_resident_pages)
-            # `oom_kills` must count the process before anybody sees its end.
+            # `oom_kills` must count the process before anybody sees it exit.
             self._killed.update((name, "."))
             self._kill_processes(name, {largest})
             killed.add(largest)

@@ -14,7 +14,7 @@ from typing import Final
 #: Numbers of ioctl requests, and flags, from <linux/loop.h>.
 _LOOP_CTL_GET_FREE, _LOOP_CONFIGURE, _LOOP_GET_STATUS64 = 0x4C82, 0x4C0A, 0x4C05
 _LOOP_SET_DIRECT_IO, _BLKRASET = 0x4C08, 0x1262
-#: How far the kernel reads ahead in files. A device would keep the value of its last user.
+#: How far the kernel reads ahead in files. It is always set, because a device keeps its last value.
 AHEAD_BYTES: Final = 2560 * 1024
 #: Size of struct loop_info64, which begins with the device and the inode of the file.
 _STATUS_BYTES: Final = 232
@@ -22,7 +22,7 @@ _LO_FLAGS_AUTOCLEAR, _LO_FLAGS_DIRECT_IO = 4, 16
 #: struct loop_config: descriptor, block size, five 64-bit fields, three 32-bit fields, the flags.
 #: All other fields are 0.
 _CONFIGURATION: Final = struct.Struct("=II40x12xI240x")
-#: The block size if the file system has no disk of its own, such as that of btrfs.
+#: The block size if the file system has no single block device, as with Btrfs.
 _SECTOR_BYTES: Final = 512
 _CONTROL: Final = "/dev/loop-control"
 #: Errors of `open` if the kernel has no loop driver, or has not loaded it.
@@ -33,7 +33,7 @@ _device_names: dict[tuple[int, int], str] = {}
 _ATTEMPTS: Final = 64
 #: Randomized backoff: the maximum delay grows by this much after each failure. Otherwise 20 agents
 #: on one machine collide until they run out of attempts.
-_PAUSE_S: Final = 0.0005
+_BACKOFF_STEP_S: Final = 0.0005
 
 
 def attach(path: Path, *, read_only: bool = False) -> int:
@@ -66,7 +66,7 @@ def attach(path: Path, *, read_only: bool = False) -> int:
                     os.close(device)
                     if error.errno != errno.EBUSY:
                         raise
-                    time.sleep(random.uniform(0, attempt * _PAUSE_S))  # noqa: S311
+                    time.sleep(random.uniform(0, attempt * _BACKOFF_STEP_S))  # noqa: S311
                 else:
                     status = os.fstat(file)
                     _device_names[status.st_dev, status.st_ino] = f"loop{number}"
@@ -92,8 +92,8 @@ def use_page_cache(device: int) -> None:
 def _block_bytes(device: int) -> int:
     """Return the size of the smallest blocks that programs can write to a disk with O_DIRECT.
 
-    With larger ones, a loop device would refuse what works on the node; with smaller ones, the
-    kernel would use no direct I/O.
+    With larger blocks, a loop device would refuse writes that work on the node. With smaller
+    blocks, the kernel would not use direct I/O.
 
     Args:
         device: The device number of files on the disk.
@@ -140,7 +140,7 @@ def find(path: Path) -> str | None:
     file = (status.st_dev, status.st_ino)
     names = [_device_names[file]] if file in _device_names else os.listdir("/sys/block")
     for name in names:
-        if name.startswith("loop") and _read_file(name) == file:
+        if name.startswith("loop") and _backing_file_by_name(name) == file:
             _device_names[file] = name
             return f"/dev/{name}"
     _device_names.pop(file, None)
@@ -164,7 +164,7 @@ def open_device(path: Path) -> int | None:
     except OSError:  # it was detached meanwhile
         return None
     # It may even belong to another file now.
-    if _file_of(device) == (status.st_dev, status.st_ino):
+    if _backing_file(device) == (status.st_dev, status.st_ino):
         return device
     os.close(device)
     return None
@@ -176,7 +176,7 @@ def note_new(path: Path) -> None:
     _device_names[status.st_dev, status.st_ino] = ""
 
 
-def _read_file(name: str) -> tuple[int, int] | None:
+def _backing_file_by_name(name: str) -> tuple[int, int] | None:
     """Return device and inode of the file that a loop device uses; None if it uses none."""
     if not os.path.exists(f"/sys/block/{name}/loop"):
         return None
@@ -185,12 +185,12 @@ def _read_file(name: str) -> tuple[int, int] | None:
     except OSError:  # it was detached meanwhile
         return None
     try:
-        return _file_of(device)
+        return _backing_file(device)
     finally:
         os.close(device)
 
 
-def _file_of(device: int) -> tuple[int, int] | None:
+def _backing_file(device: int) -> tuple[int, int] | None:
     """Return device and inode of the file that an open loop device uses; None if it uses none."""
     try:
         status = fcntl.ioctl(device, _LOOP_GET_STATUS64, bytes(_STATUS_BYTES))

@@ -1,4 +1,4 @@
-"""System calls that a Python lacks if it was built for an old Linux, such as that of conda."""
+"""System calls that Python lacks if it was built for an old Linux, as conda's Python is."""
 
 import ctypes
 import os

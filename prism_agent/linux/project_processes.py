@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
-#: Time to wait for the end of a killed process. Only then its memory is free.
-_END_MS: Final = 1000
+#: Time to wait for a killed process to exit. Its memory is free only after the exit.
+_EXIT_TIMEOUT_MS: Final = 1000
 #: The OOM score adjustment, the same as for programs in sandboxes.
 _OOM_SCORE: Final = "500"
 
@@ -40,8 +40,10 @@ class ProjectProcess:
         with contextlib.suppress(OSError), self._opened() as pidfd:
             info = Path(f"/proc/self/fdinfo/{pidfd}").read_bytes()
             if pid := re.search(rb"^Pid:\s+(\d+)", info, re.MULTILINE):
-                _, resident, of_files, *_ = Path(f"/proc/{int(pid[1])}/statm").read_bytes().split()
-                return (int(resident) - int(of_files)) * mmap.PAGESIZE + self._extra_bytes()
+                _, resident, file_backed, *_ = (
+                    Path(f"/proc/{int(pid[1])}/statm").read_bytes().split()
+                )
+                return (int(resident) - int(file_backed)) * mmap.PAGESIZE + self._extra_bytes()
         return 0
 
     def kill(self) -> None:
@@ -51,7 +53,7 @@ class ProjectProcess:
             signal.pidfd_send_signal(pidfd, signal.SIGKILL)
             ended = select.poll()
             ended.register(pidfd, select.POLLIN)
-            ended.poll(_END_MS)
+            ended.poll(_EXIT_TIMEOUT_MS)
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[int]:

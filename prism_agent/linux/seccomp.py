@@ -319,8 +319,8 @@ def confine(memory_bytes: int, cpu_s: int) -> None:
     resource.setrlimit(resource.RLIMIT_AS, (memory_bytes, memory_bytes))
     resource.setrlimit(resource.RLIMIT_FSIZE, (_FILE_BYTES_MAX, _FILE_BYTES_MAX))
     if os.geteuid() == 0:
-        # The C library makes `fstat` with a call that also takes paths. This directory exists on
-        # each machine, and has nothing of it.
+        # The C library implements `fstat` with a call that also takes paths. So chroot into a
+        # directory that always exists and has none of the machine's files.
         os.chroot("/proc/self/fdinfo")
         os.chdir("/")
     drop_privileges()

@@ -95,7 +95,7 @@ def create() -> int:
     if reason := problem():
         raise OSError(0, reason)
     ready, child_ready = os.pipe2(os.O_CLOEXEC)
-    # Another process creates the namespace, because the programs that fill it must run outside.
+    # Another process creates the namespace, because newuidmap and newgidmap must run outside it.
     pid = os.fork()
     if pid == 0:
         code = 0 if libc.unshare(_CLONE_NEWUSER) == 0 else ctypes.get_errno()
@@ -121,11 +121,11 @@ def create() -> int:
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(  # noqa: S603
+    result = subprocess.run(  # noqa: S603
         command, capture_output=True, text=True, timeout=_TIMEOUT_S, check=False
     )
-    if done.returncode != 0:
-        reason = done.stderr.strip() or f"exit status {done.returncode}"
+    if result.returncode != 0:
+        reason = result.stderr.strip() or f"exit status {result.returncode}"
         raise OSError(0, reason)
 
 
@@ -174,7 +174,8 @@ def enter(namespace: int) -> None:
         check(libc.setns(namespace, _CLONE_NEWUSER), "enter prism-agent's user namespace")
     finally:
         os.close(namespace)
-    # To change mounts and hostnames of sandboxes, a process also needs privileges over its own.
+    # To change mounts and hostnames of sandboxes, a process also needs privileges over its own
+    # namespaces.
     check(libc.unshare(_CLONE_NEWNS | _CLONE_NEWUTS), "create namespaces")
     # Unmounting on the host still works: it is passed on to this copy of the mounts.
     check(libc.mount(None, b"/", None, _MS_REC | _MS_SLAVE, None), "separate the mounts")

@@ -18,7 +18,7 @@ _LABEL: Final = "prism"
 _LABEL_OFFSET: Final = 1052
 #: Size of the swap space, as a multiple of the memory. Compressed, its content takes about half of
 #: that, and the kernel's lists for it take 1 % of the memory.
-_SIZE: Final = 2
+_SWAP_SIZE_FACTOR: Final = 2
 _TIMEOUT_S: Final = 60.0
 
 
@@ -31,14 +31,16 @@ def add_swap(usable_bytes: int) -> None:
         usable_bytes: The usable memory of the machine.
     """
     # The kubelet of Kubernetes does not start on a machine with swap space.
-    if _areas() or _KUBELET.exists() or "KUBERNETES_SERVICE_HOST" in os.environ:
+    if _swap_areas() or _KUBELET.exists() or "KUBERNETES_SERVICE_HOST" in os.environ:
         return
     for device in sorted(_DEVICES.glob("zram*")):
         if (device / "disksize").read_text(encoding="ascii").strip() != "0":
             continue
         try:
             # Fails if another process has just taken the device.
-            (device / "disksize").write_text(str(_SIZE * usable_bytes), encoding="ascii")
+            (device / "disksize").write_text(
+                str(_SWAP_SIZE_FACTOR * usable_bytes), encoding="ascii"
+            )
         except OSError:
             continue
         try:
@@ -53,14 +55,14 @@ def add_swap(usable_bytes: int) -> None:
 
 
 def remove_swap(*, of_all: bool = False) -> None:
-    """Remove the swap space that an agent has made. What is in it returns to memory.
+    """Remove the swap space that an agent has made. Its pages are swapped back in.
 
     Args:
         of_all: Also remove the swap space of agents in other containers, whose sandboxes may use
             it.
     """
     label = _LABEL if of_all else _own_label()
-    for name in (name for name, _, _ in _areas() if _has_label(name, label)):
+    for name in (name for name, _, _ in _swap_areas() if _has_label(name, label)):
         try:
             _run("swapoff", f"/dev/{name}")
             _reset(name)
@@ -71,9 +73,9 @@ def remove_swap(*, of_all: bool = False) -> None:
 def free_bytes() -> int:
     """Return the free compressed swap space; 0 if the machine has other swap space too.
 
-    On a disk, the memory of sandboxes would be slow, and could be read after their end.
+    On a disk, the memory of sandboxes would be slow, and could be read after they end.
     """
-    areas = _areas()
+    areas = _swap_areas()
     if not all(name.startswith("zram") for name, _, _ in areas):
         return 0
     return sum(size - used for _, size, used in areas)
@@ -82,17 +84,17 @@ def free_bytes() -> int:
 def memory_bytes() -> int:
     """Return the memory that compressed swap space takes. No cgroup counts it."""
     total = 0
-    for name, _, _ in _areas():
+    for name, _, _ in _swap_areas():
         with contextlib.suppress(OSError):  # no zram device
             total += int((_DEVICES / name / "mm_stat").read_text(encoding="ascii").split()[2])
     return total
 
 
-def _areas() -> list[tuple[str, int, int]]:
+def _swap_areas() -> list[tuple[str, int, int]]:
     """Return the device, the size and the used part of each swap space, in bytes."""
     lines = _SWAPS.read_text(encoding="utf-8").splitlines()[1:]
     return [
-        # The path is another one if a process in a container has added the swap space.
+        # The path is different if a process in a container has added the swap space.
         (path.rpartition("/")[2] if kind == "partition" else path, int(size) << 10, int(used) << 10)
         for path, kind, size, used, _ in (line.split() for line in lines)
     ]

@@ -150,7 +150,7 @@ class ProcessGuest:
 
     def share_disk(self, target: Path) -> bool:
         """Copy the mounted disk with a reflink. Return False if the node's file system cannot."""
-        return freeze.share_mounted(self._place.disk, target)
+        return freeze.reflink_mounted_disk(self._place.disk, target)
 
     def freeze_disk(self) -> contextlib.AbstractContextManager[None]:
         """Freeze the file system of its mounted disk."""

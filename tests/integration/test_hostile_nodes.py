@@ -44,7 +44,7 @@ sys.argv.append("--disk=4096Gi")
 #: An agent that loads the rest of an image only if the file DATA_DIR.load exists.
 ON_SIGNAL: Final = """
 import os, sys, prism_agent.data.images.writer as w
-w._REST_AFTER_S, complete = 0.1, w.ImageWriter.complete
+w._COMPLETION_DELAY_S, complete = 0.1, w.ImageWriter.complete
 signal = next(it for it in sys.argv if it.startswith("--data-dir=")).partition("=")[2] + ".load"
 
 async def on_signal(*arguments, **named):

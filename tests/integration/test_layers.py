@@ -23,7 +23,7 @@ __all__ = ["pytestmark"]
 FILL = "head -c 24M /dev/urandom > large; mkdir small; cd small; seq 300 | split -l 1"
 CHECK = "cat large small/* | md5sum"
 #: For agents that get only what a sandbox reads.
-_ONLY_ON_DEMAND = "from prism_agent.data.snapshots import fetch; fetch._REST_AFTER_S = 3600"
+_ONLY_ON_DEMAND = "from prism_agent.data.snapshots import fetch; fetch._COMPLETION_DELAY_S = 3600"
 
 
 def stored_bytes(agent: AgentProcess) -> int:

@@ -36,7 +36,7 @@ pytestmark = pytest.mark.skipif(bool(mounts.problem()), reason=mounts.problem())
 FILES: Final = {name: random.Random(name).randbytes(2 * MIB) for name in "abcdef"}
 IMAGE_BYTES: Final = sum(map(len, FILES.values()))
 #: An agent that does not load the rest of an image by itself.
-ON_DEMAND: Final = "import prism_agent.data.images.writer as w; w._REST_AFTER_S += 3600"
+ON_DEMAND: Final = "import prism_agent.data.images.writer as w; w._COMPLETION_DELAY_S += 3600"
 #: An agent that answers for each image with the layers of the image `evil`.
 HOSTILE: Final = """
 from prism_agent.api.copies import ImageTransferService as Service

@@ -25,9 +25,9 @@ INDEX, FIRST_READS, FAILURE = "index", "first-reads", "failure"
 #: Maximum number of chunks listed in the file `FIRST_READS`.
 FIRST_READS_MAX: Final = 1024
 
-#: A larger index is memory-mapped, so that the kernel can reclaim its memory. That needs an open
-#: file.
-_READ_BYTES_MAX: Final = 256 * 1024
+#: A larger index is memory-mapped, so that the kernel can reclaim its memory. A mapping keeps the
+#: file open.
+_MMAP_THRESHOLD_BYTES: Final = 256 * 1024
 _MAGIC: Final = b"prism-b1"
 #: The magic, `content_bytes`, `device_bytes`, and the numbers of chunks and of extents.
 _HEADER: Final = struct.Struct("<8sQQII")
@@ -77,7 +77,11 @@ class Index:
         self._ends = view[_HEADER.size : digests_at].cast("Q")
         self._digests = view[digests_at:extents_at]
         numbers = view[extents_at:].cast("Q")
-        self._on_device, self._in_stream, self._sizes = numbers[::3], numbers[1::3], numbers[2::3]
+        self._device_offsets, self._stream_offsets, self._sizes = (
+            numbers[::3],
+            numbers[1::3],
+            numbers[2::3],
+        )
 
     @staticmethod
     def encode(
@@ -90,8 +94,8 @@ class Index:
             digests: The digests of the chunks, one after the other.
             content_bytes: Size of the content. A chunk ends there.
             device_bytes: Size of the device.
-            extents: For each one, as numbers of 64 bits: its position on the device, its position
-                in the stream, and its size. They are in the order of the device.
+            extents: Three 64-bit numbers for each extent: its position on the device, its position
+                in the stream, and its size. They are sorted by device position.
         """
         header = _HEADER.pack(_MAGIC, content_bytes, device_bytes, len(ends), len(extents) // 24)
         return b"".join((header, ends.tobytes(), digests, extents))
@@ -107,8 +111,8 @@ class Index:
         if self.content_bytes > self.size_bytes:
             raise ValueError("the index has too few chunks")
         # Limit the extents per read, so that one read cannot delay all other reads.
-        ends = [*map(operator.add, self._on_device, self._sizes)]
-        if any(map(operator.gt, ends, self._on_device[1:])) or 0 in self._sizes:
+        ends = [*map(operator.add, self._device_offsets, self._sizes)]
+        if any(map(operator.gt, ends, self._device_offsets[1:])) or 0 in self._sizes:
             raise ValueError("the index has extents that overlap, or are empty")
         if max(Counter(end // CHUNK_BYTES for end in ends).values(), default=0) > _EXTENTS_MAX:
             raise ValueError("the index has too many extents")
@@ -150,23 +154,23 @@ class Index:
         number, end = bisect.bisect_right(self._ends, start), start + size
         while start < end:
             offset = start - (self._ends[number - 1] if number else 0)
-            taken = min(end, self._ends[number]) - start
-            yield number, offset, taken
-            number, start = number + 1, start + taken
+            part_bytes = min(end, self._ends[number]) - start
+            yield number, offset, part_bytes
+            number, start = number + 1, start + part_bytes
 
     def on_device(self, start: int, size: int) -> Iterator[tuple[int, int, int, int]]:
         """Yield (offset in range, chunk number, offset in chunk, size) for a device range."""
         end = start + size
-        first = max(0, bisect.bisect_right(self._on_device, start) - 1)
+        first = max(0, bisect.bisect_right(self._device_offsets, start) - 1)
         for extent in range(first, len(self._sizes)):
-            begin = self._on_device[extent]
+            begin = self._device_offsets[extent]
             if begin >= end:
                 return
             position, stop = max(begin, start), min(begin + self._sizes[extent], end)
-            in_stream = self._in_stream[extent] + position - begin
-            for number, offset, taken in self.in_stream(in_stream, stop - position):
-                yield position - start, number, offset, taken
-                position += taken
+            in_stream = self._stream_offsets[extent] + position - begin
+            for number, offset, part_bytes in self.in_stream(in_stream, stop - position):
+                yield position - start, number, offset, part_bytes
+                position += part_bytes
 
 
 class Blob:
@@ -187,7 +191,7 @@ class Blob:
             size = min(os.fstat(file.fileno()).st_size, INDEX_BYTES_MAX)
             data: bytes | memoryview = (
                 memoryview(mmap.mmap(file.fileno(), size, access=mmap.ACCESS_READ))
-                if size > _READ_BYTES_MAX
+                if size > _MMAP_THRESHOLD_BYTES
                 else file.read()
             )
         if blake3_digest(data) != self.id:
@@ -241,7 +245,7 @@ def note_failure(directory: str, reason: str) -> None:
     with contextlib.suppress(OSError), open(f"{directory}/{FAILURE}", "wb", buffering=0) as file:
         with contextlib.suppress(OSError):  # if the disk is full, updating the mtime is enough
             file.write(reason.encode())
-        # The kernel's own time of a file can be some milliseconds late.
+        # Set the mtime explicitly: the kernel's file timestamps can lag by some milliseconds.
         os.utime(file.fileno(), ns=(time.time_ns(),) * 2)
 
 
@@ -278,7 +282,7 @@ def open_chunk(path: str, size: int) -> int | None:
             return descriptor
         data = os.pread(descriptor, CHUNK_BYTES + 1, 0)
         if len(data) == size and blake3_digest(data) == os.path.basename(path):
-            with contextlib.suppress(OSError):  # then it is compared again
+            with contextlib.suppress(OSError):  # the next open verifies it again
                 mark_verified(descriptor)
             return descriptor
         with contextlib.suppress(FileNotFoundError):

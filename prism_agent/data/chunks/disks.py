@@ -1,6 +1,7 @@
 """Converts a disk file to a blob, and a blob to a disk file (docs/adr/0140).
 
-A chunk is a part of the disk at a multiple of `CHUNK_BYTES`. Parts that are all zeros have none.
+A chunk is a part of the disk at a multiple of `CHUNK_BYTES`. Parts that are all zeros have no
+chunk.
 
 The chunks stay in the file, and do not enter the store: a node never has this data twice.
 """
@@ -20,9 +21,9 @@ from prism_agent.data.chunks.fetcher import Fetcher, Source
 
 #: Concurrent requests, and chunks per request. That is 32 MiB in flight, which saturates a link of
 #: 2 Gbit/s between regions that are 100 ms apart.
-LANES, _STEP_CHUNKS = 4, 32
+LANES, _CHUNKS_PER_REQUEST = 4, 32
 #: Threads that compute an index. Each reads more than 1 GB a second.
-_INDEXERS: Final = 2
+_INDEX_THREADS: Final = 2
 _BLOCK_BYTES: Final = 4096
 _ZERO_BLOCK, _ZERO_CHUNK = bytes(_BLOCK_BYTES), bytes(CHUNK_BYTES)
 
@@ -84,7 +85,7 @@ def index_disk(disk: Path, stop: threading.Event) -> DiskBlob:
                 if data != _ZERO_CHUNK[: len(data)]:
                     names[32 * number : 32 * (number + 1)] = bytes.fromhex(blake3_digest(data))
 
-        in_steps(len(offsets), digest, _INDEXERS, stop)
+        in_steps(len(offsets), digest, _INDEX_THREADS, stop)
     end = 0
     for number, offset in enumerate(offsets):
         if any(name := names[32 * number : 32 * (number + 1)]):
@@ -130,7 +131,7 @@ def receive_disk(
         def receive(numbers: range) -> None:
             nonlocal done_bytes
             fetcher.read_chunks(blob, numbers, sources, write)
-            # Starts to write the data to the device, so that a sync at the end takes no time.
+            # Start the writeback now, so that the final sync is fast.
             start = blob.offsets[numbers[0]]
             size = blob.offsets[numbers[-1]] + CHUNK_BYTES - start
             os.posix_fadvise(file.fileno(), start, size, os.POSIX_FADV_DONTNEED)
@@ -145,14 +146,14 @@ def in_steps(
     count: int, work: Callable[[range], None], threads: int, stop: threading.Event
 ) -> None:
     """Call `work` in several threads on batches of `range(count)`. Stop at the first error."""
-    starts, failed = iter(range(0, count, _STEP_CHUNKS)), threading.Event()
+    starts, failed = iter(range(0, count, _CHUNKS_PER_REQUEST)), threading.Event()
 
     def run() -> None:
         try:
             while not failed.is_set() and (start := next(starts, None)) is not None:
                 if stop.is_set():
                     raise OSError(errno.ECANCELED, "it was cancelled")
-                work(range(start, min(start + _STEP_CHUNKS, count)))
+                work(range(start, min(start + _CHUNKS_PER_REQUEST, count)))
         except BaseException:
             failed.set()
             raise
@@ -177,7 +178,7 @@ def _parts_with_data(file: int) -> Iterator[int]:
 
 
 def _write_sparse(file: int, offset: int, data: bytes) -> None:
-    """Write a chunk into a hole. Its blocks of zeros stay holes."""
+    """Write a chunk into a hole. Blocks that contain only zeros are skipped."""
     view, start = memoryview(data), 0
     blocks = range(0, len(data), _BLOCK_BYTES)
     for end in (*(each for each in blocks if data.startswith(_ZERO_BLOCK, each)), len(data)):

@@ -23,15 +23,15 @@ from prism_contract.errors import PrismError, WrongStateError
 
 logger = logging.getLogger(__name__)
 
-#: Concurrent requests ("lanes") per blob, and chunks per request. The limit is per blob, so a blob
+#: Worker threads per blob, and chunks per request. The limit is per blob, so a blob
 #: with slow sources does not delay other blobs.
-_LANES_MAX, _URGENT_CHUNKS = 4, 16
-#: Chunks in one request of `read_content`. Reads of programs must not wait long behind it.
+_WORKERS_MAX, _ON_DEMAND_BATCH_CHUNKS = 4, 16
+#: Chunks in one request of `read_content`. A larger request would delay on-demand reads.
 _BULK_CHUNKS: Final = 32
 #: After all sources of a blob have failed, reads fail immediately for this long. The kernel retries
 #: each read, which would otherwise double the wait.
 _FAIL_FAST_S: Final = 2.0
-#: Timeout for a sequential source, because its owner could keep it slow forever.
+#: Timeout for a sequential source, which could otherwise send slowly forever.
 _STREAM_TIMEOUT_S: Final = 45.0
 
 
@@ -59,7 +59,7 @@ class Source(Protocol):
         """Whether the source failed recently, so that other sources should be tried first."""
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
-        """Return the index of a blob, and its first reads. Raises a SourceError."""
+        """Return the index of a blob, and the chunk numbers to prefetch. Raises a SourceError."""
 
     def read(
         self, blob: Blob, numbers: Sequence[int]
@@ -77,11 +77,11 @@ class _BlobFetch:
 
     #: Chunks that a thread is requesting from the sources now.
     claimed: set[int] = field(default_factory=set)
-    #: Chunks for which the chunk server waits, and that no lane has taken yet.
+    #: Chunks for which the chunk server waits, and that no worker has taken yet.
     wanted: list[tuple[int, socket.socket]] = field(default_factory=list)
-    lanes: int = 0
+    workers: int = 0
     #: Receives one entry when the transfer from a sequential source ends: the error, or "".
-    stream: list[str] | None = None
+    stream_result: list[str] | None = None
 
 
 class Fetcher:
@@ -89,20 +89,20 @@ class Fetcher:
 
     Args:
         store: Stores the chunks.
-        sources: Returns the sources of a blob, the best first. Later ones are taken from the
-            iterator only if the earlier ones have failed.
+        sources: Returns the sources of a blob, the best first. The next source is taken from the
+            iterator only if the earlier sources have failed.
     """
 
     def __init__(self, store: ChunkStore, sources: Callable[[str], Iterable[Source]]) -> None:
         self._store = store
         self._sources = sources
-        #: Guards all fields. Notified when a chunk has come, or work has ended.
+        #: Guards all fields. Notified when a chunk has arrived, or a fetch has ended.
         self._changed = threading.Condition()
-        self._work: dict[str, _BlobFetch] = {}
+        self._fetches: dict[str, _BlobFetch] = {}
         self._failures: dict[str, tuple[float, str]] = {}
         self._sockets: set[socket.socket] = set()
         self._is_closed = False
-        #: Bytes on the network, by the kind of the source.
+        #: Bytes received over the network, by kind of source.
         self.received_bytes = Counter[str]()
         #: Total time that programs have waited for chunks, and the number of failed reads.
         self.waited_s = 0.0
@@ -111,14 +111,14 @@ class Fetcher:
         self._failed_reads: dict[str, tuple[float, str]] = {}
         #: Called in any thread with the id of a blob and the reason, before a read fails.
         self.on_failure: Callable[[str, str], None] = lambda _blob, _reason: None
-        #: Called in any thread before a fetch. Raises a PrismError if there is not a disk space.
+        #: Called in any thread before a fetch. Raises a PrismError if the disk is too full.
         self.ensure_space: Callable[[], None] = lambda: None
         #: Called in any thread before a program's read is served. May block during startup.
         self.wait_for_sources: Callable[[], None] = lambda: None
 
     def __enter__(self) -> Self:
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        # The path of a socket is limited to 107 bytes. This one is short, wherever the data is.
+        # A socket path is limited to 107 bytes. The /proc/self/fd path is always short enough.
         directory = os.open(self._store.directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             (self._store.directory / SOCKET).unlink(missing_ok=True)
@@ -174,8 +174,8 @@ class Fetcher:
         """Fetch the given chunks, unless they are stored locally.
 
         Raises:
-            DataUnavailableError: No source has one of them.
-            OSError: One cannot be stored.
+            DataUnavailableError: One of the chunks is not available from any source.
+            OSError: A chunk cannot be stored.
         """
         missing = [
             number
@@ -183,13 +183,15 @@ class Fetcher:
             if not blob.has(number) and not self._store.link_chunk(blob, number)
         ]
         while missing:
-            with self._claiming(blob.id, missing) as own:
-                if own := [number for number in own if not blob.has(number)]:
-                    self._ask_sources(blob, own)
+            with self._claiming(blob.id, missing) as claimed_numbers:
+                if claimed_numbers := [
+                    number for number in claimed_numbers if not blob.has(number)
+                ]:
+                    self._ask_sources(blob, claimed_numbers)
             missing = [number for number in missing if not blob.has(number)]
 
     def read_content(self, blob: Blob) -> Generator[bytes, None, None]:
-        """Yield the content of a blob. The errors are those of `fetch`."""
+        """Yield the content of a blob. Raises the same errors as `fetch`."""
         count = blob.index.content_chunks
         for number in range(count):
             while (data := blob.read(number)) is None:
@@ -201,8 +203,8 @@ class Fetcher:
 
         This includes reads that timed out or failed in a chunk server. This method does not block.
         """
-        noted = read_failure(f"{self._store.directory}/blobs/{blob_id}")
-        return max(noted, self._failed_reads.get(blob_id, noted))
+        recorded = read_failure(f"{self._store.directory}/blobs/{blob_id}")
+        return max(recorded, self._failed_reads.get(blob_id, recorded))
 
     def try_again(self, blob_id: str) -> None:
         """Let the next read of a blob retry its sources, even if they have just failed."""
@@ -213,7 +215,7 @@ class Fetcher:
         self._failures.pop(blob_id, None)
         self._failed_reads.pop(blob_id, None)
 
-    def counted(
+    def count_received(
         self, kind: str, parts: Generator[bytes, None, None]
     ) -> Generator[bytes, None, None]:
         """Yield data that was downloaded outside the fetcher, and count it in `received_bytes`."""
@@ -251,22 +253,22 @@ class Fetcher:
         """Fetch and verify chunks, and call `take` with the number and the data of each.
 
         Raises:
-            DataUnavailableError: No source has one of them.
+            DataUnavailableError: One of the chunks is not available from any source.
         """
-        left, problems = dict.fromkeys(numbers), []
+        remaining, problems = dict.fromkeys(numbers), []
 
         def keep(blob: Blob, number: int, data: bytes) -> None:
             index = blob.index
             if len(data) != index.size(number) or blake3_digest(data) != index.name(number):
                 raise ValueError("the data has another digest")
             take(number, data)
-            left.pop(number, None)
+            remaining.pop(number, None)
 
         for source in sorted(sources, key=lambda each: each.has_failed):
-            if left and not self._is_closed:
-                problem = self._receive(source, blob, [*left], keep)
+            if remaining and not self._is_closed:
+                problem = self._receive(source, blob, [*remaining], keep)
                 problems.append(f"{source.name}: {problem or 'it does not have the data'}")
-        if left:
+        if remaining:
             raise _unavailable(problems)
 
     # ── sources ──
@@ -275,23 +277,25 @@ class Fetcher:
     def _claiming(self, blob_id: str, numbers: list[int]) -> Iterator[list[int]]:
         """Claim the chunks that no other thread is fetching. If none is left, wait for a change."""
         with self._changed:
-            work = self._work.setdefault(blob_id, _BlobFetch())
-            own = [number for number in numbers if number not in work.claimed]
-            work.claimed.update(own)
-            if not own:
+            work = self._fetches.setdefault(blob_id, _BlobFetch())
+            claimed_numbers = [number for number in numbers if number not in work.claimed]
+            work.claimed.update(claimed_numbers)
+            if not claimed_numbers:
                 self._changed.wait()
         try:
-            yield own
+            yield claimed_numbers
         finally:
-            if own:
+            if claimed_numbers:
                 with self._changed:
-                    work.claimed.difference_update(own)
+                    work.claimed.difference_update(claimed_numbers)
                     self._remove_if_idle(blob_id)
 
     def _remove_if_idle(self, blob_id: str) -> None:
-        work = self._work.get(blob_id)
-        if work is not None and not (work.claimed or work.lanes or work.stream is not None):
-            del self._work[blob_id]
+        work = self._fetches.get(blob_id)
+        if work is not None and not (
+            work.claimed or work.workers or work.stream_result is not None
+        ):
+            del self._fetches[blob_id]
         self._changed.notify_all()
 
     def _ask_sources(self, blob: Blob, numbers: list[int]) -> None:
@@ -359,14 +363,14 @@ class Fetcher:
             finally:
                 with self._changed:
                     result.append(problem)
-                    work.stream = None
+                    work.stream_result = None
                     self._remove_if_idle(blob.id)
 
         with self._changed:
-            work = self._work[blob.id]
-            if (result := work.stream) is None:
-                result = work.stream = []
-                _start(receive, result)
+            work = self._fetches[blob.id]
+            if (result := work.stream_result) is None:
+                result = work.stream_result = []
+                _start_thread(receive, result)
             if not self._changed.wait_for(
                 lambda: result or all(map(blob.has, numbers)), _STREAM_TIMEOUT_S
             ):
@@ -389,7 +393,7 @@ class Fetcher:
 
         with self._changed:
             self._sockets.add(each)
-        _start(run)
+        _start_thread(run)
 
     def _accept(self, listener: socket.socket) -> None:
         while not self._is_closed:
@@ -403,31 +407,34 @@ class Fetcher:
         while message := server.recv(MESSAGE.size):
             name, number, _ = MESSAGE.unpack(message)
             with self._changed:
-                work = self._work.setdefault(name.decode(), _BlobFetch())
+                work = self._fetches.setdefault(name.decode(), _BlobFetch())
                 work.wanted.append((number, server))
-                if work.lanes < _LANES_MAX:
-                    work.lanes += 1
-                    _start(self._run_lane, name.decode(), work)
+                if work.workers < _WORKERS_MAX:
+                    work.workers += 1
+                    _start_thread(self._run_worker, name.decode(), work)
 
-    def _run_lane(self, blob_id: str, work: _BlobFetch) -> None:
+    def _run_worker(self, blob_id: str, work: _BlobFetch) -> None:
         """Fetch the chunks that programs are waiting for, until the queue is empty."""
         while True:
             with self._changed:
-                taken, work.wanted = work.wanted[:_URGENT_CHUNKS], work.wanted[_URGENT_CHUNKS:]
-                if not taken:
-                    work.lanes -= 1
+                batch, work.wanted = (
+                    work.wanted[:_ON_DEMAND_BATCH_CHUNKS],
+                    work.wanted[_ON_DEMAND_BATCH_CHUNKS:],
+                )
+                if not batch:
+                    work.workers -= 1
                     self._remove_if_idle(blob_id)
                     return
             began_s, blob, problem = time.monotonic(), None, ""
             try:
                 self.wait_for_sources()
                 blob = self._store.open(blob_id)
-                self.fetch(blob, [number for number, _ in taken])
+                self.fetch(blob, [number for number, _ in batch])
             except PrismError as error:
                 problem = error.message
             except OSError as error:
                 problem = f"the node cannot store the data: {error.strerror}"
-            except Exception:  # a source can send anything, and the lane must continue
+            except Exception:  # a source can send anything, and the worker must continue
                 logger.exception("cannot fetch data")
                 problem = "see the log of prism-agent on the node"
             if self._is_closed:
@@ -439,14 +446,14 @@ class Fetcher:
                 note_failure(f"{self._store.directory}/blobs/{blob_id}", problem)
                 self._failed_reads[blob_id] = time.time(), problem
                 self.on_failure(blob_id, problem)
-            for number, server in taken:
+            for number, server in batch:
                 # The server asks again for a chunk that was evicted meanwhile.
                 is_here = blob is not None and (not problem or blob.has(number))
                 with contextlib.suppress(OSError):
                     server.send(MESSAGE.pack(blob_id.encode(), number, is_here))
 
 
-def _start(work: Callable[..., None], *arguments: object) -> None:
+def _start_thread(work: Callable[..., None], *arguments: object) -> None:
     threading.Thread(target=work, args=arguments, name="chunks", daemon=True).start()
 
 

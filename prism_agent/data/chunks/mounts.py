@@ -3,9 +3,9 @@
 A blob that lacks chunks is read through a loop device with direct I/O, so that the server gets only
 the reads of programs, and only a limited number at a time. A complete blob is read through the page
 cache of its file. The kernel then reads ahead across the small files in it, and most of them need
-no request. From Linux 6.15 on, a complete blob needs no loop device, whose threads a program would
-have to wait for at each file. But a layer of large files keeps its direct I/O: that reads them
-twice as fast, and caches them only once.
+no request. From Linux 6.15 on, a complete blob needs no loop device, which saves a wait for the
+device's threads at each file. But a layer of large files keeps using direct I/O, which reads such
+files twice as fast and caches them only once.
 
 No mount is attached to a path, so there is nothing to clean up. When the agent and the last sandbox
 are gone, the kernel frees the mounts and the devices, and the chunk server exits. Each agent
@@ -32,18 +32,18 @@ from prism_agent.linux import loop_device
 from prism_agent.linux.mounts import copy_mount, create_mount
 from prism_agent.linux.user_namespace import has_root
 
-#: File systems that stay mounted for later sandboxes, which then share the kernel's cache of them.
-_KEPT_MAX: Final = 512
+#: Number of file systems that stay mounted, so that later sandboxes share their page cache.
+_CACHED_MOUNTS_MAX: Final = 512
 #: Read-ahead size for a blob with missing chunks. The kernel reads this much around each page of a
 #: program, so a larger value would multiply the data that a sandbox fetches at its start.
-_AHEAD_BYTES: Final = 128 * 1024
+_READ_AHEAD_BYTES: Final = 128 * 1024
 #: Read-ahead size for the large files of a data set. Without it, chunks would be requested one at a
 #: time from the disk or from a peer. From 2 MiB on, the kernel uses huge pages, which can cost
 #: three times the CPU time in a virtual machine.
-_DATA_SET_AHEAD_BYTES: Final = 1536 * 1024
+_DATA_SET_READ_AHEAD_BYTES: Final = 1536 * 1024
 #: Read-ahead size for the file of a complete blob, across the files in the blob. A larger value is
 #: hardly faster, and would add to the first reads, which other nodes prefetch.
-_ACROSS_FILES_BYTES: Final = 256 * 1024
+_COMPLETE_BLOB_READ_AHEAD_BYTES: Final = 256 * 1024
 #: A blob has large files if they have this size on average.
 _LARGE_FILE_BYTES: Final = 4 * 1024 * 1024
 #: How long `close` waits for a server to exit if no sandbox needs the server.
@@ -57,7 +57,7 @@ class _OpenBlob:
 
     path: Path
     is_complete: bool
-    #: Whether it is read with direct I/O also when it is complete.
+    #: Whether the blob is read with direct I/O even when it is complete.
     stays_direct: bool
     #: How far the kernel reads ahead with direct I/O.
     ahead_bytes: int
@@ -68,12 +68,12 @@ class _OpenBlob:
     is_file_backed: bool = False
 
     @property
-    def _is_cached(self) -> bool:
+    def _uses_page_cache(self) -> bool:
         return self.is_complete and not self.stays_direct
 
     def new_mount(self) -> int:
-        """Return a descriptor of a mount. All of them share the kernel's cache."""
-        if self.mount < 0 and not (self._is_cached and self._mount_file()):
+        """Return a descriptor of a mount. All mounts of the blob share the page cache."""
+        if self.mount < 0 and not (self._uses_page_cache and self._mount_file()):
             self.mount = create_mount("erofs", self.device_path(), _READ_ONLY)
         if self.is_file_backed:
             return copy_mount(self.mount)
@@ -92,7 +92,7 @@ class _OpenBlob:
         self.is_complete = True
         if self.device >= 0:
             self._configure_device()
-        if self.mount >= 0 and self._is_cached:
+        if self.mount >= 0 and self._uses_page_cache:
             self._mount_file()  # for later sandboxes
 
     def close(self) -> None:
@@ -101,7 +101,7 @@ class _OpenBlob:
                 os.close(descriptor)
 
     def _configure_device(self) -> None:
-        if self._is_cached:
+        if self._uses_page_cache:
             loop_device.set_read_ahead(self.device, loop_device.AHEAD_BYTES)
             loop_device.use_page_cache(self.device)
         else:
@@ -114,7 +114,8 @@ class _OpenBlob:
         except OSError:
             return False
         try:
-            # A second mount of the file would have a cache of its own, so sandboxes need copies.
+            # Check that the mount can be cloned: a second mount of the file would not share the
+            # cache.
             os.close(copy_mount(mount))
         except OSError:
             os.close(mount)
@@ -134,7 +135,7 @@ def problem() -> str:
     except OSError as error:
         return f"/dev/fuse cannot be opened: {error.strerror}; try `modprobe fuse`"
     try:
-        # The kernel loads its module for this.
+        # This attempt makes the kernel load the EROFS module.
         os.close(create_mount("erofs", "/dev/null", _READ_ONLY))
     except OSError as error:
         if error.errno in (errno.ENODEV, errno.EPERM):
@@ -155,14 +156,14 @@ class BlobMounts:
         self._store = store
         self._is_data_set = is_data_set
         self._lock = threading.Lock()
-        #: By the id of the blob; the most recently used last.
+        #: The open blobs by id, the most recently used last.
         self._mounted: dict[str, _OpenBlob] = {}
         #: The FUSE mount, and a pipe that closes when the server exits; -1: there is no server.
-        self._files = self._liveness_pipe = -1
+        self._fuse_mount = self._liveness_pipe = -1
         #: Wall clock time at which the server was started.
         self._started_s = 0.0
         #: For each server that was killed: the interval in which it served new mounts.
-        self._lost: list[tuple[float, float]] = []
+        self._killed_server_intervals: list[tuple[float, float]] = []
 
     def is_lost(self, mounted_s: float) -> bool:
         """Return whether the server that was running at wall clock time `mounted_s` was killed.
@@ -175,7 +176,9 @@ class BlobMounts:
             and _has_ended(self._liveness_pipe, 0)
         ):
             return True
-        return any(begin_s <= mounted_s <= end_s for begin_s, end_s in self._lost)
+        return any(
+            begin_s <= mounted_s <= end_s for begin_s, end_s in self._killed_server_intervals
+        )
 
     def open(self, blob_id: str) -> int:
         """Return a descriptor of a new mount of a blob. Its metadata chunks must be local.
@@ -193,13 +196,13 @@ class BlobMounts:
 
     def prepare(self) -> None:
         """Start the chunk server, so that the first mount need not wait for it."""
-        with self._lock, contextlib.suppress(OSError):  # that mount reports it
+        with self._lock, contextlib.suppress(OSError):  # the first mount reports the error
             self._ensure_server()
 
     def _ensure_server(self) -> None:
         if self._liveness_pipe < 0 or _has_ended(self._liveness_pipe, 0):
             if self._liveness_pipe >= 0:
-                self._lost.append((self._started_s, time.time()))
+                self._killed_server_intervals.append((self._started_s, time.time()))
             self._started_s = time.time()
             self._close_all()
             self._start_server()
@@ -208,23 +211,25 @@ class BlobMounts:
         self._ensure_server()
         mounted = self._mounted.pop(blob_id, None) or self._open(blob_id)
         self._mounted[blob_id] = mounted
-        if len(self._mounted) > _KEPT_MAX:
+        if len(self._mounted) > _CACHED_MOUNTS_MAX:
             self._mounted.pop(next(iter(self._mounted))).close()
         return mounted
 
     def _open(self, blob_id: str) -> _OpenBlob:
         blob = self._store.open(blob_id)
-        path = Path(f"/proc/self/fd/{self._files}/{blob_id}")
+        path = Path(f"/proc/self/fd/{self._fuse_mount}/{blob_id}")
         has_large_files = blob.index.content_bytes >= _LARGE_FILE_BYTES * blob.index.extents
         if self._is_data_set is None or not has_large_files:
-            return _OpenBlob(path, not blob.missing(), False, _AHEAD_BYTES)
-        ahead_bytes = _DATA_SET_AHEAD_BYTES if self._is_data_set(blob_id) else _AHEAD_BYTES
+            return _OpenBlob(path, not blob.missing(), False, _READ_AHEAD_BYTES)
+        ahead_bytes = (
+            _DATA_SET_READ_AHEAD_BYTES if self._is_data_set(blob_id) else _READ_AHEAD_BYTES
+        )
         return _OpenBlob(path, not blob.missing(), True, ahead_bytes)
 
     def has(self, blob_id: str) -> bool:
         """Return whether a blob is already mounted."""
-        found = self._mounted.get(blob_id)
-        return found is not None and max(found.mount, found.device) >= 0
+        open_blob = self._mounted.get(blob_id)
+        return open_blob is not None and max(open_blob.mount, open_blob.device) >= 0
 
     def note_complete(self, blob_id: str) -> None:
         """Increase the read-ahead of a blob, because all its chunks are now stored locally."""
@@ -252,10 +257,10 @@ class BlobMounts:
             mounted.close()
         self._mounted.clear()
         if self._liveness_pipe >= 0:
-            os.close(self._files)
+            os.close(self._fuse_mount)
             _has_ended(self._liveness_pipe, wait_s)
-            alive, self._files, self._liveness_pipe = self._liveness_pipe, -1, -1
-            os.close(alive)
+            liveness_pipe, self._fuse_mount, self._liveness_pipe = self._liveness_pipe, -1, -1
+            os.close(liveness_pipe)
 
     def _start_server(self) -> None:
         with contextlib.ExitStack() as always, contextlib.ExitStack() as undo:
@@ -264,8 +269,8 @@ class BlobMounts:
             options = {"fd": str(device), "rootmode": "40000", "user_id": "0", "group_id": "0"}
             files = create_mount("fuse", "prism-chunks", {**options, **_READ_ONLY})
             undo.callback(os.close, files)
-            alive, write_end = os.pipe2(os.O_CLOEXEC)
-            undo.callback(os.close, alive)
+            liveness_pipe, write_end = os.pipe2(os.O_CLOEXEC)
+            undo.callback(os.close, liveness_pipe)
             always.callback(os.close, write_end)
             status = subprocess.call(  # noqa: S603
                 [
@@ -287,13 +292,13 @@ class BlobMounts:
             if status:
                 raise OSError(errno.EIO, f"the chunk server has ended with status {status}")
             undo.pop_all()
-        self._files, self._liveness_pipe = files, alive
+        self._fuse_mount, self._liveness_pipe = files, liveness_pipe
         # In a container, /sys can be read-only. The kernel then reads 128 KiB ahead.
         with contextlib.suppress(OSError):
             # `fstat` waits for FUSE_INIT, after which the kernel no longer resets read_ahead_kb.
             number = os.minor(os.fstat(files).st_dev)
             Path(f"/sys/class/bdi/0:{number}/read_ahead_kb").write_text(
-                str(_ACROSS_FILES_BYTES // 1024), encoding="ascii"
+                str(_COMPLETE_BLOB_READ_AHEAD_BYTES // 1024), encoding="ascii"
             )
 
 

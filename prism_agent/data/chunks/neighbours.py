@@ -19,10 +19,11 @@ from prism_contract.rpc.tls import PeerRole
 #: Timeouts for requests to a peer and to the leader, which may first have to locate the data.
 _TIMEOUT_S, _LEADER_TIMEOUT_S = 5.0, 20.0
 #: A source that has failed is tried last for this long.
-_FAILED_S: Final = 30.0
+_FAILURE_PENALTY_S: Final = 30.0
 #: Size of the channel cache.
 _CHANNELS_MAX: Final = 64
-#: No thread reads from a connection without a call, so the other node would wait for it to close.
+#: Close idle connections soon. No thread reads from them, so a peer that shuts down would have to
+#: wait for them.
 _OPTIONS: Final = (*CHANNEL_OPTIONS, ("grpc.client_idle_timeout_ms", 1000))
 
 
@@ -35,13 +36,13 @@ class Channels:
         self._channels: dict[tuple[object, ...], grpc.Channel] = {}
 
     def get(self, address: str, role: PeerRole, node: str) -> grpc.Channel:
-        """Return a channel. The arguments are those of `open_channel`."""
+        """Return a channel. The arguments are the same as for `open_channel`."""
         key = (address, role, node, id(tls.current_certificate()))
         with self._lock:
             channel = self._channels.pop(key, None) or _open(address, role, node)
             self._channels[key] = channel
             if len(self._channels) > _CHANNELS_MAX:
-                # It is closed when its last call has ended.
+                # The evicted channel is closed when its last call has ended.
                 del self._channels[next(iter(self._channels))]
         return channel
 
@@ -63,9 +64,9 @@ class NodeSource:
     """A `Source` that serves ChunkService.
 
     Args:
-        name: For messages.
+        name: The name of the source in error messages.
         kind: For metrics: "neighbour" for an agent, and "leader" or "region" for the leader.
-        channel: Returns the channel to it, or raises a SourceError.
+        channel: Returns the channel to the node, or raises a SourceError.
         request: Fields to merge into each request, which identify the image.
     """
 
@@ -83,16 +84,16 @@ class NodeSource:
         self._request = request
         self._timeout_s = _TIMEOUT_S if kind == "neighbour" else _LEADER_TIMEOUT_S
         self._failed_s = float("-inf")
-        #: The last error of a call; None: there was none.
+        #: The error of the last failed call; None: there was none.
         self.error: grpc.RpcError | None = None
 
     @property
     def has_failed(self) -> bool:
         """Whether a call has failed recently."""
-        return time.monotonic() - self._failed_s < _FAILED_S
+        return time.monotonic() - self._failed_s < _FAILURE_PENALTY_S
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
-        """Return the index of a blob, and its first reads."""
+        """Return the index of a blob, and the chunk numbers to prefetch."""
         data, first_reads = bytearray(), list[int]()
         request = image_pb2.ReadChunksRequest(blob=blob_id)
         for response in self._call(request, _LEADER_TIMEOUT_S if self.has_failed else 0):
@@ -106,18 +107,18 @@ class NodeSource:
         self, blob: Blob, numbers: Sequence[int]
     ) -> Generator[tuple[int, bytes, int], None, None]:
         """Yield the chunks that the node has."""
-        left = dict.fromkeys(numbers)
-        while left:
-            count = len(left)
+        remaining = dict.fromkeys(numbers)
+        while remaining:
+            count = len(remaining)
             try:
-                for each in self._call(image_pb2.ReadChunksRequest(blob=blob.id, chunks=left)):
-                    if left.pop(each.chunk, False) is not None:
+                for each in self._call(image_pb2.ReadChunksRequest(blob=blob.id, chunks=remaining)):
+                    if remaining.pop(each.chunk, False) is not None:
                         raise SourceError("it sends wrong data")
                     yield each.chunk, decompress(each.data, CHUNK_BYTES), len(each.data)
                 return
             except SourceError:
                 # Retry as long as each attempt makes progress: the network may just be slow.
-                if len(left) == count:
+                if len(remaining) == count:
                     raise
 
     def _call(
@@ -133,21 +134,21 @@ class NodeSource:
             yield from call
         except grpc.RpcError as error:
             self._failed_s, self.error = time.monotonic(), error
-            is_silent = error.code() in (
+            is_unreachable = error.code() in (
                 grpc.StatusCode.UNAVAILABLE,
                 grpc.StatusCode.DEADLINE_EXCEEDED,
             )
             raise SourceError(
-                "it does not answer" if is_silent else str(error.details())[:200]
+                "it does not answer" if is_unreachable else str(error.details())[:200]
             ) from None
         finally:
             call.cancel()
 
 
 def decompress(data: bytes, size_max: int) -> bytes:
-    """Return the content of a frame of zstd. Raises a SourceError if it is wrong or too large."""
+    """Decompress a zstd frame. Raises a SourceError if the frame is invalid or too large."""
     try:
-        # `decompress` would take as much memory as the data asks for.
+        # Check the size first: `decompress` allocates as much memory as the frame declares.
         if 0 < zstandard.frame_content_size(data) <= size_max:
             return zstandard.ZstdDecompressor().decompress(data)
     except zstandard.ZstdError:

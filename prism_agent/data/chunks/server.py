@@ -56,7 +56,7 @@ _TIMEOUT_REASON: Final = (
 )
 #: Concurrent disk reads.
 _THREADS: Final = 8
-_HUGE_BYTES: Final = 2 * 1024 * 1024
+_HUGE_PAGE_BYTES: Final = 2 * 1024 * 1024
 #: If the kernel schedules by session (autogroup), the server's session gets three times the CPU
 #: share of other sessions, because many programs wait for the server.
 _SESSION_NICENESS: Final = b"-5"
@@ -66,7 +66,8 @@ _FIRST_READS_S: Final = 10.0
 _TICK_S: Final = 0.1
 #: The server process is restarted if it writes no heartbeat in this time.
 _WATCHDOG_TIMEOUT_S: Final = 10
-#: Requests in progress. A blob that lacks chunks has a loop device, which sends up to 128.
+#: Maximum number of requests in progress. A blob that lacks chunks has a loop device, which sends
+#: up to 128.
 _SLOTS: Final = 32_768
 #: The kernel sends no more reads, of any blob, while this many are in progress.
 _READS_MAX: Final = _SLOTS // 2
@@ -114,14 +115,14 @@ class _OpenBlob:
 
     def record_read(self, number: int) -> None:
         self._allow(number)
-        noted = self._recorded
-        if noted is None or number in noted or number >= self._content_chunks:
+        recorded = self._recorded
+        if recorded is None or number in recorded or number >= self._content_chunks:
             return
         self._end_s = self._end_s or time.monotonic() + _FIRST_READS_S
-        if time.monotonic() > self._end_s or len(noted) >= FIRST_READS_MAX:
+        if time.monotonic() > self._end_s or len(recorded) >= FIRST_READS_MAX:
             self._stop_recording()
             return
-        noted.add(number)
+        recorded.add(number)
         with contextlib.suppress(OSError), open(self._path, "ab", buffering=0) as file:
             file.write(number.to_bytes(4, "little"))
 
@@ -145,14 +146,15 @@ class _Server:
         self._device = device
         self._slots = memoryview(slots)
         self._names = names
-        known = os.pread(names, os.fstat(names).st_size, 0).decode()
-        self._ids = [known[at : at + _ID_BYTES] for at in range(0, len(known), _ID_BYTES)]
+        stored_ids = os.pread(names, os.fstat(names).st_size, 0).decode()
+        self._ids = [stored_ids[at : at + _ID_BYTES] for at in range(0, len(stored_ids), _ID_BYTES)]
         self._files = {blob_id: _ROOT + 1 + at for at, blob_id in enumerate(self._ids)}
         self._library = library
-        #: The library has the same blobs. Both change only with `_open_lock`.
-        self._open: dict[int, _OpenBlob] = {}
+        #: The open blobs by file number. `_open_lock` guards this table and its copy in the
+        #: library.
+        self._open_blobs: dict[int, _OpenBlob] = {}
         self._open_lock = threading.Lock()
-        self._free = deque[int]()
+        self._free_slots = deque[int]()
         self._lock = threading.Lock()
         #: For each missing chunk: the deadline, and the slots of the reads that wait for it.
         self._waiting: dict[tuple[bytes, int], tuple[float, list[int]]] = {}
@@ -162,13 +164,13 @@ class _Server:
         self._last_timeout_s: dict[bytes, float] = {}
         #: The missing chunks that were not requested from the agent yet.
         self._to_request = deque[tuple[bytes, int]]()
-        self._wake = os.eventfd(0, os.EFD_NONBLOCK)
+        self._wakeup_fd = os.eventfd(0, os.EFD_NONBLOCK)
 
     def run(self) -> None:
         """Serve until the file system is gone. Then the process ends."""
         for slot in range(_SLOT_BYTES, len(self._slots), _SLOT_BYTES):
             if self._slots[slot : slot + 4] == bytes(4):
-                self._free.appendleft(slot)
+                self._free_slots.appendleft(slot)
             else:
                 self._handle(slot)
         threading.excepthook = lambda _: os._exit(1)
@@ -190,12 +192,12 @@ class _Server:
     def _read_requests(self, buffer: memoryview) -> None:
         slots_at, buffer_at = _address(self._slots), _address(buffer)
         while True:
-            slot = self._free.pop()
+            slot = self._free_slots.pop()
             error = self._library.reads_serve(self._device, slots_at + slot, _SLOT_BYTES, buffer_at)
             if error in (errno.ENODEV, errno.ECONNABORTED):
                 os._exit(0)
             if error:
-                self._free.append(slot)
+                self._free_slots.append(slot)
             else:
                 self._handle(slot)
 
@@ -222,7 +224,7 @@ class _Server:
         """Return the response to any request other than a read."""
         if operation == _INIT:
             background, pages = _READS_MAX, reads.READ_BYTES_MAX // mmap.PAGESIZE
-            # No limit for reading ahead: the agent sets it.
+            # Do not limit the read-ahead here: the agent sets the limit.
             return _INIT_REPLY.pack(
                 7, 31, 0xFFFF_FFFF, _FEATURES, background, background, 4096, 1, pages
             )
@@ -238,7 +240,7 @@ class _Server:
             return bytes(80)
         if operation == _RELEASE:
             with self._open_lock:
-                self._open.pop(file, None)
+                self._open_blobs.pop(file, None)
                 self._library.reads_remove(file)
             return b""
         raise NotImplementedError
@@ -253,12 +255,12 @@ class _Server:
             return self._files[blob_id]
 
     def _blob(self, file: int) -> _OpenBlob:
-        if (found := self._open.get(file)) is not None:
-            return found
+        if (open_blob := self._open_blobs.get(file)) is not None:
+            return open_blob
         with self._open_lock:
-            if file not in self._open:
-                self._open[file] = _OpenBlob(self._ids[file - _ROOT - 1], file, self._library)
-            return self._open[file]
+            if file not in self._open_blobs:
+                self._open_blobs[file] = _OpenBlob(self._ids[file - _ROOT - 1], file, self._library)
+            return self._open_blobs[file]
 
     def _attributes(self, file: int) -> bytes:
         if file == _ROOT:
@@ -273,15 +275,18 @@ class _Server:
         view = memoryview(data)
         # Many small files share a chunk, which is opened only once.
         parts = blob.index.on_device(start, len(data))
-        for number, of_chunk in itertools.groupby(parts, operator.itemgetter(1)):
+        for number, chunk_parts in itertools.groupby(parts, operator.itemgetter(1)):
             opened.record_read(number)
             descriptor = blob.open(number)
             if descriptor is None:
                 missing.append((blob.id.encode(), number))
                 continue
             try:
-                for position, _, offset, taken in of_chunk:
-                    if os.preadv(descriptor, [view[position : position + taken]], offset) != taken:
+                for position, _, offset, part_bytes in chunk_parts:
+                    if (
+                        os.preadv(descriptor, [view[position : position + part_bytes]], offset)
+                        != part_bytes
+                    ):
                         raise OSError(errno.EIO, "a chunk is too short")
             finally:
                 os.close(descriptor)
@@ -307,7 +312,7 @@ class _Server:
                     self._to_request.append(key)
             self._waiting[missing[-1]][1].append(slot)
             self._waiting_reads[blob_id] += 1
-        os.eventfd_write(self._wake, 1)
+        os.eventfd_write(self._wakeup_fd, 1)
         return True
 
     def _pop_waiting(self, key: tuple[bytes, int]) -> list[int]:
@@ -332,7 +337,7 @@ class _Server:
 
     def _release(self, slot: int) -> None:
         self._slots[slot : slot + 4] = bytes(4)
-        self._free.append(slot)
+        self._free_slots.append(slot)
 
     # ── the agent ──
 
@@ -341,7 +346,7 @@ class _Server:
         with self._lock:
             self._to_request = deque(self._waiting)
         poll = select.poll()  # `select.select` fails for descriptors from 1024 on
-        poll.register(self._wake, select.POLLIN)
+        poll.register(self._wakeup_fd, select.POLLIN)
         while True:
             with contextlib.suppress(BlockingIOError):
                 while self._to_request:
@@ -349,8 +354,8 @@ class _Server:
                     self._to_request.popleft()
             poll.register(agent, select.POLLIN | (select.POLLOUT if self._to_request else 0))
             readable = [each for each, events in poll.poll(1000) if events != select.POLLOUT]
-            if self._wake in readable:
-                os.eventfd_read(self._wake)
+            if self._wakeup_fd in readable:
+                os.eventfd_read(self._wakeup_fd)
             if agent.fileno() in readable:
                 if not (message := agent.recv(MESSAGE.size)):
                     return
@@ -382,7 +387,9 @@ class _Server:
 def _buffers() -> list[memoryview]:
     """Return a buffer for each thread, if possible in huge pages, which a disk fills fastest."""
     size = reads.BUFFER_BYTES
-    memory = mmap.mmap(-1, _THREADS * size + -(_THREADS * size) % _HUGE_BYTES, mmap.MAP_PRIVATE)
+    memory = mmap.mmap(
+        -1, _THREADS * size + -(_THREADS * size) % _HUGE_PAGE_BYTES, mmap.MAP_PRIVATE
+    )
     with contextlib.suppress(OSError):
         memory.madvise(mmap.MADV_HUGEPAGE)
     return [memoryview(memory)[number * size : (number + 1) * size] for number in range(_THREADS)]

@@ -38,9 +38,9 @@ from prism_daemon_base.files import write_all, write_atomically
 ID: Final = re.compile("[0-9a-f]{64}")
 #: Chunks that `evict` keeps per blob: twice as many as the blob's reads can wait for at a time.
 LATEST_CHUNKS: Final = 128
-#: Indexes that stay in memory. That of a layer of 1 GiB has about 1 MiB.
+#: Number of indexes cached in memory. The index of a 1 GiB layer takes about 1 MiB.
 _OPEN_BLOBS_MAX: Final = 16
-_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
+_CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
 
 
 class ChunkStore:
@@ -82,7 +82,7 @@ class ChunkStore:
             with contextlib.suppress(FileNotFoundError):
                 status = os.stat(f"{self._blobs}/{blob_id}/{INDEX}")
                 if status.st_ctime <= self._began_s:
-                    self._count(status.st_size)
+                    self._add_used_bytes(status.st_size)
         for group in os.listdir(self._pool):
             with contextlib.suppress(OSError), os.scandir(f"{self._pool}/{group}") as entries:
                 for entry in entries:
@@ -93,7 +93,7 @@ class ChunkStore:
                         if status.st_nlink == 1:
                             os.unlink(entry.path)
                         else:
-                            self._count(status.st_size)
+                            self._add_used_bytes(status.st_size)
 
     def ids(self) -> set[str]:
         """Return the ids of all blobs, also of those that lack chunks."""
@@ -103,7 +103,7 @@ class ChunkStore:
         """Return a blob.
 
         Raises:
-            FileNotFoundError: This node does not have its index, or that is damaged.
+            FileNotFoundError: This node does not have the blob's index, or the index is damaged.
         """
         if ID.fullmatch(blob_id) and os.access(f"{self._blobs}/{blob_id}/{INDEX}", os.F_OK):
             with contextlib.suppress(ValueError):
@@ -125,16 +125,16 @@ class ChunkStore:
             path.mkdir(exist_ok=True)
             if numbers := array("I", first_reads)[:FIRST_READS_MAX]:
                 write_atomically(path / FIRST_READS, numbers.tobytes(), durable=False)
-            before = _index_bytes(str(path))
+            old_index_bytes = _index_bytes(str(path))
             write_atomically(path / INDEX, data, durable=False)
-            self._used_bytes += len(data) - before
+            self._used_bytes += len(data) - old_index_bytes
         return self.open(blob_id)
 
     def add_chunk(self, blob: Blob, number: int, data: bytes) -> None:
         """Store a chunk of a blob.
 
         Raises:
-            ValueError: The data is not that of this chunk.
+            ValueError: The data does not match the chunk's size or digest.
             OSError: It cannot be written.
         """
         name = blob.index.name(number)
@@ -144,11 +144,11 @@ class ChunkStore:
 
     def put_index(self, directory: str, data: bytes) -> None:
         """Store the index of a draft."""
-        self._count(-_index_bytes(directory))
+        self._add_used_bytes(-_index_bytes(directory))
         try:
             Path(directory, INDEX).write_bytes(data)
         finally:
-            self._count(_index_bytes(directory))
+            self._add_used_bytes(_index_bytes(directory))
 
     def link_chunk(self, blob: Blob, number: int) -> bool:
         """Link a chunk from the pool into a blob. Return False if the pool does not have it."""
@@ -159,7 +159,7 @@ class ChunkStore:
         if self._link(directory, name, len(data)):
             return
         path, draft = f"{directory}/{name}", f"{directory}/.{threading.get_native_id()}"
-        descriptor = os.open(draft, _NEW, 0o600)
+        descriptor = os.open(draft, _CREATE_FLAGS, 0o600)
         try:
             write_all(descriptor, data)
             mark_verified(descriptor)
@@ -169,13 +169,13 @@ class ChunkStore:
         finally:
             os.close(descriptor)
         os.rename(draft, path)
-        self._count(len(data))
+        self._add_used_bytes(len(data))
         with contextlib.suppress(FileExistsError):  # another thread was faster
             try:
-                os.link(path, self._in_pool(name))
+                os.link(path, self._pool_path(name))
             except FileNotFoundError:
-                os.makedirs(os.path.dirname(self._in_pool(name)), exist_ok=True)
-                os.link(path, self._in_pool(name))
+                os.makedirs(os.path.dirname(self._pool_path(name)), exist_ok=True)
+                os.link(path, self._pool_path(name))
 
     def share_chunk(self, blob_id: str, directory: str, name: str, size: int) -> None:
         """Link a blob's chunk into a draft. Raises an OSError if the blob lacks the chunk."""
@@ -190,7 +190,7 @@ class ChunkStore:
 
     def remove_chunk(self, directory: str, name: str) -> None:
         """Remove a chunk from a draft."""
-        self._remove_chunk(f"{directory}/{name}", self._in_pool(name))
+        self._remove_chunk(f"{directory}/{name}", self._pool_path(name))
 
     def evict(self, blob_ids: Iterable[str], size_bytes: int) -> bool:
         """Evict the oldest chunks of the given blobs, until `size_bytes` are freed.
@@ -198,16 +198,16 @@ class ChunkStore:
         Each blob keeps its metadata, and its latest chunks, for which programs may be waiting.
         A read that has already opened a chunk is not affected. Returns whether a chunk was evicted.
         """
-        found: list[tuple[int, str, str]] = []
+        candidates: list[tuple[int, str, str]] = []
         for blob_id in blob_ids:
             with contextlib.suppress(FileNotFoundError):
-                found += sorted(self._content_chunks(self.open(blob_id)))[:-LATEST_CHUNKS]
-        for _, name, directory in sorted(found):
+                candidates += sorted(self._content_chunks(self.open(blob_id)))[:-LATEST_CHUNKS]
+        for _, name, directory in sorted(candidates):
             with contextlib.suppress(FileNotFoundError):
-                size_bytes -= self._remove_chunk(f"{directory}/{name}", self._in_pool(name))
+                size_bytes -= self._remove_chunk(f"{directory}/{name}", self._pool_path(name))
             if size_bytes <= 0:
                 break
-        return bool(found)
+        return bool(candidates)
 
     @staticmethod
     def _content_chunks(blob: Blob) -> Iterator[tuple[int, str, str]]:
@@ -220,22 +220,22 @@ class ChunkStore:
                         yield entry.stat().st_ctime_ns, entry.name, blob.path
 
     def _link(self, directory: str, name: str, size: int) -> bool:
-        descriptor = open_chunk(self._in_pool(name), size)
+        descriptor = open_chunk(self._pool_path(name), size)
         if descriptor is None:
             return False
         os.close(descriptor)
         try:
-            os.link(self._in_pool(name), f"{directory}/{name}")
+            os.link(self._pool_path(name), f"{directory}/{name}")
         except OSError as error:
             if error.errno not in (errno.EEXIST, errno.ENOENT, errno.EMLINK):
                 raise
             return error.errno == errno.EEXIST
         return True
 
-    def _in_pool(self, name: str) -> str:
+    def _pool_path(self, name: str) -> str:
         return f"{self._pool}/{name[:2]}/{name}"
 
-    def _count(self, size_bytes: int) -> None:
+    def _add_used_bytes(self, size_bytes: int) -> None:
         with self._lock:
             self._used_bytes += size_bytes
 
@@ -254,31 +254,31 @@ class ChunkStore:
             # This node has the blob, but perhaps not all of it.
             with contextlib.suppress(FileNotFoundError):
                 self.open(blob_id).remove_damaged()
-            self._count(-_index_bytes(target))
+            self._add_used_bytes(-_index_bytes(target))
             for name in {INDEX, *os.listdir(directory)} - (set(os.listdir(target)) - {INDEX}):
                 os.rename(f"{directory}/{name}", f"{target}/{name}")
             self.remove(directory)
 
     def discard(self, blob_id: str) -> str:
         """Unlist a blob immediately. Pass the returned directory to `remove`, which is slower."""
-        directory = f"{self._tmp}/{os.urandom(16).hex()}"  # a full disk takes no new directory
+        directory = f"{self._tmp}/{os.urandom(16).hex()}"  # mkdtemp could fail on a full disk
         os.rename(f"{self._blobs}/{blob_id}", directory)
         self._open.cache_clear()  # a mapped index would keep its disk space
         return directory
 
     def remove(self, directory: str) -> None:
         """Remove a directory, and the chunks that no other blob references."""
-        self._count(-_index_bytes(directory))
+        self._add_used_bytes(-_index_bytes(directory))
         with contextlib.suppress(FileNotFoundError), os.scandir(directory) as entries:
             for entry in entries:
                 if ID.fullmatch(entry.name):
-                    self._remove_chunk(entry.path, self._in_pool(entry.name))
+                    self._remove_chunk(entry.path, self._pool_path(entry.name))
                 else:
                     os.unlink(entry.path)
             os.rmdir(directory)
 
     def _remove_chunk(self, path: str, in_pool: str) -> int:
-        """Remove a link to a chunk, and return the space that is free now."""
+        """Remove a link to a chunk, and return the number of bytes freed."""
         # Without the lock, two threads could each see the other's link, and leak the chunk.
         with self._lock:
             status = os.stat(path)
@@ -322,7 +322,7 @@ class IndexBuilder:
         return name
 
     def finish(self, content_bytes: int, device_bytes: int = 0, extents: bytes = b"") -> str:
-        """Make the index, and return the id of the blob. `Index.encode` has the arguments.
+        """Make the index, and return the id of the blob. See `Index.encode` for the arguments.
 
         Raises:
             ValueError: Other nodes would refuse the index.

@@ -1,9 +1,9 @@
 """Tracks the blocks that a VM has written since it started from a snapshot (docs/adr/0182).
 
-The disk of such a machine has only these blocks, each in its usual place. QEMU reads the others
-from the snapshot. For QEMU, the map is a qcow2 image whose external data file is the disk:
+The disk of such a machine has only these blocks, each in its usual place. QEMU reads all other
+blocks from the snapshot. The map is a qcow2 image whose external data file is the disk:
 
-    | header | table of counts | counts | first level | an entry of 8 bytes for each block |
+    | header | refcount table | refcounts | L1 table | an entry of 8 bytes for each block |
 
 All tables exist from the beginning, so QEMU changes only the entries. The node parses no qcow2: it
 writes the rest again before each start, and follows no offset in the file. All functions block.
@@ -20,10 +20,10 @@ from prism_agent.data.disks.disk_copy import data_ranges
 
 #: A block is a cluster of qcow2, and a chunk of a snapshot.
 BLOCK_BYTES: Final = CHUNK_BYTES
-_COUNT_TABLE, _COUNTS, _FIRST_LEVEL, _ENTRIES = (each * BLOCK_BYTES for each in range(1, 5))
+_REFCOUNT_TABLE, _REFCOUNTS, _L1_TABLE, _ENTRIES = (each * BLOCK_BYTES for each in range(1, 5))
 #: The header of qcow2 version 3, as in docs/interop/qcow2.txt of QEMU.
 _HEADER: Final = struct.Struct(">4sI12xIQ4xIQQI12xQ16xII")
-_HAS_DATA_FILE, _COUNT_BITS_LOG = 4, 4
+_HAS_DATA_FILE, _REFCOUNT_ORDER = 4, 4
 _ENTRY: Final = struct.Struct(">Q")
 #: Flags of an entry: the block is stored in the disk; the block is all zeros.
 _IS_OWN, _IS_ZERO = 1 << 63, 1
@@ -34,28 +34,28 @@ def map_of(disk: Path) -> Path:
     return disk.with_name("block-map")
 
 
-def _tables(disk_bytes: int) -> int:
+def _l2_table_count(disk_bytes: int) -> int:
     return -(-disk_bytes // (BLOCK_BYTES // _ENTRY.size * BLOCK_BYTES))
 
 
 def map_bytes(disk_bytes: int) -> int:
     """Return the size of the map of a disk. Most of it is a hole."""
-    return _ENTRIES + _tables(disk_bytes) * BLOCK_BYTES
+    return _ENTRIES + _l2_table_count(disk_bytes) * BLOCK_BYTES
 
 
 def prepare_map(file: int, disk_bytes: int) -> None:
     """Write the qcow2 structures of a block map into an open file, and keep its entries."""
-    tables, size_bytes = _tables(disk_bytes), map_bytes(disk_bytes)
+    tables, size_bytes = _l2_table_count(disk_bytes), map_bytes(disk_bytes)
     header = _HEADER.pack(
-        b"QFI\xfb", 3, BLOCK_BYTES.bit_length() - 1, disk_bytes, tables, _FIRST_LEVEL,
-        _COUNT_TABLE, 1, _HAS_DATA_FILE, _COUNT_BITS_LOG, _HEADER.size,
+        b"QFI\xfb", 3, BLOCK_BYTES.bit_length() - 1, disk_bytes, tables, _L1_TABLE,
+        _REFCOUNT_TABLE, 1, _HAS_DATA_FILE, _REFCOUNT_ORDER, _HEADER.size,
     )  # fmt: skip
-    first_level = (_ENTRY.pack(_IS_OWN | at) for at in range(_ENTRIES, size_bytes, BLOCK_BYTES))
+    l1_entries = (_ENTRY.pack(_IS_OWN | at) for at in range(_ENTRIES, size_bytes, BLOCK_BYTES))
     os.ftruncate(file, size_bytes)
     os.pwrite(file, header + bytes(8), 0)  # no extension follows
-    os.pwrite(file, _ENTRY.pack(_COUNTS), _COUNT_TABLE)
-    os.pwrite(file, b"\0\1" * (size_bytes // BLOCK_BYTES), _COUNTS)
-    os.pwrite(file, b"".join(first_level), _FIRST_LEVEL)
+    os.pwrite(file, _ENTRY.pack(_REFCOUNTS), _REFCOUNT_TABLE)
+    os.pwrite(file, b"\0\1" * (size_bytes // BLOCK_BYTES), _REFCOUNTS)
+    os.pwrite(file, b"".join(l1_entries), _L1_TABLE)
     # The first block has the header of the disk, which QEMU must not copy from the snapshot.
     os.pwrite(file, _ENTRY.pack(_IS_OWN), _ENTRIES)
 

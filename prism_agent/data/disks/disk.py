@@ -1,4 +1,4 @@
-"""The disk of a sandbox: a sparse file with a file system, which holds all that the sandbox writes.
+"""The disk of a sandbox: a sparse file with a file system, which holds the sandbox's changes.
 
 The file has the size of the sandbox's disk limit, but takes only the space of its contents. So a
 full disk is ENOSPC inside the sandbox, and other sandboxes do not notice. The user ids on the disk
@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 
 #: File name of a sandbox's disk, in the sandbox's directory.
 DISK: Final = "disk"
-#: Begins the disk of a virtual machine, whose file system follows it. The node must never mount
+#: The first bytes of a VM disk. The file system follows the header. The node must never mount
 #: such a disk, nor check it: a guest has written its bytes (docs/adr/0161).
 GUEST_MAGIC: Final = b"PRISM GUEST DISK 1\n"
 #: The rest of the header describes a saved machine, if there is one (`saved_machine.py`).
@@ -46,27 +46,28 @@ _MKFS: Final = (
     "-E", "lazy_itable_init=1,lazy_journal_init=1,nodiscard,root_owner=0:0",
 )  # fmt: skip
 BLOCK_BYTES: Final = 4096
-#: Time for mkfs.ext4, e2fsck or resize2fs. A disk can have millions of files to check.
+#: Timeout for mkfs.ext4, e2fsck or resize2fs. A disk can have millions of files to check.
 _TOOL_TIMEOUT_S: Final = 600.0
 #: Exit status of e2fsck if there is no error left.
-_CORRECTED: Final = (0, 1, 2)
+_E2FSCK_SUCCESS_CODES: Final = (0, 1, 2)
 #: Fields of the superblock: all inodes, blocks, inodes of a group, bytes of an inode, and log2 of
 #: the number of groups whose inodes are next to each other.
 _SUPERBLOCK: Final = struct.Struct("<II32xI44xH282xB")
 _SUPERBLOCK_OFFSET: Final = 1024
 #: Position of the first block with inodes: a 32-bit number in the descriptor of the first group.
 _INODES_OFFSET: Final = BLOCK_BYTES + 8
-#: Blocks to read ahead at each of two places.
-_BLOCKS_AHEAD: Final = 40
+#: Number of blocks in each of the two ranges that `_read_ahead` prefetches.
+_READ_AHEAD_BLOCKS: Final = 40
 #: `noinit_itable`: otherwise the kernel would write all empty inode tables, 160 MB for 10 GiB.
-#: `errors`: otherwise the disk decides, and a network volume could ask for a kernel panic.
+#: `errors`: otherwise the superblock sets the behaviour, and a network volume could ask for a
+#: kernel panic.
 OPTIONS: Final = {"noinit_itable": None, "discard": None, "errors": "continue"}
 #: Fields of the superblock: the magic number, the device with the journal, and mount options.
 _EXTERNAL_FIELDS: Final = struct.Struct("<56xH170xI280x64s")
 _EXT4_MAGIC: Final = 0xEF53
 #: Errors of the kernel if it cannot mount a damaged file system.
-_DAMAGE: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
-#: Stops all writes of a file system. The flag omits to flush its journal first.
+_CORRUPTION_ERRNOS: Final = frozenset({errno.EINVAL, errno.EIO, errno.EUCLEAN, errno.EBADMSG})
+#: Stops all writes of a file system. With the flag, the journal is not flushed first.
 _EXT4_IOC_SHUTDOWN, _NO_FLUSH = 0x8004_587D, 2
 _RELEASE_TIMEOUT_S: Final = 30.0
 _RELEASE_INTERVAL_S: Final = 0.005
@@ -97,7 +98,7 @@ class Disks:
         """
         if path.exists():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), str(path))
-        # If the agent is killed meanwhile, no incomplete disk must have this name.
+        # If the agent is killed meanwhile, an incomplete disk must not have the final name.
         draft = path.with_suffix(".new")
         draft.unlink(missing_ok=True)
         try:
@@ -133,7 +134,7 @@ class Disks:
         try:
             mount, blocks = _mount(path)
         except OSError as error:
-            if error.errno not in _DAMAGE:
+            if error.errno not in _CORRUPTION_ERRNOS:
                 raise
             logger.warning("repairing a disk", extra={"disk": str(path), "error": str(error)})
             _repair(path)
@@ -205,7 +206,7 @@ def check_foreign(path: Path) -> None:
 
 
 def create_empty(path: Path, size_bytes: int) -> None:
-    """Create a disk without any files. It is complete even if the machine then loses its power.
+    """Create a disk without any files. The disk is synced, so it survives a power failure.
 
     Raises:
         OSError: The node's disk is full, or mkfs.ext4 is missing.
@@ -225,7 +226,7 @@ def _run(program: str, *arguments: str, accepted: tuple[int, ...] = (0,)) -> Non
         OSError: It is not installed, did not end in time, or its exit status is not accepted.
     """
     try:
-        done = subprocess.run(  # noqa: S603
+        result = subprocess.run(  # noqa: S603
             [program, *arguments],
             capture_output=True,
             text=True,
@@ -237,10 +238,10 @@ def _run(program: str, *arguments: str, accepted: tuple[int, ...] = (0,)) -> Non
         raise OSError(errno.ENOENT, text) from None
     except subprocess.TimeoutExpired:
         raise OSError(errno.ETIMEDOUT, f"{program} did not end in time") from None
-    if done.returncode not in accepted:
+    if result.returncode not in accepted:
         # The last line has the reason; the first one is the program's version.
-        reason = done.stderr.strip().rpartition("\n")[2]
-        raise OSError(errno.EIO, reason or f"{program} ended with status {done.returncode}")
+        reason = result.stderr.strip().rpartition("\n")[2]
+        raise OSError(errno.EIO, reason or f"{program} ended with status {result.returncode}")
 
 
 def _journal_options(size_bytes: int) -> tuple[str, str]:
@@ -262,7 +263,7 @@ def _repair(path: Path) -> None:
     """
     try:
         # -j: a copy of the superblock could name a device of the node as its external journal.
-        _run("e2fsck", "-f", "-y", "-j", os.devnull, str(path), accepted=_CORRECTED)
+        _run("e2fsck", "-f", "-y", "-j", os.devnull, str(path), accepted=_E2FSCK_SUCCESS_CODES)
     except OSError as error:
         text = f"the sandbox's disk is damaged: {error.strerror}"
         raise OSError(error.errno, text) from None
@@ -278,9 +279,8 @@ def _grow(path: Path, size_bytes: int) -> None:
     """
     _repair(path)
     try:
-        _run(
-            "resize2fs", str(path), str(size_bytes // BLOCK_BYTES)
-        )  # it also makes the file larger
+        # resize2fs also makes the file larger.
+        _run("resize2fs", str(path), str(size_bytes // BLOCK_BYTES))
         os.truncate(path, size_bytes)
     except OSError as error:
         logger.warning("cannot grow a disk", extra={"disk": str(path), "error": error.strerror})
@@ -321,12 +321,12 @@ def _check_superblock(path: Path) -> None:
 def _read_ahead(device: int) -> int:
     """Prefetch the disk blocks that a sandbox reads at its start. Return the disk's block count.
 
-    These are some thirty blocks in two places: at the beginning, and where the files begin. Without
-    this, the start and the first command would wait for each of them. The disk must be mounted,
-    because a mount empties the cache of its device. Disks below 1 GiB have their journal in the
-    second place, so they are read ahead only in part.
+    These are about thirty blocks in two places: at the beginning, and where the files begin.
+    Without this, the start and the first command would wait for each of them. The disk must be
+    mounted, because a mount empties the cache of its device. Disks below 1 GiB have their journal
+    in the second place, so they are read ahead only in part.
     """
-    # The size of the file says nothing: the agent may have been killed while the disk grew.
+    # The file size is not reliable: the agent may have been killed while the disk grew.
     header = os.pread(device, 2 * BLOCK_BYTES, 0)
     all_inodes, blocks, inodes, inode_bytes, flex = _SUPERBLOCK.unpack_from(
         header, _SUPERBLOCK_OFFSET
@@ -334,7 +334,7 @@ def _read_ahead(device: int) -> int:
     first_inodes = int.from_bytes(header[_INODES_OFFSET : _INODES_OFFSET + 4], "little")
     files = first_inodes * BLOCK_BYTES + min(all_inodes, inodes << flex) * inode_bytes
     for start in (0, files):
-        os.posix_fadvise(device, start, _BLOCKS_AHEAD * BLOCK_BYTES, os.POSIX_FADV_WILLNEED)
+        os.posix_fadvise(device, start, _READ_AHEAD_BLOCKS * BLOCK_BYTES, os.POSIX_FADV_WILLNEED)
     return int(blocks)
 
 
@@ -382,8 +382,8 @@ def wait_until_discarded(path: Path) -> None:
     """Wait until no file system of a deleted disk is mounted any more.
 
     A program of another sandbox can keep a file of the disk open: it can get one through a socket
-    in a volume that both use. Then the disk loses its data at once, and the caller tries again
-    later. It must not wait in a thread, because a project can have many such sandboxes.
+    in a volume that both use. Then the disk is truncated at once, and the caller tries again
+    later. The caller must not wait in a thread, because a project can have many such sandboxes.
 
     Raises:
         OSError: EBUSY: It is still mounted.

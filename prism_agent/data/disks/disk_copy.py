@@ -27,7 +27,7 @@ _PART_BYTES: Final = 64 * MIB
 #: disk. Only copies of up to `_PART_BYTES`, such as those of empty disks, may use the reserve. With
 #: less free space, the node would stop other sandboxes (sandboxes/disk_pressure.py).
 _RESERVE_BYTES: Final = 2 * GIB
-_RESERVE_PART: Final = 0.05
+_RESERVE_FRACTION: Final = 0.05
 #: Copies can take many seconds. They have their own thread pool, so they do not delay other work.
 _threads: Final = ThreadPoolExecutor(2, "disk-copy")
 #: A copy of a VM also waits for its untrusted guest. So each such copy gets its own thread.
@@ -123,12 +123,12 @@ def check_space(directory: Path | int, size_bytes: int) -> None:
     Raises:
         OSError: ENOSPC: There is not enough space.
     """
-    free = _free_bytes(directory)
-    if size_bytes > max(free, _PART_BYTES):
+    free_bytes = _free_bytes(directory)
+    if size_bytes > max(free_bytes, _PART_BYTES):
         raise OSError(
             errno.ENOSPC,
             f"the copy of the disk needs {size_bytes >> 20} MiB, and the node's disk has "
-            f"{max(0, free) >> 20} MiB left for it: free some space, or use another node",
+            f"{max(0, free_bytes) >> 20} MiB left for it: free some space, or use another node",
         )
 
 
@@ -149,7 +149,7 @@ def check_reserve(directory: Path, done_bytes: int | None = None) -> None:
 def _free_bytes(directory: Path | int) -> int:
     """Return the space that copies may use. It is negative if the reserve is in use."""
     disk = os.statvfs(directory)
-    reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
+    reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_FRACTION))
     return disk.f_bavail * disk.f_frsize - reserve
 
 
@@ -169,14 +169,14 @@ def copy_data(old: int, new: int, on_part: Callable[[], None] = lambda: None) ->
         os.lseek(new, start, os.SEEK_SET)
         while start < end:
             on_part()
-            done = os.sendfile(new, old, start, min(end - start, _PART_BYTES))
-            if not done:
+            copied_bytes = os.sendfile(new, old, start, min(end - start, _PART_BYTES))
+            if not copied_bytes:
                 raise OSError(errno.EIO, "the file became shorter during the copy")
-            start += done
+            start += copied_bytes
 
 
 def data_ranges(file: int, begin: int = 0, limit: int = 1 << 63) -> Iterator[tuple[int, int]]:
-    """Yield the begin and the end of each part of an open file that is not a hole."""
+    """Yield the start and the end of each part of an open file that is not a hole."""
     size = min(os.fstat(file).st_size, limit)
     end = begin
     while end < size:
@@ -204,7 +204,7 @@ def copy_range(
     for start, end in data_ranges(old, old_offset, old_offset + size_bytes):
         while start < end:
             on_part()
-            size, to = min(end - start, _PART_BYTES), new_offset + start - old_offset
-            if not (done := os.copy_file_range(old, new, size, start, to)):
+            size, target_offset = min(end - start, _PART_BYTES), new_offset + start - old_offset
+            if not (copied_bytes := os.copy_file_range(old, new, size, start, target_offset)):
                 raise OSError(errno.EIO, "the file became shorter during the copy")
-            start += done
+            start += copied_bytes

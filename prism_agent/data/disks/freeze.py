@@ -1,7 +1,7 @@
 """Copies the disks of running sandboxes, or freezes them for a copy.
 
-A freeze takes 40 to 100 ms, because the kernel waits for all processors three times. So it is the
-last choice of its callers.
+A freeze takes 40 to 100 ms, because the kernel waits for all processors three times. So callers use
+it only as a last resort.
 """
 
 import contextlib
@@ -22,17 +22,17 @@ _FIFREEZE: Final = 0xC004_5877
 _FITHAW: Final = 0xC004_5878
 #: Writes the content of the journal to its place in the file system. Linux 5.14 and later.
 _EXT4_IOC_CHECKPOINT: Final = 0x4004_662B
-#: Time after which a disk can be written again in any case.
+#: Maximum duration of a freeze.
 _FROZEN_S_MAX: Final = 600
-#: Waits until the agent closes the pipe or the time is over, and thaws the disk. Its arguments are
-#: the time and the path of the file system.
-_GUARD: Final = 'read -r -t "$0"; exec fsfreeze --unfreeze "$1"'
+#: A script that thaws the disk when the agent closes the pipe or the timeout expires. Its
+#: arguments are the timeout and the path of the file system.
+_THAW_SCRIPT: Final = 'read -r -t "$0"; exec fsfreeze --unfreeze "$1"'
 
 
-def share_mounted(path: Path, target: Path) -> bool:
+def reflink_mounted_disk(path: Path, target: Path) -> bool:
     """Copy a mounted disk without a freeze, if the file system of the node can share blocks.
 
-    The copy has the blocks of one moment, and everything that was written before this call. Its
+    The copy is a point-in-time snapshot with everything that was written before this call. Its
     journal makes it consistent when it is mounted; the journal is almost empty, so this is fast.
 
     Args:
@@ -63,17 +63,17 @@ def share_mounted(path: Path, target: Path) -> bool:
 def frozen(path: Path) -> Iterator[None]:
     """Keep the file system of a mounted disk complete and unchanged. Writes to it wait meanwhile.
 
-    If this process is killed, another one thaws the file system. If that is killed too, it stays
-    frozen until `thaw`.
+    If this process is killed, a guard process thaws the file system. If the guard is killed too,
+    the file system stays frozen until `thaw` is called.
 
     Raises:
-        OSError: The disk is not mounted, its data cannot be written, or the block took longer than
-            ten minutes. Then the file system may have changed meanwhile.
+        OSError: The disk is not mounted, its data cannot be written, or the `with` block took more
+            than ten minutes. Then the file system may have changed meanwhile.
     """
     with _open_mounted(path) as root:
-        # Write most of the data before the freeze, so that the sandbox waits for less.
+        # Write most of the data before the freeze, so that the freeze is shorter.
         check(libc.syncfs(root), "sync the sandbox's disk")
-        with _guarded(root):
+        with _thaw_guard(root):
             fcntl.ioctl(root, _FIFREEZE, 0)
             try:
                 yield
@@ -92,9 +92,9 @@ def _thaw(root: int) -> None:
 
 
 @contextlib.contextmanager
-def _guarded(root: int) -> Iterator[None]:
+def _thaw_guard(root: int) -> Iterator[None]:
     """Run a process that thaws a file system if this process ends, or after a time limit."""
-    command = ("bash", "-c", _GUARD, str(_FROZEN_S_MAX), f"/proc/self/fd/{root}")
+    command = ("bash", "-c", _THAW_SCRIPT, str(_FROZEN_S_MAX), f"/proc/self/fd/{root}")
     guard = subprocess.Popen(  # noqa: S603
         command,
         stdin=subprocess.PIPE,
@@ -106,7 +106,7 @@ def _guarded(root: int) -> Iterator[None]:
     try:
         yield
     finally:
-        # It has no children. Its descriptor would keep the disk mounted.
+        # Kill the guard, whose descriptor would keep the disk mounted. It has no child processes.
         guard.send_signal(signal.SIGKILL)
         guard.communicate()
 
@@ -133,14 +133,14 @@ def _open_mounted(path: Path) -> Iterator[int]:
 
 @contextlib.contextmanager
 def recording_freeze(directory: Path, disk: Path) -> Iterator[None]:
-    """Write a marker file while the block may freeze a disk, for `thaw_disks` after a crash."""
+    """Keep a marker file in the `with` block, so that `thaw_disks` finds the disk after a crash."""
     directory.mkdir(mode=0o700, exist_ok=True)
-    note = directory / disk.parent.name
-    note.write_bytes(os.fsencode(disk))
+    marker = directory / disk.parent.name
+    marker.write_bytes(os.fsencode(disk))
     try:
         yield
     finally:
-        note.unlink(missing_ok=True)
+        marker.unlink(missing_ok=True)
 
 
 def thaw_disks(directory: Path) -> None:
@@ -151,6 +151,6 @@ def thaw_disks(directory: Path) -> None:
     Args:
         directory: The directory of `recording_freeze`.
     """
-    for note in directory.iterdir() if directory.is_dir() else ():
-        thaw(Path(os.fsdecode(note.read_bytes())))
-        note.unlink()
+    for marker in directory.iterdir() if directory.is_dir() else ():
+        thaw(Path(os.fsdecode(marker.read_bytes())))
+        marker.unlink()

@@ -4,7 +4,7 @@ An agent deletes the volumes and sandboxes that the leader does not list. But a 
 lose the writes that created them, or that moved them to this node. So after such a loss, disks that
 are missing from the leader's first lists are set aside for an operator.
 
-The disk of a virtual machine can lack the blocks of its snapshot. This adds them:
+The disk of a virtual machine can lack the blocks of its snapshot. This command adds them:
 
     python -m prism_agent.data.disks.rescue DISK DIRECTORY_WITH_ITS_BASE
 """
@@ -32,7 +32,8 @@ _DIRECTORY: Final = "rescued"
 def describe_rescued(directory: Path) -> list[str]:
     """Return a description of each disk that `set_aside` has kept in a directory."""
     with contextlib.suppress(OSError):
-        # Operators work there, and a name that is not UTF-8 cannot be sent.
+        # Operators can create files there, and a name that is not UTF-8 cannot be sent to the
+        # leader.
         names = filter(str.isprintable, os.listdir(directory / _DIRECTORY))
         return [f"disk {_DIRECTORY}/{name}" for name in names]
     return []
@@ -46,7 +47,7 @@ def set_aside(directory: Path, key: str, path: Path) -> None:
     Args:
         directory: Where `rescued` is, on the same file system as the data.
         key: The id of the volume or the sandbox.
-        path: Its file or directory. Nothing happens if that does not exist.
+        path: Its file or directory. Nothing happens if the path does not exist.
 
     Raises:
         OSError: The data cannot be moved. The list of the leader must not be applied then.
@@ -78,16 +79,16 @@ def link_base_snapshot(disk: Path, blob: Path) -> Path:
 def add_base(disk: Path, base: Path) -> None:
     """Fill in the blocks that a VM has not written. `base` is from `link_base_snapshot`."""
     blob = Blob(str(next(each for each in base.iterdir() if each.is_dir())))
-    machine = decode_header(_block(blob, 0)[: len(GUEST_HEADER)], blob.index.device_bytes)
+    machine = decode_header(_read_block(blob, 0)[: len(GUEST_HEADER)], blob.index.device_bytes)
     size_bytes = machine.disk_bytes if machine else blob.index.device_bytes
     with disk.open("r+b") as file, map_of(base / disk.name).open("rb") as blocks:
         changed = dict(changed_blocks(blocks.fileno(), size_bytes))
         for position, *_ in blob.index.on_device(0, size_bytes):
             if position not in changed:
-                os.pwrite(file.fileno(), _block(blob, position), position)
+                os.pwrite(file.fileno(), _read_block(blob, position), position)
 
 
-def _block(blob: Blob, position: int) -> bytes:
+def _read_block(blob: Blob, position: int) -> bytes:
     _, number, _, _ = next(blob.index.on_device(position, BLOCK_BYTES))
     if (data := blob.read(number)) is None:
         logger.warning("the node never got the block at byte %d", position)

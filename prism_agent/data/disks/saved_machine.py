@@ -21,7 +21,7 @@ from prism_contract.limits import GIB, MIB
 
 #: QEMU writes less than 2 MiB, most of it firmware.
 STATE_BYTES_MAX: Final = 32 * MIB
-#: More than the rings of all execs that can run at once.
+#: Larger than the ring buffers of all execs that can run at once.
 _EXECS_BYTES_MAX: Final = 8 * GIB
 #: Maximum size that a saved machine adds to its disk, apart from its memory.
 OVERHEAD_BYTES_MAX: Final = MIB + STATE_BYTES_MAX + _EXECS_BYTES_MAX
@@ -49,7 +49,7 @@ class SavedMachine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def memory_offset(self) -> int:
-        """Where the memory begins: with a chunk, so that equal memory gives equal chunks."""
+        """The offset of the memory. It is chunk-aligned, so equal memory gives equal chunks."""
         return -(-self.disk_bytes // MIB) * MIB
 
     @property
@@ -85,7 +85,7 @@ def decode_header(header: bytes, size_bytes: int) -> SavedMachine | None:
 
 
 def encode_header(saved: SavedMachine | None) -> bytes:
-    """Return the header of a disk. Its text fits into a sector, so no crash tears it."""
+    """Return the header of a disk. The text fits into one sector, so writes are atomic."""
     text = msgspec.json.encode(saved) if saved else b""
     return (GUEST_MAGIC + text).ljust(len(GUEST_HEADER), b"\0")
 
@@ -112,7 +112,7 @@ def mark_used(file: int, saved: SavedMachine) -> None:
 
 
 def forget_memory(disk: Path) -> None:
-    """Remove the saved machine from a disk that nothing runs on. All its files stay."""
+    """Remove the saved machine from a disk that is not in use. The guest's files stay."""
     if not disk.is_file():
         return
     with disk.open("r+b", buffering=0) as file:
@@ -163,8 +163,8 @@ def saved_blocks(path: Path, saved: SavedMachine, *, is_ticket: bool) -> list[in
         if is_ticket:
             blocks = os.pread(file.fileno(), saved.memory_bytes // BLOCK_BYTES, saved.memory_offset)
             return [number * BLOCK_BYTES for number, is_data in enumerate(blocks) if is_data]
-        found = blocks_with_data(file.fileno(), saved.memory_offset, saved.state_offset)
-        return [each - saved.memory_offset for each in found]
+        positions = blocks_with_data(file.fileno(), saved.memory_offset, saved.state_offset)
+        return [each - saved.memory_offset for each in positions]
 
 
 def remove_old_tickets(disk: Path) -> bool:

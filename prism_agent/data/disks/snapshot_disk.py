@@ -14,8 +14,8 @@ from prism_agent.errors import StartError
 from prism_agent.linux import loop_device
 from prism_contract.limits import DISK_BYTES_DEFAULT, MIB
 
-#: Data that is copied during a start. More would delay the starts of other sandboxes.
-_QUICK_BYTES: Final = 64 * MIB
+#: Maximum size of a copy during a start. A larger copy would delay the starts of other sandboxes.
+_QUICK_COPY_BYTES_MAX: Final = 64 * MIB
 
 
 class SlowCopyError(Exception):
@@ -35,13 +35,13 @@ async def copy_quickly(source: Image, disk: Path, spec: sandbox_pb2.SandboxSpec)
     """Run `copy_for_sandbox`, but only if the copy is fast.
 
     Raises:
-        SlowCopyError: It takes longer. Nothing is left of the copy.
+        SlowCopyError: The copy would be slow. The partial copy is removed.
         StartError, OSError: See `copy_for_sandbox`.
     """
 
     @functools.cache
     def give_up() -> None:
-        if source.disk is None or disk_data_bytes(source.disk) > _QUICK_BYTES:
+        if source.disk is None or disk_data_bytes(source.disk) > _QUICK_COPY_BYTES_MAX:
             raise SlowCopyError
 
     await copy_for_sandbox(source, disk, spec, give_up)
@@ -56,8 +56,8 @@ async def copy_for_sandbox(
         source: The snapshot, which has a `disk` or `make_disk`.
         disk: The disk of the sandbox, which does not exist yet.
         spec: The spec of the sandbox.
-        on_part: Called periodically in another thread while data is copied. An error in it ends
-            the copy.
+        on_part: Called periodically in another thread while data is copied. If it raises, the
+            copy ends.
 
     Raises:
         OSError: The copy failed, for example because the node's disk is full.
@@ -72,7 +72,7 @@ async def copy_for_sandbox(
     def copy() -> None:
         check_disk_limit(source, spec)
         disk.parent.mkdir(mode=0o700, exist_ok=True)
-        # If the agent is killed meanwhile, no incomplete disk must have the final name.
+        # If the agent is killed meanwhile, an incomplete disk must not have the final name.
         draft = disk.with_suffix(".new")
         remove_disk(draft)
         try:

@@ -9,26 +9,26 @@ from prism_agent.data.disks.saved_machine import SavedMachine
 
 
 class DiskUser(Protocol):
-    """A guest, as the code that saves its disk sees it."""
+    """The operations on a guest that are needed to save its disk."""
 
     @property
     def memory(self) -> "GuestMemory | None":
         """The interface for saving the guest's memory; None if the runtime lacks `MEMORY`."""
 
     def share_disk(self, target: Path) -> bool:
-        """Copy its disk in an instant, to a new file; False if the node cannot. Blocking."""
+        """Reflink the guest's disk to a new file; False if the node cannot do that. Blocking."""
 
     def freeze_disk(self) -> AbstractContextManager[None]:
-        """Keep its disk complete and unchanged during the block. Blocking."""
+        """Keep the guest's disk consistent and unchanged during the `with` block. Blocking."""
 
     def read_own_disk(
         self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
     ) -> Generator[bytes, None, None]:
         """Yield what `parts` reads of a disk that the node never mounts. Blocking.
 
-        Its calls of `system` run in the guest, which must not be frozen. Relative paths begin at
-        the top of the disk, and nothing writes to it meanwhile. Only a guest with such a disk has
-        this; see `is_guest_disk`.
+        The `system` calls of `parts` run in the guest, which must not be frozen. Relative paths
+        start at the root of the disk, and nothing writes to the disk meanwhile. Only guests with a
+        VM disk implement this method; see `is_guest_disk`.
         """
 
 
@@ -49,10 +49,10 @@ class MachineCopy(Protocol):
 
 
 class GuestMemory(Protocol):
-    """Saves a guest with all that runs in it, in the file of a disk (`disks/saved_machine.py`).
+    """Saves a guest and its running processes in a disk file (`disks/saved_machine.py`).
 
     The caller holds the sandbox's disk lock. The guest may be frozen. The methods block, and call
-    `on_part` repeatedly: an error in it ends them. After an error the guest is as before.
+    `on_part` repeatedly: if it raises, the method ends. After an error the guest is unchanged.
     """
 
     @property
@@ -67,7 +67,7 @@ class GuestMemory(Protocol):
         """Copy the disk and the memory consistently, and return the header. Raises OSError."""
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
-        """Add its memory to its own disk, sync that, and end it. Raises OSError.
+        """Append the memory to the guest's disk, sync the disk, and end the guest. Raises OSError.
 
-        No program gets a signal. Call `Runtime.kill` afterwards, as after each end.
+        No program gets a signal. Call `Runtime.kill` afterwards, as whenever a guest has ended.
         """

@@ -36,8 +36,8 @@ LOST_AND_FOUND: Final = "lost+found"
 #: Polling interval for network volumes that are no longer mounted.
 _INTERVAL_S: Final = 0.5
 #: The polling interval and the timeout while the agent shuts down.
-_LAST_INTERVAL_S: Final = 0.05
-_LAST_TIMEOUT_S: Final = 5.0
+_SHUTDOWN_INTERVAL_S: Final = 0.05
+_SHUTDOWN_TIMEOUT_S: Final = 5.0
 
 
 def measure_volume(data: Path, volume_id: str) -> tuple[int, int]:
@@ -72,8 +72,8 @@ class Volumes:
         network: The volumes on network storage; None: there are none.
     """
 
-    #: By volume. Held while it is mounted, because two loop devices with the same file would damage
-    #: it. Several runtimes of an agent use the volumes.
+    #: One lock per volume, held during the mount call: two loop devices on one file would corrupt
+    #: the volume. Several runtimes of an agent use the volumes.
     _locks: Final[defaultdict[str, threading.Lock]] = defaultdict(threading.Lock)
 
     def __init__(self, data: Path, network: NetworkVolumes | None = None) -> None:
@@ -95,7 +95,7 @@ class Volumes:
             mounts: The volumes, and its other mounts.
             add: Passes a descriptor to the launcher, and returns its number there.
             image_settings: Returns the settings for the mount of an image, without its path.
-            can_fill: Whether empty ones get the files of the image.
+            can_fill: Whether empty volumes get the files of the image.
 
         Raises:
             OSError: A volume cannot be mounted.
@@ -159,17 +159,17 @@ class Volumes:
             finally:
                 os.close(device)
         mounted = self._disks.open_existing(path, size_bytes)
-        with contextlib.suppress(OSError):  # it has files that were rescued
+        with contextlib.suppress(OSError):  # not empty if e2fsck has recovered files
             os.rmdir(LOST_AND_FOUND, dir_fd=mounted)
         return mounted
 
     def used_bytes(self) -> dict[str, int]:
-        """Return the disk space that each volume takes, by id, including all network volumes."""
-        found = used_bytes_in(self._directory)
+        """Return the disk space that each volume takes, by id, including network volumes."""
+        sizes = used_bytes_in(self._directory)
         if self.network is not None:
             with contextlib.suppress(OSError):  # the file server does not respond
-                found |= self.network.used_bytes()
-        return found
+                sizes |= self.network.used_bytes()
+        return sizes
 
     def find_unlisted(self, volume_ids: Collection[str]) -> list[str]:
         """Return the file names of the volumes that this node has, but that are not in a list."""
@@ -186,16 +186,16 @@ class Volumes:
         Because of the new names, a late removal cannot delete a volume that a move has brought back
         in the meantime.
         """
-        taken = []
+        new_names = []
         for name in self.find_unlisted(volume_ids):
             path = self._directory / name
-            taken.append(name if name.startswith(".") else f".{name}.{secrets.token_hex(8)}")
+            new_names.append(name if name.startswith(".") else f".{name}.{secrets.token_hex(8)}")
             try:
-                path.rename(path.with_name(taken[-1]))
+                path.rename(path.with_name(new_names[-1]))
             except OSError:  # a new name can need space
                 self.remove([name])
-                taken.pop()
-        return taken
+                new_names.pop()
+        return new_names
 
     def remove(self, names: Iterable[str]) -> None:
         """Remove volumes that `take_unlisted` has returned.
@@ -228,14 +228,14 @@ async def keep_releasing(volumes: NetworkVolumes, *, until_done: bool = False) -
             problem = ""
             if until_done and is_done:
                 return
-        await asyncio.sleep(_LAST_INTERVAL_S if until_done else _INTERVAL_S)
+        await asyncio.sleep(_SHUTDOWN_INTERVAL_S if until_done else _INTERVAL_S)
 
 
 async def release_last(volumes: NetworkVolumes) -> None:
     """Release the volumes of deleted sandboxes, for some seconds at most.
 
-    Otherwise the next nodes would copy them.
+    Otherwise the next node that mounts such a volume would have to copy it.
     """
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_LAST_TIMEOUT_S):
+        async with asyncio.timeout(_SHUTDOWN_TIMEOUT_S):
             await keep_releasing(volumes, until_done=True)

@@ -1,4 +1,4 @@
-"""Reads the archives of images that users send: of `docker save`, or OCI layouts."""
+"""Reads the image archives that users upload: the output of `docker save`, or OCI layouts."""
 
 import contextlib
 import os
@@ -19,11 +19,11 @@ from prism_contract.limits import MIB
 
 _READ_BYTES: Final = 1 * MIB
 #: The first bytes of files of gzip, bzip2, xz and zstd.
-_COMPRESSED: Final = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
+_COMPRESSION_MAGICS: Final = (b"\x1f\x8b", b"BZh", b"\xfd7zXZ", b"\x28\xb5\x2f\xfd")
 
 
 def read_part(file: IO[bytes], position: int, size: int) -> Generator[bytes, None, None]:
-    """Yield a part of a file in pieces of at most 1 MiB. It ends early with the file. Blocking."""
+    """Yield a part of a file in pieces of at most 1 MiB. Stops at the end of the file. Blocking."""
     end = position + size
     while 0 <= position < end < 1 << 62:
         if not (data := os.pread(file.fileno(), min(_READ_BYTES, end - position), position)):
@@ -47,11 +47,11 @@ def open_archive(path: Path, scratch: Path, check: Callable[[int], None]) -> Ite
         check: Called with the size of the content so far. An exception ends the call.
 
     Raises:
-        WorkerError: It is damaged.
+        WorkerError: The archive is damaged.
         OSError: It cannot be read, or its content cannot be written.
     """
     with path.open("rb") as source:
-        if not os.pread(source.fileno(), 8, 0).startswith(_COMPRESSED):
+        if not os.pread(source.fileno(), 8, 0).startswith(_COMPRESSION_MAGICS):
             yield source
             return
         with tempfile.TemporaryFile(dir=scratch) as content:

@@ -1,7 +1,7 @@
 """Keeps a node's images within their disk limit: eviction and garbage collection of blobs.
 
 It also evicts single chunks of data sets that are in use. The invariant (docs/data.md): a blob
-loses a chunk only if this node is not getting all of it, and if each image that has it
+loses a chunk only if this node is not fetching the whole blob, and if each image with the blob
 
 - is incomplete here, so that this node has never reported it as a replica, and
 - has a replica elsewhere, according to the last response of the leader.
@@ -32,20 +32,21 @@ from prism_daemon_base.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
-#: Space that images leave free on the disk, at most: with less, the node would stop sandboxes.
+#: Upper limit of the disk space that images leave free. On a fuller disk, the node would stop
+#: sandboxes.
 _RESERVE_BYTES: Final = 2 << 30
 #: The reserve as a fraction of the disk. It applies to space and to inodes.
-_RESERVE_PART: Final = 0.05
+_RESERVE_FRACTION: Final = 0.05
 #: One eviction frees this fraction of the image space, because each eviction scans all chunks.
-_EVICTED_PART: Final = 1 / 32
+_EVICTION_FRACTION: Final = 1 / 32
 #: How long the leader's response about the replicas of a data set is cached.
-_REPLICA_KNOWN_S: Final = 10.0
-#: Prefix of a key in `_held`: the blob's chunks are also protected from eviction.
+_REPLICA_CACHE_S: Final = 10.0
+#: Prefix of a key in `_pin_counts`: the blob's chunks are also protected from eviction.
 _CHUNKS_OF: Final = "chunks of "
 #: Prefix of a key in the result of `needs`: only a part of the blob must stay.
 _PART_OF: Final = "part of "
 #: Owners whose share of the image space is unlimited. Most clusters have only the default project.
-_UNLIMITED: Final = ("", SHARED)
+_UNLIMITED_OWNERS: Final = ("", SHARED)
 
 
 class _Spare(msgspec.Struct):
@@ -56,7 +57,7 @@ class _Spare(msgspec.Struct):
     boot_id: str
 
 
-async def _unknown(_: ImageRecord) -> bool | None:
+async def _no_replica_answer(_: ImageRecord) -> bool | None:
     return None
 
 
@@ -92,11 +93,11 @@ class ImageCache:
         self._unpacks = unpacks
         disk = os.statvfs(directory)
         self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 2
-        #: Layers of pulls that run or were interrupted, by the owner and the digest.
+        #: Layers of running or interrupted pulls, by owner and digest.
         self._spare: dict[tuple[str, str], Layer] = {}
         #: Reference counts of the blobs that transfers have pinned.
-        self._held = Counter[str]()
-        #: For each block of `arriving`, and of `scratch`: the owner, and the space that it takes.
+        self._pin_counts = Counter[str]()
+        #: The owner and the used space of each open `arriving` or `scratch` context.
         self._arriving: dict[object, tuple[str, dict[str, int]]] = {}
         self._scratch: dict[object, tuple[str, int]] = {}
         #: Held while blobs are removed.
@@ -107,7 +108,7 @@ class ImageCache:
         #: Called with the digest of an image that was removed.
         self.on_remove: Callable[[str], None] = lambda _: None
         #: Asks whether an image has a replica elsewhere; None: the leader has not responded.
-        self.ask_for_replica: Callable[[ImageRecord], Awaitable[bool | None]] = _unknown
+        self.ask_for_replica: Callable[[ImageRecord], Awaitable[bool | None]] = _no_replica_answer
         #: By image digest: the time of the last request to the leader, and the response.
         self._has_replica: dict[str, tuple[float, bool]] = {}
 
@@ -131,12 +132,12 @@ class ImageCache:
 
         def hold(blob_id: str) -> None:
             held.append(blob_id)
-            self._held[blob_id] += 1
+            self._pin_counts[blob_id] += 1
 
         try:
             yield hold
         finally:
-            self._held -= Counter(held)
+            self._pin_counts -= Counter(held)
 
     async def hold_chunks(self, hold: Callable[[str], None], blob_ids: Iterable[str]) -> None:
         """Pin blobs with a function from `holding`, and protect their chunks from eviction."""
@@ -188,7 +189,7 @@ class ImageCache:
                 await self._collect(blobs)
 
     async def _collect(self, blobs: set[str]) -> None:
-        blobs = blobs - self._held.keys() - {layer.blob for layer in self._spare.values()}
+        blobs = blobs - self._pin_counts.keys() - {layer.blob for layer in self._spare.values()}
         for record in self._table.records.values():
             blobs.difference_update(layer.blob for layer in record.layers)
         # Discard them before the next `await`, so that a later transfer does not find them.
@@ -209,10 +210,10 @@ class ImageCache:
         if self._chunks.used_bytes + more_bytes > self.limit_bytes:
             return self.too_large(name)
         disk = os.statvfs(self._directory)
-        reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
+        reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_FRACTION))
         # Some file systems, such as Btrfs, have no fixed number of files.
-        files_are_few = disk.f_files and disk.f_favail < disk.f_files * _RESERVE_PART
-        if disk.f_bavail * disk.f_frsize - more_bytes < reserve or files_are_few:
+        is_low_on_inodes = disk.f_files and disk.f_favail < disk.f_files * _RESERVE_FRACTION
+        if disk.f_bavail * disk.f_frsize - more_bytes < reserve or is_low_on_inodes:
             return ImageDiskFullError(
                 f"image {name}: the node's disk is almost full: free some space, or use another "
                 "node"
@@ -232,7 +233,7 @@ class ImageCache:
 
         Args:
             layers: Its layers.
-            least_bytes: As in `ImageRecord`; 0: all of it must stay.
+            least_bytes: As in `ImageRecord`; 0: the whole image must stay.
         """
         return {_PART_OF + layers[0].blob: least_bytes} if least_bytes else self.spaces(layers)
 
@@ -252,7 +253,7 @@ class ImageCache:
 
     @contextlib.contextmanager
     def scratch(self, owner: str) -> Iterator[Callable[[int], None]]:
-        """Return a function for any thread, which takes the size of an archive while it is written.
+        """Return a thread-safe callback that takes the current size of an archive being written.
 
         The function raises an ImageDiskFullError if the archives of a project are together larger
         than the space for images. Otherwise many imports at once could fill the disk.
@@ -261,7 +262,7 @@ class ImageCache:
 
         def check(size_bytes: int) -> None:
             self._scratch[key] = owner, size_bytes
-            if owner not in _UNLIMITED:
+            if owner not in _UNLIMITED_OWNERS:
                 size_bytes = sum(size for it, size in self._scratch.copy().values() if it == owner)
             if size_bytes > self.limit_bytes:
                 raise self.too_large("archive")
@@ -277,14 +278,14 @@ class ImageCache:
         return [it for it in self._table.records.values() if it.digest in in_use or is_saved(it)]
 
     def _total(self, spaces: Mapping[str, int]) -> int:
-        """Return the space that some layers take together when they are complete, at most."""
+        """Return an upper bound for the total space of the given layers when they are complete."""
         parts = {_PART_OF + each for each in spaces}
         spaces = {key: size for key, size in spaces.items() if key not in parts}
         records = () if self._unpacks() else self._table.records.values()
         complete = {layer.blob for each in records if each.is_complete for layer in each.layers}
-        here_bytes = sum(size for blob_id, size in spaces.items() if blob_id in complete)
+        complete_bytes = sum(size for blob_id, size in spaces.items() if blob_id in complete)
         # Different layers can share chunks too.
-        return sum(spaces.values()) - max(0, here_bytes - self._chunks.used_bytes)
+        return sum(spaces.values()) - max(0, complete_bytes - self._chunks.used_bytes)
 
     def check_fits(self, name: str, spaces: Mapping[str, int]) -> None:
         """Check that an image fits together with the non-evictable data of all pinned images.
@@ -310,7 +311,7 @@ class ImageCache:
         Raises:
             ImageDiskFullError: The project would exceed `project_limit`.
         """
-        if name.owner in _UNLIMITED:
+        if name.owner in _UNLIMITED_OWNERS:
             return
         own, others, shared = dict(spaces), dict[str, int](), set[str]()
         new, users = set(own), dict[str, set[str]]()
@@ -319,10 +320,10 @@ class ImageCache:
         for record in self._pinned():
             owners, layers = record.owners, self.needs_of(record)
             # A project that has only pulled an image does not pay for the sandboxes of another one.
-            keepers = users.get(record.digest, set()) | _keeping_owners(record)
+            charged_owners = users.get(record.digest, set()) | _keeping_owners(record)
             if SHARED in owners:
                 shared.update(layers)
-            elif name.owner in (keepers or owners):
+            elif name.owner in (charged_owners or owners):
                 own.update(layers)
                 new.difference_update(layers)
             others.update(layers)
@@ -339,7 +340,7 @@ class ImageCache:
             )
 
     def too_large(self, name: str) -> ImageDiskFullError:
-        """Return the error for an image that does not fit beside those that must stay."""
+        """Return the error for an image that does not fit together with the pinned images."""
         return ImageDiskFullError(
             f"image {name}: it needs more space than the node has for images "
             f"({self.limit_bytes >> 20} MiB): use a smaller image, remove others with `prismctl "
@@ -350,7 +351,7 @@ class ImageCache:
         """Evict the least recently used data, until `more_bytes` fit.
 
         Images that were committed, built or imported stay, because no registry has them. Chunks of
-        data sets that are in use go last.
+        data sets that are in use are evicted last.
 
         Raises:
             ImageDiskFullError: There is not enough space, and nothing more can be evicted.
@@ -362,7 +363,7 @@ class ImageCache:
 
     async def _remove_one(self) -> bool:
         for (owner, digest), layer in self._spare.items():
-            if layer.blob not in self._held:
+            if layer.blob not in self._pin_counts:
                 del self._spare[owner, digest]
                 self._spare_path(owner, digest).unlink(missing_ok=True)
                 await self._collect({layer.blob})
@@ -382,16 +383,19 @@ class ImageCache:
         return True
 
     async def _evict_chunks(self) -> bool:
-        """Evict chunks of data sets that have a replica elsewhere. Return False if none can go."""
+        """Evict chunks of data sets with a replica elsewhere. Return False if there are none."""
         on_demand = [each for each in self._table.records.values() if each.is_on_demand]
         answers = await asyncio.gather(*map(self._is_replicated, on_demand))
-        safe = {each.digest for each, has in zip(on_demand, answers, strict=True) if has}
+        replicated = {each.digest for each, has in zip(on_demand, answers, strict=True) if has}
         blobs, needed = set[str](), {each.blob for each in self._spare.values()}
-        needed.update(it.removeprefix(_CHUNKS_OF) for it in self._held if it.startswith(_CHUNKS_OF))
+        needed.update(
+            it.removeprefix(_CHUNKS_OF) for it in self._pin_counts if it.startswith(_CHUNKS_OF)
+        )
         for record in self._table.records.values():
-            may_lose = record.digest in safe and record.is_on_demand  # it may be complete by now
-            (blobs if may_lose else needed).update(record.blobs)
-        size_bytes = int(self.limit_bytes * _EVICTED_PART)
+            # Check `is_on_demand` again: the image may have become complete meanwhile.
+            is_evictable = record.digest in replicated and record.is_on_demand
+            (blobs if is_evictable else needed).update(record.blobs)
+        size_bytes = int(self.limit_bytes * _EVICTION_FRACTION)
         loop = asyncio.get_running_loop()
         # `removing` must stay locked until the thread has ended.
         return bool(blobs - needed) and await join_thread(
@@ -400,7 +404,7 @@ class ImageCache:
 
     async def _is_replicated(self, record: ImageRecord) -> bool:
         asked_s, has_replica = self._has_replica.get(record.digest, (float("-inf"), False))
-        if not has_replica or time.monotonic() - asked_s > _REPLICA_KNOWN_S:
+        if not has_replica or time.monotonic() - asked_s > _REPLICA_CACHE_S:
             # If the leader is unreachable, as in an election, use the cached response so that reads
             # work.
             if (answer := await self.ask_for_replica(record)) is not None:

@@ -4,8 +4,8 @@ The upper directory of an overlay has all new and changed files. It marks remove
 character devices, and replaced directories with attributes. The archive has files with the prefix
 `.wh.` instead.
 
-A renamed directory of the image has only its old path in an attribute. An archive cannot say that,
-so it gets all files of the directory, which the node reads from the layers of the image.
+A renamed directory of the image has only its old path in an attribute. An archive cannot express
+a rename, so it gets all files of the directory, which the node reads from the image's layers.
 
 The system calls may be made in a virtual machine. Then each of their results is untrusted.
 """
@@ -43,27 +43,27 @@ SANDBOX_SPECIFIC_PATHS: Final = frozenset({b"etc/hostname", b"etc/hosts", b"etc/
 MOUNT_POINTS: Final = frozenset({b"dev", b"proc", b"sys"})
 #: Programs cannot open longer paths, so Docker could not unpack such an image.
 _PATH_BYTES_MAX: Final = 4095
-#: Files that are opened before their turn, so that the kernel reads many of them at once. A copied
-#: disk is not in memory yet, and otherwise each small file would wait for the disk.
+#: Number of files that are opened in advance, so that the kernel reads many of them at once. A
+#: copied disk is not in memory yet, and otherwise each small file would wait for the disk.
 _FILES_AHEAD: Final = 128
-#: What is read ahead of each file. The kernel itself reads ahead in larger files.
+#: Number of bytes prefetched from each file. The kernel itself reads ahead in larger files.
 _BYTES_AHEAD: Final = 128 * 1024
 #: Memory for the names of directories that are still to visit, and of files with several names.
 _NAMES_BYTES_MAX: Final = 128 * MIB
 _BYTES_PER_NAME: Final = 128
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 _SECOND_NS: Final = 10**9
-_NODE: Final = Kernel()
+_NODE_KERNEL: Final = Kernel()
 
 
 class _Level(NamedTuple):
     """An upper directory on the path from the root to the current directory."""
 
-    #: As `find_origin` returns it.
+    #: The directory's path in the image, from `find_origin`.
     origin: bytes | None
-    #: Whether the new layer hides all that the image has at its path.
+    #: Whether the new layer hides everything that the image has at this path.
     is_replaced: bool
-    #: Its directories that are still to visit.
+    #: The subdirectories that were not visited yet.
     waiting: list[bytes]
 
 
@@ -81,8 +81,8 @@ class _Changes:
         self._image = image
         self._exclude = exclude
         self._uid_offset = owner_in_sandboxes(0)
-        #: The first name of each file that has several, and how many are still to come.
-        self._linked: dict[tuple[Kernel, int, int], tuple[bytes, int]] = {}
+        #: For each file with hard links: its first path, and the number of links not seen yet.
+        self._hard_links: dict[tuple[Kernel, int, int], tuple[bytes, int]] = {}
         self._names_bytes = 0
         #: The path that is being read, for error messages.
         self.path = b""
@@ -94,20 +94,20 @@ class _Changes:
             OSError: A file cannot be read: `path`.
         """
         with contextlib.closing(DirectoryWalk(self._root, os.O_RDONLY)) as walk:
-            way = [_Level(b"", False, (yield from self._files(self._root, b"", None)))]
-            while way:
-                if way[-1].waiting:
-                    way.append((yield from self._enter(walk, way[-1])))
+            stack = [_Level(b"", False, (yield from self._files(self._root, b"", None)))]
+            while stack:
+                if stack[-1].waiting:
+                    stack.append((yield from self._enter(walk, stack[-1])))
                     continue
-                way.pop()
-                if way:
+                stack.pop()
+                if stack:
                     walk.leave()
         yield END
 
     def _enter(self, walk: DirectoryWalk, parent: _Level) -> Generator[bytes, None, _Level]:
         """Enter the next directory, and yield it and its entries, except upper subdirectories."""
         name = parent.waiting.pop()
-        self._count(name, -1)
+        self._account_name(name, -1)
         self.path = path = b"/".join([*walk.names, name])
         yield self._directory(walk.enter(name), walk.descriptor, path)
         origin = find_origin(walk.descriptor, name, parent.origin)
@@ -127,10 +127,10 @@ class _Changes:
     ) -> Generator[bytes, None, None]:
         """Yield the image's tree at `origin` under the path `top`, except the names in `seen`."""
         waiting = [top]
-        self._count(top, 1)
+        self._account_name(top, 1)
         while waiting:
             self.path = path = waiting.pop()
-            self._count(path, -1)
+            self._account_name(path, -1)
             for number, directory in enumerate(self._image.directories(origin + path[len(top) :])):
                 try:
                     if number == 0 and path != top:
@@ -140,12 +140,12 @@ class _Changes:
                     system.close(directory)
                 for name in names:
                     waiting.append(path + b"/" + name)
-                    self._count(name, -1)
-                    self._count(waiting[-1], 1)
+                    self._account_name(name, -1)
+                    self._account_name(waiting[-1], 1)
             while seen:
-                self._count(seen.pop(), -1)
+                self._account_name(seen.pop(), -1)
 
-    def _count(self, name: bytes, sign: int) -> None:
+    def _account_name(self, name: bytes, sign: int) -> None:
         """Charge the memory of a name (`sign` 1), or release it (`sign` -1)."""
         self._names_bytes += sign * (len(name) + _BYTES_PER_NAME)
         if self._names_bytes > _NAMES_BYTES_MAX:
@@ -168,19 +168,19 @@ class _Changes:
         """Yield the entries of a directory except subdirectories, and return the subdirectories.
 
         If the directories of several layers are merged, `seen` collects their names. A name hides
-        the same one in lower layers, so the archive needs no whiteout.
+        the same name in lower layers, so the archive needs no whiteout.
         """
         directories = []
         opened = _open_ahead(directory, self._entries(directory, prefix, seen))
         with contextlib.closing(opened):
-            for found, source in opened:
-                name = os.fsencode(found.name)
+            for dir_entry, source in opened:
+                name = os.fsencode(dir_entry.name)
                 self.path = path = prefix + name
                 if source >= 0:
                     yield from self._file(source, path)
-                elif found.is_dir(follow_symlinks=False):
+                elif dir_entry.is_dir(follow_symlinks=False):
                     if path not in MOUNT_POINTS:
-                        self._count(name, 1)
+                        self._account_name(name, 1)
                         directories.append(name)
                 else:
                     status = system.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -194,10 +194,10 @@ class _Changes:
     def _entries(
         self, directory: int, prefix: bytes, seen: set[bytes] | None
     ) -> Iterator["os.DirEntry[str]"]:
-        """Yield what is in a directory and belongs to the image."""
+        """Yield the entries of a directory that belong in the layer."""
         with system.scandir(directory) as entries:
-            for found in entries:
-                name = os.fsencode(found.name)
+            for dir_entry in entries:
+                name = os.fsencode(dir_entry.name)
                 self.path = path = prefix + name
                 # A name with the whiteout prefix would be treated as a deletion.
                 if (
@@ -209,11 +209,11 @@ class _Changes:
                 if seen is not None:
                     if name in seen:
                         continue
-                    self._count(name, 1)
+                    self._account_name(name, 1)
                     seen.add(name)
                 if len(path) > _PATH_BYTES_MAX:
                     raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
-                yield found
+                yield dir_entry
 
     def _file(self, source: int, path: bytes) -> Iterator[bytes]:
         status = system.fstat(source)
@@ -223,10 +223,10 @@ class _Changes:
         if status.st_nlink > 1:
             # A guest and the node can have devices with the same number.
             key = (current.kernel, status.st_dev, status.st_ino)
-            first, left = self._linked.pop(key, (path, status.st_nlink))
-            self._count(first, (left > 1) - (first is not path))
-            if left > 1:
-                self._linked[key] = (first, left - 1)
+            first, links_left = self._hard_links.pop(key, (path, status.st_nlink))
+            self._account_name(first, (links_left > 1) - (first is not path))
+            if links_left > 1:
+                self._hard_links[key] = (first, links_left - 1)
             if first is not path:
                 entry.kind, entry.target = Kind.HARD_LINK, first
                 yield encode(entry)
@@ -291,13 +291,13 @@ def _on_node(parts: Generator[bytes, None, None]) -> Iterator[bytes]:
     """Yield parts whose system calls are made on the node, also while a guest's disk is read."""
     try:
         while True:
-            with calling(os, _NODE):
+            with calling(os, _NODE_KERNEL):
                 data = next(parts, None)
             if data is None:
                 return
             yield data
     finally:
-        with calling(os, _NODE):
+        with calling(os, _NODE_KERNEL):
             parts.close()
 
 
@@ -311,11 +311,11 @@ def _open_ahead(
     """
     opened: deque[tuple[os.DirEntry[str], int]] = deque()
     try:
-        for found in entries:
+        for dir_entry in entries:
             source = -1
-            if found.is_file(follow_symlinks=False):
-                source = system.open(found.name, _READ_FLAGS, dir_fd=directory)
-            opened.append((found, source))
+            if dir_entry.is_file(follow_symlinks=False):
+                source = system.open(dir_entry.name, _READ_FLAGS, dir_fd=directory)
+            opened.append((dir_entry, source))
             if source >= 0:
                 with contextlib.suppress(OSError):  # it was replaced by something else
                     system.posix_fadvise(source, 0, _BYTES_AHEAD, os.POSIX_FADV_WILLNEED)

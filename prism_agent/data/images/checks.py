@@ -30,7 +30,7 @@ class LayerChecks:
     """Verifies that the blob of a layer matches the layer's digest, the `diff_id` of OCI.
 
     Args:
-        table: The image records. The layers of the complete ones need no further check.
+        table: The image records. The layers of complete images need no further check.
         fetcher: Reads the blobs.
         size_bytes_max: No layer on this node can be larger.
     """
@@ -42,7 +42,7 @@ class LayerChecks:
         self._workers = FairWorkerPool(_CHECKS_MAX)
         #: Cached results by `Layer.claim`: whether the blob matches the digest.
         self._results: dict[tuple[str, str], bool] = {}
-        #: By the owner and the claim: held during a check, because images share layers.
+        #: One lock per owner and claim. It is held during a check, because images share layers.
         self._locks = WeakValueDictionary[tuple[str, ...], asyncio.Lock]()
 
     def is_known_as_forged(self, claim: tuple[str, str]) -> bool:
@@ -57,7 +57,7 @@ class LayerChecks:
         Args:
             name: The image of the layer. The work is charged to its owner.
             layer: The layer.
-            registry: Sends the archive; None: this node has all its chunks.
+            registry: The source of the archive; None: this node has all chunks of the layer.
 
         Raises:
             PrismError, OSError: The check could not be completed.
@@ -83,10 +83,10 @@ class LayerChecks:
     def _check(self, layer: Layer, registry: RegistryClient | None) -> bool:
         if registry is not None and layer.packed is not None:
             on_stop(registry.abort)
-            found = self._index(partial(registry.stream_blob, layer.packed))
-            if found.digest != layer.digest:
+            indexed = self._index(partial(registry.stream_blob, layer.packed))
+            if indexed.digest != layer.digest:
                 raise WorkerError("the registry sends another layer")
-            return found.blob == layer.blob
+            return indexed.blob == layer.blob
         content = partial(self._fetcher.read_content, self._fetcher.open(layer.blob))
         try:
             return self._index(content).claim == layer.claim

@@ -13,7 +13,7 @@ from prism_contract.errors import InvalidArgumentError, StartupError
 from prism_contract.image_names import parse_registry
 
 #: Parts of Docker's config.json that have an entry for each registry.
-_PARTS: Final = ("auths", "credHelpers")
+_CONFIG_SECTIONS: Final = ("auths", "credHelpers")
 _HELPER_TIMEOUT_S: Final = 30.0
 #: The output of a Docker credential helper that has no credentials for a registry.
 _NOT_FOUND: Final = b"credentials not found"
@@ -42,7 +42,7 @@ def check_credentials(path: Path) -> Path:
         content = json.loads(path.read_bytes())
     except (OSError, ValueError) as error:
         raise StartupError(f"--registry-auth: {path}: {error}") from None
-    if not isinstance(content, dict) or not content.keys() & set(_PARTS):
+    if not isinstance(content, dict) or not content.keys() & set(_CONFIG_SECTIONS):
         raise StartupError(
             f"--registry-auth: {path} has no `auths`: use the file ~/.docker/config.json that "
             "`docker login` writes"
@@ -51,10 +51,10 @@ def check_credentials(path: Path) -> Path:
 
 
 class Credentials:
-    """Combines the credentials for each pull. Those of the cluster are never kept on the disk.
+    """Combines the credentials for each pull. The cluster's credentials are never stored on disk.
 
-    A project's own credentials for a registry come first, then those of this node's file, and last
-    those of the cluster.
+    A project's own credentials for a registry come first, then this node's credentials file, and
+    last the cluster's credentials.
 
     Args:
         file: The node's own file, in the format of Docker's config.json; None: it has none. It is
@@ -79,8 +79,10 @@ class Credentials:
 
     def keep_projects(self, owners: Iterable[str]) -> None:
         """Forget the credentials of all projects except the given ones."""
-        kept = {"", *owners}
-        self._logins = {owner: each for owner, each in self._logins.items() if owner in kept}
+        owners_to_keep = {"", *owners}
+        self._logins = {
+            owner: each for owner, each in self._logins.items() if owner in owners_to_keep
+        }
 
     def find(self, repository: str, owner: str = "", *, project_only: bool = False) -> Login | None:
         """Return the credentials for a repository; None if there are none. Blocking.
@@ -88,7 +90,7 @@ class Credentials:
         Args:
             repository: Its registry and its path.
             owner: The project that uses them, as in `OwnedName`.
-            project_only: Whether to use only the project's own.
+            project_only: Whether to use only the project's credentials.
 
         Raises:
             ImageError: The node's own file cannot be read, or a program that it names fails.
@@ -139,14 +141,14 @@ def _ask_helper(helper: str, registry: str) -> Login | None:
         ImageError: The program fails.
     """
     try:
-        done = subprocess.run(  # noqa: S603
+        result = subprocess.run(  # noqa: S603
             [f"docker-credential-{helper}", "get"],
             input=registry.encode(), capture_output=True, timeout=_HELPER_TIMEOUT_S, check=False,
         )  # fmt: skip
-        if done.returncode != 0 and _NOT_FOUND in done.stdout:
+        if result.returncode != 0 and _NOT_FOUND in result.stdout:
             return None
-        done.check_returncode()
-        answer = json.loads(done.stdout)
+        result.check_returncode()
+        answer = json.loads(result.stdout)
         return Login(str(answer["Username"]), str(answer["Secret"]))
     except (KeyError, TypeError, ValueError, OSError, SubprocessError) as error:
         raise ImageError(f"the node's credentials for {registry}: {error}") from None

@@ -31,11 +31,11 @@ from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import IMPORT_BASES_MAX, IMPORT_HEAD_BYTES
 
 #: Idle timeout: a client that sends nothing for this long loses its worker. It can resume later.
-_SILENCE_S: Final = 300.0
+_IDLE_TIMEOUT_S: Final = 300.0
 
 
 async def find_bases(store: ImageStore, reference: str, last_version: str) -> list[ImportBase]:
-    """Return the bases for an import. The arguments are those of PrepareImport, with owners."""
+    """Return the bases for an import. The references come from PrepareImport, with owners."""
     name = OwnedName.parse(reference)
     store.check_usable(name)
     layers = [store.cache.spare(name.owner, _spare_key(name))]
@@ -63,7 +63,7 @@ async def receive(
 
     Raises:
         InvalidArgumentError: A request is invalid.
-        ImageError: The archive cannot be used or stored, or has not come completely.
+        ImageError: The archive cannot be used or stored, or has not arrived completely.
     """
     name = OwnedName.parse(first.image)
     if first.data_set_bytes < 0 or first.rootfs or len(first.bases) > IMPORT_BASES_MAX:
@@ -76,7 +76,7 @@ async def receive(
 
     async def keep_beginning(beginning: Layer) -> None:
         earlier = cache.spare(name.owner, key)
-        # This attempt may have ended before it has copied all of the earlier one.
+        # This attempt may have ended before it copied all data of the earlier attempt.
         is_useful = earlier and earlier.blob in first.bases
         if not (earlier and is_useful and earlier.size_bytes > beginning.size_bytes):
             await cache.remove_spare(name.owner, [key])
@@ -94,7 +94,7 @@ async def receive(
             transfer, lambda: _archive(name, first, _in_thread(loop, requests), bases)
         )
         config = parse_config(str(name), json.dumps(config_of_data_set(layer.digest)).encode())
-        # The save takes long, and can be cancelled too.
+        # Keep the layer for a retry, because the save is slow and can also be cancelled.
         await keep_beginning(layer)
         stored = await store.save(transfer, config, [layer])
         await cache.remove_spare(name.owner, [key])
@@ -114,7 +114,7 @@ def _hold_bases(
     The project can remove their images meanwhile, and can make the import last forever.
 
     Raises:
-        ImportBaseGoneError: The project may not read one, or this node lacks chunks of it.
+        ImportBaseGoneError: The project may not read a base, or this node lacks some of its chunks.
     """
     images = (it for it in store.records() if it.is_complete and it.names_of(name.owner))
     own = store.cache.spaces(layer for each in images for layer in each.layers)
@@ -140,9 +140,11 @@ def _in_thread(
         return await anext(requests, None)
 
     def wait() -> ImportImageRequest | None:
-        coming = asyncio.run_coroutine_threadsafe(take(), loop)
-        concurrent.futures.wait((coming, stopped), _SILENCE_S, concurrent.futures.FIRST_COMPLETED)
-        return None if coming.cancel() else coming.result()
+        next_request = asyncio.run_coroutine_threadsafe(take(), loop)
+        concurrent.futures.wait(
+            (next_request, stopped), _IDLE_TIMEOUT_S, concurrent.futures.FIRST_COMPLETED
+        )
+        return None if next_request.cancel() else next_request.result()
 
     return iter(wait, None)
 
@@ -154,16 +156,16 @@ def _archive(
     bases: dict[str, Blob],
 ) -> Generator[bytes, None, None]:
     """Yield the archive that some requests describe. Blocking."""
-    left_bytes = first.data_set_bytes
+    remaining_bytes = first.data_set_bytes
     for request in itertools.chain([first], requests):
-        left_bytes -= len(request.data) + request.copy.size_bytes
-        if left_bytes < 0:
+        remaining_bytes -= len(request.data) + request.copy.size_bytes
+        if remaining_bytes < 0:
             raise InvalidArgumentError("data: there is more than data_set_bytes", field="data")
         yield request.data
         if request.HasField("copy"):
             yield from _copy(request.copy, bases)
     # An archive that ends after any of its files would look complete.
-    if left_bytes:
+    if remaining_bytes:
         raise ImportBrokenError(name)
 
 
@@ -177,7 +179,7 @@ def _copy(copy: ImportCopy, bases: dict[str, Blob]) -> Iterator[bytes]:
 
 
 def _read(blob: Blob, start: int, size_bytes: int) -> Iterator[bytes]:
-    for number, offset, taken in blob.index.in_stream(start, size_bytes):
+    for number, offset, part_bytes in blob.index.in_stream(start, size_bytes):
         if (data := blob.read(number)) is None:
             raise OSError(errno.EIO, "its last version is damaged: remove that with `image rm`")
-        yield data[offset : offset + taken]
+        yield data[offset : offset + part_bytes]

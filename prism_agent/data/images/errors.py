@@ -1,4 +1,4 @@
-"""Errors of images. None has text that a server has sent: a registry can send a node anywhere."""
+"""Image errors. They never quote a server's response: a registry can redirect to any server."""
 
 from typing import Final
 
@@ -57,7 +57,7 @@ class ImageQuotaError(ImageError, errors.QuotaExceededError):
 
 
 class ImportBrokenError(ImageError, errors.WrongStateError):
-    """The archive of a data set has not come completely."""
+    """The archive of a data set has not arrived completely."""
 
     reason = "IMPORT_BROKEN"
 
@@ -83,13 +83,13 @@ class RegistryError(ImageError, errors.RegistryUnreachableError):
 def address_denied_error(
     what: str, host: str, port: int, *, plain_http: bool = False
 ) -> ImageDeniedError:
-    """Return the error for a server with which the traffic of images may not connect.
+    """Return the error for a server that the node may not contact for images.
 
     Args:
         what: The image or registry that needs it.
         host: Name or address of the server.
         port: Its port.
-        plain_http: Whether only plain HTTP is closed.
+        plain_http: Whether only plain HTTP is forbidden.
     """
     host = f"[{host}]" if ":" in host and not host.startswith("[") else host
     name = host if port == (80 if plain_http else 443) else f"{host}:{port}"

@@ -11,7 +11,7 @@ from prism_contract.errors import CopyInProgressError, PrismError
 Result = TypeVar("Result")
 
 #: Polling interval for the leader, while another node fetches the same object from outside.
-_ASK_EVERY_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.25
 
 
 @dataclass(slots=True)
@@ -34,16 +34,16 @@ class Fetches:
 
     def __init__(self) -> None:
         self._fetches: dict[Hashable, _Fetch] = {}
-        self._near, self._far = asyncio.Lock(), asyncio.Lock()
+        self._local_lock, self._cross_region_lock = asyncio.Lock(), asyncio.Lock()
 
     def turn(self, region: str = "") -> asyncio.Lock:
         """Return the lock that serializes transfers, because one transfer can saturate the network.
 
         Args:
-            region: The region that sends it; empty: this one. A slow link between regions does not
-                delay the transfers within this one.
+            region: The source region; empty: this region. A slow link between regions does not
+                delay the transfers within this region.
         """
-        return self._far if region else self._near
+        return self._cross_region_lock if region else self._local_lock
 
     async def run(
         self,
@@ -58,14 +58,14 @@ class Fetches:
             fetch: Fetches the object, and returns immediately if the node has it. It is retried
                 while the leader reports that another node is fetching the object from a registry or
                 a region.
-            on_progress: Called when the progress changes, also that of the other node.
+            on_progress: Called when the progress of this node or of the other node changes.
         """
         shared = self._fetches.setdefault(key, _Fetch())
         shared.listeners.append(on_progress)
-        earlier = shared.failure
+        earlier_failure = shared.failure
         try:
             async with shared.lock:
-                if shared.failure is not None and shared.failure is not earlier:
+                if shared.failure is not None and shared.failure is not earlier_failure:
                     raise shared.failure
                 while True:
                     try:
@@ -76,7 +76,7 @@ class Fetches:
                             raise
                         sizes = (error.metadata.get(name, "0") for name in PullProgress._fields)
                         shared.report(PullProgress(*map(int, sizes)))
-                    await asyncio.sleep(_ASK_EVERY_S)
+                    await asyncio.sleep(_POLL_INTERVAL_S)
         finally:
             shared.listeners.remove(on_progress)
             if not shared.listeners:

@@ -22,7 +22,7 @@ from prism_contract.names import HOST_IMAGE
 from prism_daemon_base.exposure import SYSTEM_DIRECTORIES
 
 #: The node's record of installed packages, so that package managers work in the sandbox.
-_PACKAGES: Final = Path("/var/lib/dpkg")
+_DPKG_DIRECTORY: Final = Path("/var/lib/dpkg")
 #: Id of the user `sandbox`, who may not change the system's files.
 USER_ID: Final = 1000
 
@@ -38,9 +38,10 @@ networks: files
 protocols: files
 services: files
 """
-#: Files of the node's /etc that programs need, also if they are generated or were changed. None
-#: holds secrets; /etc/ssl/private is not copied. `find_packaged_files` adds what packages brought.
-_COPIED: Final = (
+#: Files of the node's /etc that programs need, even if they are generated or were changed. None
+#: holds secrets; /etc/ssl/private is not copied. `find_packaged_files` adds unchanged package
+#: files.
+_COPIED_ETC_FILES: Final = (
     "adduser.conf", "alternatives", "apt/keyrings", "apt/preferences.d", "apt/sources.list",
     "apt/sources.list.d", "apt/trusted.gpg.d", "bash.bashrc", "ca-certificates.conf",
     "debconf.conf", "debian_version", "default/useradd", "deluser.conf", "dpkg", "fonts",
@@ -80,9 +81,9 @@ _DIRECTORIES: Final = {
     "workspace": 0o755,
 }
 #: Name prefix of the copies of the system directories.
-_COPY: Final = "system-"
+_COPY_PREFIX: Final = "system-"
 #: A password in a URL.
-_PASSWORD: Final = re.compile(rb"://[^/\s]*@")
+_URL_PASSWORD: Final = re.compile(rb"://[^/\s]*@")
 _LINKS: Final = {"etc/mtab": "/proc/mounts", "var/run": "/run", "var/lock": "/run/lock"}
 
 
@@ -102,12 +103,14 @@ def load_host_image(cache: Path) -> Image:
             links[name.lstrip("/")] = str(path.readlink())
         elif path.is_dir():
             directories[name] = path
-    if _PACKAGES.is_dir():
-        directories[str(_PACKAGES)] = _PACKAGES
+    if _DPKG_DIRECTORY.is_dir():
+        directories[str(_DPKG_DIRECTORY)] = _DPKG_DIRECTORY
     if is_overlay(Path("/usr")):
         directories = _copy_directories(directories, cache)
-    sources = {str(path.relative_to(_ETC)): path for name in _COPIED for path in _ETC.glob(name)}
-    sources |= {name: _ETC / name for name in find_packaged_files(_ETC, _PACKAGES, _UCF)}
+    sources = {
+        str(path.relative_to(_ETC)): path for name in _COPIED_ETC_FILES for path in _ETC.glob(name)
+    }
+    sources |= {name: _ETC / name for name in find_packaged_files(_ETC, _DPKG_DIRECTORY, _UCF)}
     generated = _generated_files()
     layout = (directories, links, owner_in_sandboxes(0))
     digest = _digest(sources, generated, layout)
@@ -121,9 +124,9 @@ def load_host_image(cache: Path) -> Image:
 def _copy_directories(directories: Mapping[str, Path], cache: Path) -> dict[str, Path]:
     """Copy the system directories of a container, once for each set of installed packages.
 
-    They are on an overlay, whose files the kernel cannot show as those of a sandbox's own root.
+    The directories are on an overlay, where the kernel cannot map file owners to a sandbox's ids.
     """
-    installed = _PACKAGES / "status"
+    installed = _DPKG_DIRECTORY / "status"
     status = (installed if installed.exists() else Path("/usr/bin")).stat()
     stamp = f"{status.st_size}-{status.st_mtime_ns}"
 
@@ -136,20 +139,20 @@ def _copy_directories(directories: Mapping[str, Path], cache: Path) -> dict[str,
             if done.returncode != 0:
                 raise OSError(f"cannot copy {path} for sandboxes: {done.stderr.strip()[-300:]}")
 
-    copy = _build_once(cache / f"{_COPY}{stamp}", fill)
+    copy = _build_once(cache / f"{_COPY_PREFIX}{stamp}", fill)
     return {name: copy / name.lstrip("/") for name in directories}
 
 
 def remove_old_copies(image: Image, cache: Path) -> None:
     """Remove the copies of system directories that an earlier version of a container has left.
 
-    Each takes as much space as /usr. No sandbox with the image may run.
+    Each takes as much space as /usr. Call this only while no sandbox uses the image.
 
     Args:
         image: The image `host`.
         cache: The directory of `load_host_image`.
     """
-    for copy in cache.glob(f"{_COPY}*"):
+    for copy in cache.glob(f"{_COPY_PREFIX}*"):
         if not any(path.is_relative_to(copy) for path in image.directories.values()):
             shutil.rmtree(copy, ignore_errors=True)
 
@@ -173,7 +176,7 @@ def _generated_files() -> dict[str, str]:
         "nsswitch.conf": _NSSWITCH,
         "hosts": "127.0.0.1 localhost\n::1 localhost\n",
         "hostname": "sandbox\n",
-        "environment": "",  # that of the node can hold passwords
+        "environment": "",  # the node's file can hold passwords
         "resolv.conf": "",
         "gitconfig": "[safe]\n\tdirectory = *\n",
     }
@@ -181,7 +184,7 @@ def _generated_files() -> dict[str, str]:
 
 def _owners_in_packages() -> set[str]:
     """Return the users and groups without which dpkg refuses to install packages."""
-    overrides = _PACKAGES / "statoverride"
+    overrides = _DPKG_DIRECTORY / "statoverride"
     if not overrides.is_file():
         return set()
     lines = overrides.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -191,20 +194,20 @@ def _owners_in_packages() -> set[str]:
 def _system_entries(file: Path, names: set[str]) -> list[str]:
     """Return the lines of a passwd or group file for the users that all machines have.
 
-    The members of groups are left out, because they are people of this node.
+    The members of groups are left out, because they are user accounts of this node.
 
     Args:
         file: The file.
         names: Further names to return.
     """
-    found = []
+    entries = []
     for line in file.read_text(encoding="utf-8", errors="replace").splitlines():
         fields = line.split(":")
         if len(fields) < 4 or not fields[2].isdecimal() or fields[0] == "sandbox":
             continue
         if int(fields[2]) < _SYSTEM_IDS_MAX or fields[0] in names.union(_SYSTEM_NAMES):
-            found.append(line if len(fields) > 4 else ":".join((*fields[:3], "")))
-    return found
+            entries.append(line if len(fields) > 4 else ":".join((*fields[:3], "")))
+    return entries
 
 
 def _fill(
@@ -223,7 +226,7 @@ def _fill(
         (etc / name).write_text(content, encoding="utf-8")
     for path in (etc / "apt").rglob("*"):
         # The address of a package server can contain a password.
-        if path.is_file() and not path.is_symlink() and _PASSWORD.search(path.read_bytes()):
+        if path.is_file() and not path.is_symlink() and _URL_PASSWORD.search(path.read_bytes()):
             path.unlink()
     if (etc / "apt").is_dir():
         (etc / "apt/apt.conf.d").mkdir(exist_ok=True)  # otherwise apt prints a warning
@@ -267,7 +270,7 @@ def _digest(sources: Mapping[str, Path], generated: Mapping[str, str], layout: o
 def _copy(source: Path, target: Path) -> None:
     """Copy a file or a directory tree, without files that not everybody can read."""
     if os.path.lexists(target) and not source.is_dir():
-        return  # with its directory
+        return  # already copied with its directory
     if source.is_symlink():
         target.parent.mkdir(parents=True, exist_ok=True)
         target.symlink_to(source.readlink())

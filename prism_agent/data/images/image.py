@@ -14,7 +14,7 @@ from prism_daemon_base.objects import is_object
 
 #: Directories at which a sandbox has file systems of the kernel.
 _KERNEL_DIRECTORIES: Final = ("dev", "proc", "sys")
-#: Words for what an image can have there instead, by the type in the file's mode.
+#: Names of the other file types that an image can have at these paths, for error messages.
 _KINDS: Final = {
     stat.S_IFLNK: "link",
     stat.S_IFREG: "file",
@@ -24,7 +24,7 @@ _KINDS: Final = {
 
 
 class OwnedName(NamedTuple):
-    """An image as a control node names it. `str` returns the name that its users know.
+    """An image name with its owner. `str` returns the name that its users know.
 
     Attributes:
         owner: The project to which the name belongs, as in `add_owner`.
@@ -69,7 +69,7 @@ class ImageConfig:
         user: Default user: NAME, UID, NAME:GROUP or UID:GID; empty: root.
         environment: Environment variables for each exec. Variables of the exec override them.
         working_directory: Default directory of an exec; empty: `/`.
-        entrypoint: Beginning of the command of the image's start command.
+        entrypoint: The first arguments of the image's start command.
         command: Default arguments for the entrypoint, or the whole command.
         stop_signal: Signal that asks the start command to end, such as SIGTERM; empty: SIGTERM.
         volumes: Directories that hold data. In a sandbox they are part of its disk.
@@ -166,7 +166,7 @@ class StoredImage:
 def check_kernel_directories(name: str, layers: Iterable[MountedLayer]) -> None:
     """Check that /dev, /proc and /sys are directories in an image, or do not exist.
 
-    The launcher follows no links there. But a sandbox would not have what its image describes.
+    The launcher follows no links at these paths, but the sandbox would differ from its image.
     Blocking.
 
     Args:

@@ -1,4 +1,4 @@
-"""Makes images of archives, of root file systems, and of the changes in sandboxes."""
+"""Creates images from archives, from root file systems, and from the changes in sandboxes."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 async def import_archive(
     store: ImageStore, path: Path, reference: str = "", size_bytes_max: int = 0, lease: str = ""
 ) -> list[StoredImage]:
-    """Store the images in a tar file: of `docker save`, or with an OCI layout.
+    """Store the images in a tar file: the output of `docker save`, or an OCI layout.
 
     Args:
         store: The images of this node.
@@ -50,13 +50,13 @@ async def import_archive(
     owner, given = split_owner(reference)
     try:
         async with _opened(store, path, owner) as file:
-            images, found = [], await store.workers.run(owner, list_archive, file, given)
-            if len(found) > IMPORTED_MAX:
+            images, archived_images = [], await store.workers.run(owner, list_archive, file, given)
+            if len(archived_images) > IMPORTED_MAX:
                 raise InvalidArgumentError(
                     f"data: the archive has more than {IMPORTED_MAX} references: split it",
                     field="data",
                 )
-            for number, each in enumerate(found):
+            for number, each in enumerate(archived_images):
                 name = OwnedName.parse(add_owner(owner, each.name))
                 with known_as(name.name):
                     key = stored_as(name, lease, number)
@@ -102,13 +102,14 @@ async def import_rootfs(
 ) -> StoredImage:
     """Make an image of a tar file with a root file system, such as debootstrap and Alpine provide.
 
-    The arguments and errors are those of `import_archive`, but the reference is required.
+    The arguments and errors are the same as for `import_archive`, but the reference is required.
     """
     name = OwnedName.parse(reference)
     try:
         async with _opened(store, path, name.owner) as file:
             await store.workers.run(name.owner, worker.run, "check_rootfs", file)
-            # The project may have this image already. That is known only at the end.
+            # The project may have this image already. That is known only at the end, so the quota
+            # is checked then.
             async with store.begin(stored_as(name, lease, 0), 0) as transfer:
                 layer = await store.transfers.store(transfer, partial(read_all, file))
                 config = parse_config(
@@ -128,7 +129,7 @@ async def commit(
 
     Args:
         store: The images of this node.
-        transfer: Has stored the layer.
+        transfer: The transfer that has stored the layer.
         base: The image below, which must stay pinned meanwhile.
         config: Its configuration, with changed settings.
         layer: The layer.

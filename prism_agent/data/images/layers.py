@@ -1,4 +1,4 @@
-"""Turns the archive of a layer into a blob, and a blob into files that a sandbox can have."""
+"""Turns the archive of a layer into a blob, and a blob into files that a sandbox can use."""
 
 import asyncio
 import contextlib
@@ -33,10 +33,10 @@ from prism_formats.archive.attributes import is_copied, write_attributes
 #: `check` is called each time that this many more bytes were written.
 CHECK_BYTES: Final = 1 * MIB
 #: The metadata of a layer may be larger than its archive by this much.
-_METADATA_BYTES_FREE: Final = 1 * MIB
+_METADATA_SLACK_BYTES: Final = 1 * MIB
 #: Maximum size of one file's entry in a layer listing, with its attributes and data extents.
-_LISTED_BYTES_MAX: Final = 4 * MIB
-_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+_LISTING_ENTRY_BYTES_MAX: Final = 4 * MIB
+_CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def index_layer(
@@ -66,7 +66,7 @@ def index_layer(
             check(draft.size_bytes)
         draft.add(chunk)
 
-    rest = bytearray()
+    device_layout = bytearray()
     with worker.piped("index_layer", parts) as output:
         for chunk in worker.read_frames(output, CHUNK_BYTES):
             digest.update(chunk)
@@ -74,17 +74,19 @@ def index_layer(
         size_bytes = draft.content_bytes = draft.size_bytes
         for chunk in worker.read_frames(output, CHUNK_BYTES):
             # Paths can name directories that take no space in the archive.
-            if draft.size_bytes - size_bytes > size_bytes + _METADATA_BYTES_FREE:
+            if draft.size_bytes - size_bytes > size_bytes + _METADATA_SLACK_BYTES:
                 raise worker.WorkerError("it has too many directories without entries")
             add(chunk)
         for part in worker.read_frames(output, CHUNK_BYTES):
-            rest += part
-            if len(rest) > INDEX_BYTES_MAX // 2:
+            device_layout += part
+            if len(device_layout) > INDEX_BYTES_MAX // 2:
                 raise worker.WorkerError("its description is too large")
-    if len(rest) % 24 != 8:
+    if len(device_layout) % 24 != 8:
         raise worker.WorkerError("its description is invalid")
     try:
-        blob_id = draft.finish(size_bytes, int.from_bytes(rest[:8], "little"), bytes(rest[8:]))
+        blob_id = draft.finish(
+            size_bytes, int.from_bytes(device_layout[:8], "little"), bytes(device_layout[8:])
+        )
     except ValueError as error:
         raise worker.WorkerError(str(error)) from None
     check(draft.size_bytes)
@@ -115,9 +117,9 @@ class LayerFiles:
         self.problem = mounts.problem()
         self._mounts = mounts.BlobMounts(chunks, is_data_set)
         self._fetcher = fetcher
-        # Unpacked files are not synced, so they count only until the machine starts again.
+        # Unpacked files are not synced, so they are valid only until the next reboot.
         self._directory = directory / boot_id()
-        self._unpacking: dict[str, threading.Lock] = {}
+        self._unpack_locks: dict[str, threading.Lock] = {}
 
     def recover(self) -> None:
         """Remove unpacked layers that are incomplete, or may be damaged."""
@@ -155,7 +157,7 @@ class LayerFiles:
                 self._fetcher.open_for_mount(blob_id)
             return self._mounts.open(blob_id)
         path = self._directory / blob_id
-        with self._unpacking.setdefault(blob_id, threading.Lock()):
+        with self._unpack_locks.setdefault(blob_id, threading.Lock()):
             if not path.exists():
                 draft = path.with_suffix(".new")
                 try:
@@ -169,7 +171,8 @@ class LayerFiles:
 
     def stack(self, layers: Sequence[Layer]) -> tuple["StoredLayer", ...]:
         """Return the layers of an image as an overlay needs them, the topmost first."""
-        # overlayfs refuses a layer that it has already. The upper one hides all of the lower one.
+        # overlayfs rejects duplicate layers. Keep the upper duplicate, which hides the lower one
+        # completely.
         blobs = dict.fromkeys(layer.blob for layer in reversed(layers))
         return tuple(StoredLayer(each, self) for each in blobs)
 
@@ -196,12 +199,12 @@ class LayerFiles:
     def release(self, blob_id: str) -> None:
         """Unmount a layer that no image references any more, and remove its unpacked files."""
         self._mounts.forget(blob_id)
-        with self._unpacking.setdefault(blob_id, threading.Lock()):
+        with self._unpack_locks.setdefault(blob_id, threading.Lock()):
             # Rename first, so that a killed agent leaves no partly removed layer.
             with contextlib.suppress(FileNotFoundError):
                 path = self._directory / blob_id
                 remove_tree(path.rename(path.with_suffix(".new")), ignore_errors=True)
-            del self._unpacking[blob_id]
+            del self._unpack_locks[blob_id]
 
     async def close(self, *, is_needed: bool) -> None:
         """Release all mounts. Unless sandboxes need them, wait for the chunk server to exit."""
@@ -231,9 +234,9 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
     """
     root.mkdir(mode=0o755)
     os.chown(root, *(user_namespace.owner_in_sandboxes(0),) * 2)
-    directories, others, times = {0: os.fsencode(root)}, dict[int, bytes](), []
+    directories, others, created = {0: os.fsencode(root)}, dict[int, bytes](), []
     with worker.piped("list_layer", fetcher.read_content(blob)) as output:
-        for number, frame in enumerate(worker.read_frames(output, _LISTED_BYTES_MAX), 1):
+        for number, frame in enumerate(worker.read_frames(output, _LISTING_ENTRY_BYTES_MAX), 1):
             listed = msgspec.msgpack.decode(frame, type=ListedFile)
             if b"/" in listed.name or listed.name in (b"", b".", b".."):
                 raise ValueError("a file has an invalid name")
@@ -242,11 +245,12 @@ def _unpack(blob: Blob, fetcher: Fetcher, root: Path) -> None:
                 if not _create(path, listed, blob):
                     continue
                 (directories if stat.S_ISDIR(listed.mode) else others)[number] = path
-                times.append((path, listed))
+                created.append((path, listed))
             elif listed.first in others:
                 os.link(others[listed.first], path, follow_symlinks=False)
-    # Last, because new files change the times of directories, and inherit their ACLs.
-    for path, listed in times:
+    # Set the properties last, because new files change the times of directories, and inherit their
+    # ACLs.
+    for path, listed in created:
         _set_properties(path, listed)
 
 
@@ -258,13 +262,13 @@ def _create(path: bytes, listed: ListedFile, blob: Blob) -> bool:
     elif kind == stat.S_IFLNK:
         os.symlink(listed.target, path)
     elif kind == stat.S_IFREG:
-        with open(os.open(path, _NEW, 0o600), "wb") as file:
+        with open(os.open(path, _CREATE_FLAGS, 0o600), "wb") as file:
             for offset, position, size in listed.data:
                 file.seek(offset)
-                for number, start, taken in blob.index.in_stream(position, size):
+                for number, start, part_bytes in blob.index.in_stream(position, size):
                     if (data := blob.read(number)) is None:
                         raise OSError(errno.EIO, "a chunk of the image is missing")
-                    file.write(memoryview(data)[start : start + taken])
+                    file.write(memoryview(data)[start : start + part_bytes])
             file.truncate(listed.size)
     elif kind == stat.S_IFIFO or (kind, listed.device) == (stat.S_IFCHR, (0, 0)):
         os.mknod(path, kind)
@@ -274,17 +278,17 @@ def _create(path: bytes, listed: ListedFile, blob: Blob) -> bool:
 
 
 def _set_properties(path: bytes, listed: ListedFile) -> None:
-    shift = user_namespace.owner_in_sandboxes(0)
-    os.chown(path, listed.uid + shift, listed.gid + shift, follow_symlinks=False)
+    id_offset = user_namespace.owner_in_sandboxes(0)
+    os.chown(path, listed.uid + id_offset, listed.gid + id_offset, follow_symlinks=False)
     if not stat.S_ISLNK(listed.mode):
         os.chmod(path, stat.S_IMODE(listed.mode))
         if OPAQUE in listed.attributes:
-            os.setxattr(path, b"user.overlay.opaque" if shift else OPAQUE, b"y")
+            os.setxattr(path, b"user.overlay.opaque" if id_offset else OPAQUE, b"y")
         for name, value in listed.attributes.items():
             # As in Docker, an attribute that the node's file system refuses is left out.
             with contextlib.suppress(OSError, ValueError):
                 if is_copied(name):
                     write_attributes(
-                        os.fsdecode(path), {name: value}, shift.__add__, keep_privileges=True
+                        os.fsdecode(path), {name: value}, id_offset.__add__, keep_privileges=True
                     )
     os.utime(path, ns=(listed.modified_ns,) * 2, follow_symlinks=False)

@@ -23,18 +23,18 @@ from prism_daemon_base.fairness import SharedSlots
 
 #: Threads that wait for sources. They are separate, so that the agent's default pool stays free.
 _THREADS_MAX: Final = 32
-_EARLY_THREADS_MAX: Final = 8
+_PREFETCH_THREADS_MAX: Final = 8
 #: How long a read waits until old images are removed. The event loop may itself wait for the read.
-_ROOM_S: Final = 10.0
-#: Chunks in one request. The reads of programs must not wait long behind it.
-_STEP_CHUNKS: Final = 32
-#: Back-pressure: if a request takes longer than `_STEP_S`, a node's link is saturated, perhaps
-#: because twenty nodes read from it. Background fetches then pause for a multiple of the excess
-#: time. Otherwise the reads of programs would time out, and all nodes would fall back to the
+_FREE_SPACE_TIMEOUT_S: Final = 10.0
+#: Chunks in one request. A larger request would delay on-demand reads.
+_CHUNKS_PER_REQUEST: Final = 32
+#: Back-pressure: if a request takes longer than `_SLOW_REQUEST_S`, a node's link is saturated,
+#: perhaps because twenty nodes read from it. Background fetches then pause for a multiple of the
+#: excess time. Otherwise the reads of programs would time out, and all nodes would fall back to the
 #: registry.
-_STEP_S, _PAUSE_FACTOR, _PAUSE_MAX_S = 0.5, 10, 60.0
+_SLOW_REQUEST_S, _PAUSE_FACTOR, _PAUSE_MAX_S = 0.5, 10, 60.0
 #: Chunks per request when the first reads are prefetched.
-_FIRST_STEP_CHUNKS: Final = 8
+_PREFETCH_CHUNKS_PER_REQUEST: Final = 8
 #: Maximum number of images through which a layer is looked up. Thousands can share a layer.
 _ASKED_IMAGES_MAX: Final = 4
 #: Minimum space for the content of a data set that is loaded on demand.
@@ -77,8 +77,8 @@ class Loader:
         #: Returns the clients for the mirrors and the registry of an image.
         self.registries = remote.clients
         self._threads = ThreadPoolExecutor(_THREADS_MAX, "image-loader")
-        self._early_threads = ThreadPoolExecutor(_EARLY_THREADS_MAX, "first-reads")
-        self._turns = SharedSlots(_THREADS_MAX // 2)
+        self._prefetch_threads = ThreadPoolExecutor(_PREFETCH_THREADS_MAX, "first-reads")
+        self._fetch_slots = SharedSlots(_THREADS_MAX // 2)
         self.fetcher = Fetcher(chunks, self._sources)
         #: By the id of a blob: its last offers, the latest first, as digests of images and sources.
         self._offered: dict[str, list[tuple[str, list[Source]]]] = {}
@@ -94,17 +94,17 @@ class Loader:
     def _ensure_space(self, loop: asyncio.AbstractEventLoop) -> None:
         if (error := self._cache.shortage("data", 0)) is not None:
             try:
-                making = asyncio.run_coroutine_threadsafe(
+                freeing = asyncio.run_coroutine_threadsafe(
                     self._cache.free_up_space("data", 0), loop
                 )
-                making.result(_ROOM_S)
+                freeing.result(_FREE_SPACE_TIMEOUT_S)
             except (TimeoutError, CancelledError):
                 if self._cache.shortage("data", 0) is not None:
                     raise error from None
 
     def close(self) -> None:
         """Stop all transfers. Blocking."""
-        for threads in (self._threads, self._early_threads):
+        for threads in (self._threads, self._prefetch_threads):
             threads.shutdown(wait=False, cancel_futures=True)
         self.fetcher.__exit__()
 
@@ -124,33 +124,39 @@ class Loader:
     def _sources(self, blob_id: str) -> Iterator[Source]:
         """Yield the sources of a layer: neighbours, the rest of the cluster, its registry.
 
-        Those that have failed recently come last. Otherwise each read would wait for them again.
+        Sources that failed recently come last. Otherwise each read would wait for them again.
         """
         offered_for, offered = self._offered.get(blob_id, [("", [])])[0]
         failed = [each for each in offered if each.has_failed]
         yield from (each for each in offered if each not in failed)
-        having = [
+        images_with_blob = [
             (record, layer)
             for record in tuple(self._table.records.values())
             for layer in record.layers
             if layer.blob == blob_id
         ]
-        # Images share layers, and the one of the last offer may be gone on the other nodes.
+        # Images share layers, and the image of the last offer may be gone on the other nodes.
         others = {
             record.digest: record
-            for record, _ in having
+            for record, _ in images_with_blob
             if record.asked_as and not (offered and record.digest == offered_for)
         }
         for digest in sorted(others, key=self._table.last_use_s, reverse=True)[:_ASKED_IMAGES_MAX]:
             yield from self.find_sources(others[digest])
-        # The oldest first: a project that has the layer too must not take their place.
-        pulled = {it.pulled_as: each.packed for it, each in having if it.pulled_as and each.packed}
+        # Use the oldest images, so that a project that pulls the layer later cannot displace their
+        # registries.
+        pulled = {
+            it.pulled_as: each.packed
+            for it, each in images_with_blob
+            if it.pulled_as and each.packed
+        }
         for reference, packed in [*pulled.items()][:_ASKED_IMAGES_MAX]:
             name = OwnedName.parse(reference)
             for client in self.registries(name):
                 yield RegistrySource(client, packed, name.owner)
         yield from failed
-        # Images that are being transferred have no records yet, and one may have come just now.
+        # Images that are being transferred have no records yet, and a new offer may have just
+        # arrived.
         for _, sources in self._offered.get(blob_id, ()):
             if sources is not offered:
                 yield from sources
@@ -173,7 +179,8 @@ class Loader:
             config: The image.
             offer: Its layers.
             packed: The descriptors of the compressed layers in the registry; empty: no registry.
-            on_demand: It is a data set that need not fit; the transfer gets its `least_bytes`.
+            on_demand: Whether the image is a data set that need not fit on the disk. If so,
+                `transfer.least_bytes` is set.
 
         Raises:
             ImageError: It cannot be used or stored.
@@ -182,7 +189,7 @@ class Loader:
         if len(offer.blobs) != len(config.layers) or not all(map(ID.fullmatch, offer.blobs)):
             raise damaged(transfer.name, "another node has described it wrongly")
         blobs = list(dict.fromkeys(offer.blobs))
-        # Not during a removal, which would then forget the new sources.
+        # Wait for a running removal, which would otherwise delete the new sources.
         async with self._cache.removing:
             for blob_id in blobs:
                 transfer.hold(blob_id)
@@ -220,7 +227,7 @@ class Loader:
             self._opened.add(blob_id)
         with contextlib.suppress(RuntimeError):  # the agent stops
             if with_first_reads:
-                self._early_threads.submit(fetch_first_reads, self.fetcher, blob)
+                self._prefetch_threads.submit(fetch_first_reads, self.fetcher, blob)
         index = blob.index
         evictable_bytes = max(0, index.content_bytes - _READ_BYTES_MIN)
         return index.stored_bytes, index.disk_bytes(), index.stored_bytes - evictable_bytes
@@ -235,7 +242,7 @@ class Loader:
     ) -> None:
         """Fetch all chunks of the given pinned layers. Projects share the threads fairly.
 
-        With `can_wait`, it leaves most of a slow link to the reads of programs.
+        With `can_wait`, the fetch pauses on a slow link, so that on-demand reads get priority.
 
         Raises:
             ImageDiskFullError: There is not enough space for the layers.
@@ -245,7 +252,7 @@ class Loader:
 
         async def fetch(work: Callable[[], None], size_bytes: int) -> None:
             await self._cache.free_up_space(str(name), size_bytes)
-            async with self._turns.turn(name.owner):
+            async with self._fetch_slots.turn(name.owner):
                 await self.run(work)
 
         blobs = [*dict.fromkeys(layer.blob for layer in layers)]
@@ -255,9 +262,9 @@ class Loader:
 def fetch_first_reads(fetcher: Fetcher, blob: Blob) -> None:
     """Prefetch the chunks that the first programs read on another node. Blocking."""
     numbers = blob.first_reads()
-    with contextlib.suppress(PrismError, OSError):  # a program that needs them reports it
-        for start in range(0, len(numbers), _FIRST_STEP_CHUNKS):
-            fetcher.fetch(blob, numbers[start : start + _FIRST_STEP_CHUNKS])
+    with contextlib.suppress(PrismError, OSError):  # a later read reports the error
+        for start in range(0, len(numbers), _PREFETCH_CHUNKS_PER_REQUEST):
+            fetcher.fetch(blob, numbers[start : start + _PREFETCH_CHUNKS_PER_REQUEST])
 
 
 async def fetch_all(
@@ -277,7 +284,7 @@ async def fetch_all(
         run: Runs a function in a thread.
         run_step: Runs one fetch, given with its size in bytes, when the project has its turn.
         report: Called when the progress changes.
-        can_wait: Leave most of a slow link to the reads of programs.
+        can_wait: Whether to pause on a slow link, so that on-demand reads get priority.
 
     Raises:
         DataUnavailableError: No source has some of them.
@@ -297,12 +304,12 @@ async def fetch_all(
         blob: Blob = await run(fetcher.open, blob_id)
         await run(blob.remove_damaged)
         missing, done_bytes = await run(blob.missing), done_bytes + size_bytes
-        left_bytes = sum(map(blob.index.size, missing))
-        for start in range(0, len(missing), _STEP_CHUNKS):
-            step = missing[start : start + _STEP_CHUNKS]
+        remaining_bytes = sum(map(blob.index.size, missing))
+        for start in range(0, len(missing), _CHUNKS_PER_REQUEST):
+            step = missing[start : start + _CHUNKS_PER_REQUEST]
             step_bytes = sum(map(blob.index.size, step))
             await run_step(partial(fetch, blob, step), step_bytes)
-            if can_wait and took_s > _STEP_S:
-                await asyncio.sleep(min(_PAUSE_MAX_S, _PAUSE_FACTOR * (took_s - _STEP_S)))
-            left_bytes -= step_bytes
-            report(PullProgress(max(0, done_bytes - left_bytes), total_bytes))
+            if can_wait and took_s > _SLOW_REQUEST_S:
+                await asyncio.sleep(min(_PAUSE_MAX_S, _PAUSE_FACTOR * (took_s - _SLOW_REQUEST_S)))
+            remaining_bytes -= step_bytes
+            report(PullProgress(max(0, done_bytes - remaining_bytes), total_bytes))

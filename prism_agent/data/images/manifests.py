@@ -16,7 +16,7 @@ from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 ARCHITECTURE: Final = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386", "armv7l": "arm"}.get(
     platform.machine(), platform.machine()
 )
-#: The launcher gets a descriptor for each layer, and can get 253 in all. Docker allows 127 layers.
+#: The launcher gets a descriptor for each layer, and can get at most 253. Docker allows 127 layers.
 LAYERS_MAX: Final = 200
 MEDIA: Final = "application/vnd.oci.image"
 #: The key that marks a data set in a configuration. A commit on top of a data set drops it.
@@ -68,7 +68,7 @@ class Configuration(NamedTuple):
 
     Attributes:
         data: The file.
-        digest: Its digest, which is that of the image.
+        digest: The digest of the file, which is also the digest of the image.
         layers: The digests of the archives of its layers, the lowest first.
         is_data_set: Whether it is one layer with files to mount, and no root file system.
     """
@@ -100,15 +100,15 @@ def parse_manifest(data: bytes) -> Manifest:
 def choose_manifest(index: Manifest) -> Descriptor | None:
     """Return the manifest for this machine; None if there is none.
 
-    Of several, the one for the oldest processors is taken: amd64 before amd64/v3.
+    If several match, the variant for the oldest processors is chosen: amd64 before amd64/v3.
     """
-    fitting = [
+    matching = [
         (str(found.get("variant", "")), number, each)
         for number, each in enumerate(index.manifests or ())
         if (found := each.platform or {"os": "linux", "architecture": ARCHITECTURE})
         and (found.get("os"), found.get("architecture")) == ("linux", ARCHITECTURE)
     ]
-    return min(fitting)[2] if fitting else None
+    return min(matching)[2] if matching else None
 
 
 def parse_config(name: str, data: bytes) -> Configuration:

@@ -23,7 +23,7 @@ class MergedLayers:
         self._layers = layers
         self._mounts: list[int] = []
         #: Cache of the last path: each name, with the mounts in which that directory is visible.
-        self._way: list[tuple[bytes, list[int]]] = []
+        self._path_cache: list[tuple[bytes, list[int]]] = []
 
     def directories(self, path: bytes) -> Iterator[int]:
         """Yield the directories that an overlay merges at a relative path, topmost first.
@@ -37,9 +37,11 @@ class MergedLayers:
             self._mounts.append(clone_mount(layer) if isinstance(layer, Path) else layer.mount())
         mounts, names = self._mounts, path.split(b"/")
         for depth, name in enumerate(names):
-            if depth == len(self._way) or self._way[depth][0] != name:
-                self._way[depth:] = [(name, _visible_in(mounts, b"/".join(names[: depth + 1])))]
-            mounts = self._way[depth][1]
+            if depth == len(self._path_cache) or self._path_cache[depth][0] != name:
+                self._path_cache[depth:] = [
+                    (name, _visible_in(mounts, b"/".join(names[: depth + 1])))
+                ]
+            mounts = self._path_cache[depth][1]
         for mount in mounts:
             yield open_below(mount, path, _DIRECTORY)
 
@@ -51,7 +53,7 @@ class MergedLayers:
 
 def _visible_in(mounts: list[int], path: bytes) -> list[int]:
     """Return the mounts in which a directory is visible. Its parent is visible in `mounts`."""
-    found = []
+    visible = []
     for mount in mounts:
         try:
             directory = open_below(mount, path, _DIRECTORY)
@@ -61,13 +63,13 @@ def _visible_in(mounts: list[int], path: bytes) -> list[int]:
             if error.errno in (errno.ENOTDIR, errno.ELOOP):
                 break  # a whiteout or another file hides the layers below
             raise
-        found.append(mount)
+        visible.append(mount)
         try:
             if is_opaque(directory):
                 break
         finally:
             os.close(directory)
-    return found
+    return visible
 
 
 def is_opaque(directory: int) -> bool:
@@ -91,12 +93,12 @@ def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | Non
     """
     if is_opaque(directory):
         return None
-    old = overlay_attribute(directory, "redirect") or name
-    if old.startswith(b"/"):
-        above, old = b"", old[1:]
-    if b"\0" in old or not {b"", b".", b".."}.isdisjoint(old.split(b"/")):
+    original_path = overlay_attribute(directory, "redirect") or name
+    if original_path.startswith(b"/"):
+        above, original_path = b"", original_path[1:]
+    if b"\0" in original_path or not {b"", b".", b".."}.isdisjoint(original_path.split(b"/")):
         raise OSError(errno.EINVAL, "it was renamed from an invalid path")
-    return None if above is None else os.path.join(above, old)
+    return None if above is None else os.path.join(above, original_path)
 
 
 @functools.cache

@@ -1,7 +1,7 @@
-"""Finds the files in the node's /etc that are exactly as their Debian packages brought them.
+"""Finds the files in the node's /etc that are unchanged since a Debian package installed them.
 
 Everybody can read them in the package, so they hold no secrets of the node. A file that somebody
-has changed may have got a password, also if all users of the node can read it.
+has changed may contain a password, even if all users of the node can read it.
 """
 
 import hashlib
@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 
 #: A configuration file with the checksum of its first content, in the status file of dpkg.
-_OF_DPKG: Final = re.compile(rb"^ (/.+?) ([0-9a-f]{32})\b", re.MULTILINE)
+_DPKG_CHECKSUM: Final = re.compile(rb"^ (/.+?) ([0-9a-f]{32})\b", re.MULTILINE)
 #: The same in the list of `ucf`, with which packages install files that depend on the machine.
-_OF_UCF: Final = re.compile(rb"^([0-9a-f]{32}) +(/.+)$", re.MULTILINE)
+_UCF_CHECKSUM: Final = re.compile(rb"^([0-9a-f]{32}) +(/.+)$", re.MULTILINE)
 
 
 def find_packaged_files(etc: Path, packages: Path, ucf: Path) -> set[str]:
@@ -29,25 +29,25 @@ def find_packaged_files(etc: Path, packages: Path, ucf: Path) -> set[str]:
     Returns:
         The names, relative to `etc`. Empty if the node has no Debian packages.
     """
-    found = {
+    unchanged = {
         str(path.relative_to(etc))
         for path, checksum in _checksums(packages / "status", ucf)
         if path.is_relative_to(etc) and _checksum(path) == checksum
     }
-    return found | set(_links_to(found, etc))
+    return unchanged | set(_links_to(unchanged, etc))
 
 
 def _checksums(status: Path, ucf: Path) -> Iterator[tuple[Path, str]]:
     if status.is_file():
-        for name, checksum in _OF_DPKG.findall(status.read_bytes()):
+        for name, checksum in _DPKG_CHECKSUM.findall(status.read_bytes()):
             yield Path(os.fsdecode(name)), checksum.decode()
     if ucf.is_file():
-        for checksum, name in _OF_UCF.findall(ucf.read_bytes()):
+        for checksum, name in _UCF_CHECKSUM.findall(ucf.read_bytes()):
             yield Path(os.fsdecode(name)), checksum.decode()
 
 
 def _checksum(path: Path) -> str:
-    """Return the checksum of a file; "" if it is missing, no regular file, or not foreverybody."""
+    """Return the checksum of a file; "" unless it is a regular file that all users can read."""
     try:
         mode = path.lstat().st_mode
         if not stat.S_ISREG(mode) or not mode & stat.S_IROTH:

@@ -15,7 +15,7 @@ class PullProgress(NamedTuple):
     """The progress of a pull.
 
     Attributes:
-        done_bytes: What the node has of the layers.
+        done_bytes: Bytes of the layers that the node already has.
         total_bytes: Size of all layers, compressed if they come from a registry; 0 if it is not
             known yet.
     """
@@ -76,7 +76,7 @@ class Pull:
             return
         if isinstance(result, Exception):
             self._result.set_exception(result)
-            # Nobody may wait any more.
+            # Mark the exception as retrieved, because there may be no waiter left.
             self._result.exception()
         else:
             self._result.set_result(result)

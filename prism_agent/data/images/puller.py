@@ -22,7 +22,7 @@ from prism_contract.errors import PrismError
 
 logger = logging.getLogger(__name__)
 
-#: Requests for manifests at the same time.
+#: Maximum number of concurrent manifest requests.
 _LOOKUPS_MAX: Final = 16
 
 #: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes
@@ -95,7 +95,7 @@ class Puller:
     async def _from_cluster(
         self, pull: Pull, transfer: Transfer, remote: RemoteImage
     ) -> list[Layer]:
-        """Return the layers of an image if other nodes have them, and this one needs them."""
+        """Return the layers of an image if other nodes have them, and this node lacks some."""
         config = remote.config
         known = self._transfers.known(pull.name.owner, config.layers)
         if self.ask_cluster is None or known.keys() >= set(config.layers):
@@ -119,7 +119,7 @@ class Puller:
         def download(digest: str) -> Generator[bytes, None, None]:
             on_stop(remote.client.abort)
             parts = remote.client.stream_blob(packed[digest], partial(count, digest))
-            return self._fetcher.counted("registry", parts)
+            return self._fetcher.count_received("registry", parts)
 
         wanted = [(each, partial(download, each), packed[each]) for each in remote.config.layers]
         return await self._transfers.store_all(

@@ -53,16 +53,16 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         digest: Digest of its configuration.
         layers: Its layers, the lowest first.
         names: The references of its objects, and its tags of registries, with their owners. The
-            value says whether the node must keep the image for it, or may evict it.
+            value is True if the reference protects the image from eviction.
         former_owners: The owners of the references that it has lost, the latest last.
-        is_complete: Whether all its chunks have come, and this node has indexed or checked each
+        is_complete: Whether all chunks are here, and this node has indexed or checked each
             layer. Until then, the layers are only what another node claims.
         asked_as: The reference, with its owner, for which this node may read it from other nodes.
         pulled_as: The reference, with its owner, under which it was pulled; empty: no registry.
         boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
         least_bytes: For a data set that this node loads on demand: the space that it needs at
             least, for its index, its metadata and the chunks that are being read. Otherwise 0.
-        is_data_set: As its configuration says.
+        is_data_set: Whether the configuration marks the image as a data set.
     """
 
     digest: str
@@ -111,7 +111,7 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         return any(each.claim == layer.claim for each in self.layers)
 
     def names_of(self, *owners: str) -> list[OwnedName]:
-        """Return its references that belong to some projects; without arguments: all."""
+        """Return its references that belong to the given owners; without arguments: all."""
         names = sorted(OwnedName(*split_owner(each)) for each in self.names)
         return [name for name in names if not owners or name.owner in owners]
 
@@ -143,8 +143,8 @@ class ImageTable:
         self._used_s: dict[str, tuple[float, float]] = {}
 
     def load(self) -> None:
-        """Read the records. Those that a crash of the machine may have damaged are left out."""
-        found = []
+        """Read the records. Skip records that a crash of the machine may have damaged."""
+        loaded = []
         for path in self._directory.glob("*.json"):
             try:
                 record = msgspec.json.decode(path.read_bytes(), type=ImageRecord)
@@ -152,9 +152,9 @@ class ImageTable:
                 logger.warning("cannot read an image", extra={"at": str(path), "why": str(error)})
                 continue
             if record.boot_id in ("", boot_id()) and path.with_suffix(".config").exists():
-                found.append((path.stat(), record))
+                loaded.append((path.stat(), record))
         # After a crash, two images can have the same name. The one that was written last keeps it.
-        for status, record in sorted(found, key=lambda each: each[0].st_mtime_ns):
+        for status, record in sorted(loaded, key=lambda each: each[0].st_mtime_ns):
             self.add(record)
             self._used_s[record.digest] = (status.st_mtime, status.st_mtime)
             for reference, is_kept in tuple(record.names.items()):

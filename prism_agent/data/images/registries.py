@@ -57,7 +57,7 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The settings of a `--registries` file.
 
     Attributes:
-        allow: Registries, or beginnings of repositories, from which sandboxes may use images; None:
+        allow: Registries, or repository prefixes, from which sandboxes may use images; None:
             all.
         networks: Private networks in which any registry may be.
         registry: Settings by the registry's HOST or HOST:PORT. These registries, and their mirrors,
@@ -82,11 +82,11 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 unless the file names one there.
             ImageDeniedError: See `check_allowed`.
         """
-        if name.registry == "localhost" and not self._names(name.registry):
+        if name.registry == "localhost" and not self._is_configured(name.registry):
             raise ImageNotFoundError(f"image {name}: there is no such image in the cluster")
         self.check_allowed(name)
 
-    def _names(self, registry: str) -> bool:
+    def _is_configured(self, registry: str) -> bool:
         return split_registry(registry) in map(split_registry, self.named())
 
     def check_allowed(self, name: ImageName) -> None:
@@ -106,7 +106,7 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 reason="REGISTRY_NOT_ALLOWED",
             )
         host, port = split_registry(name.registry)
-        if is_loopback(host) and not self._names(name.registry):
+        if is_loopback(host) and not self._is_configured(name.registry):
             written = name.registry.removesuffix(f":{port}")
             raise address_denied_error(f"image {name}", written, port)
 
@@ -118,10 +118,10 @@ def read_registries(path: Path) -> Registries:
         StartupError: It cannot be read, or has an invalid setting.
     """
     try:
-        found = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), Registries)
+        registries = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), Registries)
     except (OSError, ValueError) as error:
         raise StartupError(f"{_FLAG}: {path}: {error}") from None
-    for name, settings in found.registry.items():
+    for name, settings in registries.registry.items():
         for address in (name, *settings.mirrors):
             _, port = split_registry(address.split("/")[0])
             if "//" in address or not address.isprintable() or " " in address or port > PORT_MAX:
@@ -130,7 +130,7 @@ def read_registries(path: Path) -> Registries:
                 )
         if settings.ca and not os.access(settings.ca, os.R_OK):
             raise StartupError(f"{_FLAG}: {path}: ca: {settings.ca} cannot be read")
-    for network in found.networks:
+    for network in registries.networks:
         try:
             parse_cidr(network, "networks")
         except InvalidArgumentError:
@@ -138,7 +138,7 @@ def read_registries(path: Path) -> Registries:
                 f"{_FLAG}: {path}: networks: {network} is not a network such as 10.1.0.0/16; for "
                 'a registry on this node, add its name: [registry."localhost:5000"]'
             ) from None
-    return found
+    return registries
 
 
 def split_registry(registry: str) -> tuple[str, int]:
@@ -151,7 +151,7 @@ def split_registry(registry: str) -> tuple[str, int]:
 
 
 def normalize_host(host: str) -> str:
-    """Return the only form of a host name or address that is compared with others."""
+    """Return the canonical form of a host name or address, for comparisons."""
     host = host.strip("[]").lower().removesuffix(".")
     return "127.0.0.1" if host == "localhost" else host
 

@@ -33,7 +33,7 @@ from prism_formats.dockerfile.config import CONFIG_BYTES_MAX
 logger = logging.getLogger(__name__)
 
 #: Time without any data after which a registry counts as unreachable.
-_SILENCE_S: Final = 10.0
+_IDLE_TIMEOUT_S: Final = 10.0
 
 
 class RemoteImage(NamedTuple):
@@ -68,7 +68,7 @@ class Remote:
             address, _, path = f"{place.rstrip('/')}/{parsed.repository}".partition("/")
             yield RegistryClient(
                 address, path, self._credentials, self._registries,
-                owner=name.owner, subject=f"image {name}", timeout_s=_SILENCE_S,
+                owner=name.owner, subject=f"image {name}", timeout_s=_IDLE_TIMEOUT_S,
             )  # fmt: skip
 
     def find(self, name: OwnedName) -> RemoteImage:
@@ -132,7 +132,7 @@ class RegistrySource:
         owner: The owner of the image.
     """
 
-    # Without its address: the layer can be that of another project's image.
+    # The name omits the address, because the layer can belong to another project's image.
     name, kind = "the registry", "registry"
     is_sequential = True
     has_failed = False
@@ -163,7 +163,7 @@ class RegistrySource:
                     yield number, data, round(len(data) * ratio)
         except ImageError as error:
             logger.info("a registry does not send a layer", extra={"error": error.message})
-            is_silent = isinstance(error, RegistryError)
-            raise SourceError("it does not answer" if is_silent else "it refuses") from None
+            is_unreachable = isinstance(error, RegistryError)
+            raise SourceError("it does not answer" if is_unreachable else "it refuses") from None
         except worker.WorkerError:
             raise SourceError("it sends wrong data") from None

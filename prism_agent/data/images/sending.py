@@ -25,8 +25,8 @@ from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_daemon_base.cancellation import join_thread
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 
-_GZIP: Final = 31
-#: After the last data of a push, the registry checks it.
+_GZIP_WBITS: Final = 31
+#: This timeout is long, because the registry verifies an upload before it responds.
 _PUSH_TIMEOUT_S: Final = 120.0
 
 
@@ -43,11 +43,11 @@ async def export(store: ImageStore, reference: str, tag: str = "") -> AsyncGener
         NotFoundError: The image is not on this node.
         ImageError: The image cannot be read.
     """
-    image, loop = _need(store.find(reference), reference), asyncio.get_running_loop()
+    image, loop = _require_image(store.find(reference), reference), asyncio.get_running_loop()
     image = replace(image, reference=tag or image.reference)
     with store.keep(image), storing(image.reference):
         await store.complete(image)
-        parts = _joined(_archive(store, store.record(image), image))
+        parts = _rechunk(_archive(store, store.record(image), image))
         with contextlib.closing(parts):
             while data := await join_thread(loop.run_in_executor(None, next, parts, b"")):
                 yield data
@@ -71,15 +71,15 @@ def _archive(store: ImageStore, record: ImageRecord, image: Image) -> Iterator[b
     yield END
 
 
-def _joined(parts: Iterator[bytes]) -> Generator[bytes, None, None]:
+def _rechunk(parts: Iterator[bytes]) -> Generator[bytes, None, None]:
     """Yield the same data in parts of 1 MiB."""
-    held = bytearray()
+    buffer = bytearray()
     for part in parts:
-        held += part
-        while len(held) >= CHUNK_BYTES_MAX:
-            yield bytes(memoryview(held)[:CHUNK_BYTES_MAX])
-            del held[:CHUNK_BYTES_MAX]
-    yield bytes(held)
+        buffer += part
+        while len(buffer) >= CHUNK_BYTES_MAX:
+            yield bytes(memoryview(buffer)[:CHUNK_BYTES_MAX])
+            del buffer[:CHUNK_BYTES_MAX]
+    yield bytes(buffer)
 
 
 def _read_layer(store: ImageStore, layer: Layer, image: Image) -> Iterator[bytes]:
@@ -117,7 +117,7 @@ async def push(
             field="target",
         )
     store.settings.registries.check_allowed(name)
-    image = _need(store.find(reference), reference)
+    image = _require_image(store.find(reference), reference)
     await _push(store, image, name, source_name.owner, project_logins_only=project_logins_only)
     return str(name)
 
@@ -163,12 +163,12 @@ async def _push(
 
 
 def _compressed(parts: Iterator[bytes]) -> Iterator[bytes]:
-    compressor = isal_zlib.compressobj(isal_zlib.ISAL_DEFAULT_COMPRESSION, wbits=_GZIP)
+    compressor = isal_zlib.compressobj(isal_zlib.ISAL_DEFAULT_COMPRESSION, wbits=_GZIP_WBITS)
     yield from map(compressor.compress, parts)
     yield compressor.flush()
 
 
-def _need(image: Image | None, reference: str) -> Image:
+def _require_image(image: Image | None, reference: str) -> Image:
     if image is None:
         raise not_here(OwnedName.parse(reference))
     return image

@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 #: Maximum number of concurrent short worker tasks.
 _WORKERS_MAX = 4
 #: Interval of the garbage collection of images.
-_UNUSED_INTERVAL_S = 1.0
+_GC_INTERVAL_S = 1.0
 
 # The method `list` hides the type in the class.
 _StoredImages = list[StoredImage]
@@ -50,7 +50,7 @@ def problem() -> str:
 class ImageStore:
     """The container images of this node. Pulls work within an `async with` block.
 
-    Images have names for each project (`OwnedName`). All projects share equal chunks.
+    Image names are per project (`OwnedName`). Equal chunks are stored once.
 
     Args:
         directory: Directory for the images; created if necessary.
@@ -79,7 +79,7 @@ class ImageStore:
         self.chunks = ChunkStore(directory / "chunks")
         self._table = ImageTable(directory / "records")
         self.cache = ImageCache(
-            directory / "spare", self.chunks, self._table, settings.disk_bytes, self._used,
+            directory / "spare", self.chunks, self._table, settings.disk_bytes, self._used_digests,
             self._release, lambda: bool(self.files.problem),
         )  # fmt: skip
         self.loader = Loader(self.chunks, self._table, self.cache, self._remote)
@@ -111,7 +111,7 @@ class ImageStore:
         await self.cache.recover()
         self.loader.open()
         await self._group.__aenter__()
-        # A large store takes many seconds, in which sandboxes must not wait.
+        # Measure in the background: a large store takes many seconds, and sandboxes must not wait.
         self._start(self.loader.run(self.chunks.measure))
         self._writer.open()
         if self.files.problem and not self.problem:
@@ -142,7 +142,7 @@ class ImageStore:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def _used(self) -> set[str]:
+    def _used_digests(self) -> set[str]:
         """Return the digests of images that sandboxes use, or that a caller is about to get."""
         pulled = (self._table.find(name) for name in self.puller.running)
         return {*self._in_use(), *self._writer.kept, *(each.digest for each in pulled if each)}
@@ -190,7 +190,7 @@ class ImageStore:
         return self._describe(record, self._in_use()) if record else None
 
     def load(self, digest: str, owner: str | None) -> Image | None:
-        """Return the image of a sandbox or snapshot, also if it has lost its references.
+        """Return the image of a sandbox or snapshot, even if it has lost its references.
 
         Args:
             digest: Its digest.
@@ -209,7 +209,7 @@ class ImageStore:
         """Return the record of an image that was just found, or is kept. Do not change it.
 
         Raises:
-            ImageForgedError: It was removed nevertheless, because it has failed its check.
+            ImageForgedError: The image was removed, because a layer failed verification.
         """
         record = self._table.records.get(image.digest)
         if record is None or record.content_digest != image.content_digest:
@@ -394,10 +394,10 @@ class ImageStore:
     # ── complete ──
 
     async def complete(self, image: Image, on_progress: OnProgress = lambda _: None) -> None:
-        """Get all data of an image that this node does not have yet, and check its layers.
+        """Fetch the missing data of an image, and verify its layers.
 
         Raises:
-            DataUnavailableError: No source has some of it.
+            DataUnavailableError: Some of the data is not available from any source.
             ImageError: It cannot be stored, or is forged.
         """
         await self._writer.complete(self.record(image), image.reference, on_progress)
@@ -425,7 +425,7 @@ class ImageStore:
     # ── remove ──
 
     async def remove(self, reference: str) -> None:
-        """Remove an object or a tag. The image stays while it has others, or is in use.
+        """Remove an object or a tag. The image stays while it has other references or is in use.
 
         Args:
             reference: A reference; or the digest of an image, for all tags of its owner.
@@ -443,7 +443,7 @@ class ImageStore:
             raise not_here(name)
         self._table.remove_names(record, (each.reference for each in names))
         with storing(name):
-            if record.names or record.digest in self._used():
+            if record.names or record.digest in self._used_digests():
                 self.on_change()
                 await self._writer.write(record)
             else:
@@ -455,9 +455,9 @@ class ImageStore:
         Runs until cancelled. Do not call it before `in_use` knows all sandboxes of the node.
         """
         while True:
-            await asyncio.sleep(_UNUSED_INTERVAL_S)
+            await asyncio.sleep(_GC_INTERVAL_S)
             nameless = [each for each in self._table.records.values() if not each.names]
-            used = self._used() if nameless else set()
+            used = self._used_digests() if nameless else set()
             unused = [each for each in nameless if each.digest not in used]
             try:
                 for record in unused:

@@ -1,4 +1,4 @@
-"""Stores the layers of new images: of registries, of archives and of commits."""
+"""Stores the layers of new images: from registries, from archives and from commits."""
 
 import asyncio
 import contextlib
@@ -33,13 +33,14 @@ from prism_daemon_base.cancellation import join_thread
 OpenLayer: TypeAlias = Callable[[], Generator[bytes, None, None]]
 #: Maximum number of layers read concurrently. One project gets at most four, because its registry
 #: could be slow forever.
-_LAYERS_AT_ONCE: Final = 8
+_CONCURRENT_LAYERS_MAX: Final = 8
 #: Separate limit for layers that VMs send. A guest can be slow on purpose, and must not delay
 #: pulls.
-_LAYERS_OF_GUESTS_AT_ONCE: Final = 4
+_CONCURRENT_GUEST_LAYERS_MAX: Final = 4
 #: Separate limit for the data sets that clients send, which can take hours.
-_DATA_SETS_AT_ONCE: Final = 8
-#: The share of a project is checked each time that a layer grows by this part of all space.
+_CONCURRENT_DATA_SETS_MAX: Final = 8
+#: The share of a project is checked each time that a layer grows by this fraction of the image
+#: space.
 _SHARE_STEP: Final = 1 / 256
 
 
@@ -59,7 +60,7 @@ class Transfer:
             part received so far as a pinned blob.
         spare_bytes: The space of a spare layer from which its layer is copied. They share their
             chunks, so the larger of the two counts.
-        is_complete: As in `ImageRecord`; so are the following.
+        is_complete: See `ImageRecord`, also for `asked_as` and `least_bytes`.
     """
 
     name: OwnedName
@@ -91,8 +92,8 @@ class Transfer:
 class Transfers:
     """Stores layers, within the limits of the disk and of projects.
 
-    A project gets a layer only if it has sent or pulled all of it, also if another project has the
-    same one (docs/adr/0062). So it cannot get, or notice, the layers of others by their digests.
+    A project gets a layer only by uploading or pulling all of it, even if another project has the
+    same layer (docs/adr/0062). So a digest neither grants nor reveals another project's layer.
 
     Args:
         chunks: The chunk store.
@@ -105,22 +106,22 @@ class Transfers:
         self._table = table
         self._cache = cache
         #: For code that reads or writes a whole layer.
-        self.workers = FairWorkerPool(_LAYERS_AT_ONCE)
-        self._workers_for_guests = FairWorkerPool(_LAYERS_OF_GUESTS_AT_ONCE)
-        self._workers_for_clients = FairWorkerPool(_DATA_SETS_AT_ONCE)
-        #: By owner and digest: held while a layer is stored, so that it comes only once.
+        self.workers = FairWorkerPool(_CONCURRENT_LAYERS_MAX)
+        self._workers_for_guests = FairWorkerPool(_CONCURRENT_GUEST_LAYERS_MAX)
+        self._workers_for_clients = FairWorkerPool(_CONCURRENT_DATA_SETS_MAX)
+        #: By owner and digest: held while a layer is stored, so that it is downloaded only once.
         self._locks = WeakValueDictionary[tuple[str, str], asyncio.Lock]()
 
     @contextlib.asynccontextmanager
     async def begin(self, name: OwnedName, size_bytes_max: int) -> AsyncIterator[Transfer]:
         """Return a transfer. Layers that no image has at the end of the block are removed.
 
-        Spare ones stay for the next attempt if it is cancelled, or its registry fails.
+        If the transfer is cancelled or the registry is unreachable, spare layers stay for a retry.
 
         Raises:
             ImageError: Instead of an OSError of the block.
         """
-        blobs, is_over = set[str](), True
+        blobs, is_final = set[str](), True
 
         def hold(blob_id: str) -> None:
             blobs.add(blob_id)
@@ -135,10 +136,10 @@ class Transfers:
             ):
                 yield transfer
         except (asyncio.CancelledError, PrismError) as error:
-            is_over = isinstance(error, PrismError) and error.reason != "REGISTRY_UNREACHABLE"
+            is_final = isinstance(error, PrismError) and error.reason != "REGISTRY_UNREACHABLE"
             raise
         finally:
-            if is_over:
+            if is_final:
                 digests = [each for each in transfer.sizes if isinstance(each, str)]
                 await self._cache.remove_spare(name.owner, digests)
             await self._cache.collect(blobs)
@@ -149,8 +150,8 @@ class Transfers:
         Only complete images count. Otherwise a forged layer could spread to other images.
         """
         wanted, layers = set(digests), self._table.layers_of(owner)
-        found = (each for each in layers if each[1].digest in wanted and each[0].is_complete)
-        return {each[1].digest: each for each in found}
+        matching = (each for each in layers if each[1].digest in wanted and each[0].is_complete)
+        return {each[1].digest: each for each in matching}
 
     async def store_all(
         self,
@@ -191,7 +192,7 @@ class Transfers:
 
         known = self.known(owner, [digest for digest, _, _ in layers])
         distinct = {each[0]: each for each in layers}
-        # The largest first, so that it does not begin when all others have ended.
+        # Start the largest layer first, so that it overlaps with the smaller layers.
         ordered = sorted(distinct.values(), key=lambda each: -each[2].size if each[2] else 0)
         try:
             async with asyncio.TaskGroup() as group:
@@ -242,14 +243,14 @@ class Transfers:
             self.ensure_space(loop, str(name), CHECK_BYTES)
 
         try:
-            await check_share()  # it holds the layers that it has got so far
+            await check_share()  # the transfer pins the layers received so far
             try:
                 layer = await workers.run(name.owner, lambda: index_layer(draft, archive(), check))
             except WorkerError as error:
                 raise damaged(name, f"a layer: {error}") from None
             except (asyncio.CancelledError, ImportBrokenError):
                 if transfer.on_break and draft.size_bytes:
-                    await join_thread(loop.create_task(self._keep_beginning(transfer, draft)))
+                    await join_thread(loop.create_task(self._keep_partial_upload(transfer, draft)))
                 raise
             if digest not in ("", layer.digest):
                 raise damaged(name, "a layer has another digest")
@@ -265,7 +266,7 @@ class Transfers:
             raise
         return layer
 
-    async def _keep_beginning(self, transfer: Transfer, draft: Draft) -> None:
+    async def _keep_partial_upload(self, transfer: Transfer, draft: Draft) -> None:
         with contextlib.suppress(OSError, ValueError):  # then the client sends it again
             # If the archive has ended after one of its files, the worker has added metadata.
             size_bytes = draft.size_bytes if draft.content_bytes is None else draft.content_bytes

@@ -36,9 +36,9 @@ logger = logging.getLogger(__name__)
 
 #: Delay before the rest of an image is fetched, so that the fetch does not slow down the first
 #: command. This is also the polling interval for incomplete images.
-_REST_AFTER_S: Final = 3.0
+_COMPLETION_DELAY_S: Final = 3.0
 #: Retry delay after a failed background fetch.
-_REST_AGAIN_S: Final = 30.0
+_COMPLETION_RETRY_S: Final = 30.0
 
 
 async def _ignore(_: object) -> None:
@@ -97,10 +97,10 @@ class ImageWriter:
         self._on_change = on_change
         #: Digests of the images that are being completed, sent, or extended by a commit.
         self.kept: list[str] = []
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
 
     def open(self) -> None:
-        """Begin to complete the images in use, and sync what an earlier agent process has not."""
+        """Begin to complete the images in use, and sync the images that are still unsynced."""
         self._start(self._complete_in_background())
         for record in self._table.records.values():
             if record.boot_id:
@@ -139,14 +139,14 @@ class ImageWriter:
         # claim.
         is_witness = transfer.name.owner == SHARED and not is_object(transfer.name.name)
         checks_first = is_disputed or is_witness
-        is_whole = checks_first or offer.is_far or bool(self._files.problem)
+        fetches_everything = checks_first or offer.is_far or bool(self._files.problem)
         # A registry sends only whole layers.
-        on_demand = config.is_data_set and not (is_whole or packed)
+        on_demand = config.is_data_set and not (fetches_everything or packed)
         layers = await self._loader.take(transfer, config, offer, packed, on_demand=on_demand)
         transfer.asked_as = offer.asked_as
-        if is_whole:
+        if fetches_everything:
             await self.complete_transfer(transfer, config, layers, report)
-        transfer.is_complete = is_whole
+        transfer.is_complete = fetches_everything
         return layers
 
     async def complete_transfer(
@@ -174,13 +174,18 @@ class ImageWriter:
             transfer.hold(layer.blob)
         if not self._table.find(name._replace(name=config.digest)):
             transfer.check_quota(size_of(layers))
-        if not config.is_data_set:  # many have a file `dev`
+        if not config.is_data_set:  # many data sets have a file named `dev`
             check = working_for(name.owner)(check_kernel_directories)  # a worker may unpack them
             await self._loader.run(check, str(name), self._files.stack(layers))
         known = self._table.records.get(config.digest)
-        if known and transfer.is_complete and not known.is_complete and not _is_same(known, layers):
+        if (
+            known
+            and transfer.is_complete
+            and not known.is_complete
+            and not _has_same_blobs(known, layers)
+        ):
             await self._discard([known])
-        # No `await` from here until it has its name.
+        # No `await` from here until the image has its name.
         self._cache.check_share(name, self._cache.needs(layers, transfer.least_bytes))
         if any(self._checks.is_known_as_forged(each.claim) for each in layers):
             raise ImageForgedError(name)
@@ -190,12 +195,12 @@ class ImageWriter:
             record = ImageRecord(config.digest, layers, time.time(), boot_id=boot_id())
             record.least_bytes, record.is_data_set = transfer.least_bytes, config.is_data_set
             self._table.add(record)
-        if not _is_same(record, layers):
+        if not _has_same_blobs(record, layers):
             raise damaged(name, "other nodes disagree about its files")
         was_synced = record.is_complete and not record.boot_id
         record.is_complete |= transfer.is_complete
         record.asked_as = transfer.asked_as or record.asked_as
-        # Another project must not take the place of the first one's registry.
+        # Keep the registry of the first pull: another project must not replace it.
         if pulled_as and not record.pulled_as:
             record.layers, record.pulled_as = layers, pulled_as
         older = self._table.name(record, name.reference, is_kept)
@@ -207,7 +212,8 @@ class ImageWriter:
             elif is_saved(record):
                 await self.sync(record)
             else:
-                # First: sandboxes can use the image now, also if this call is cancelled.
+                # Start the sync first: sandboxes can use the image now, even if this call is
+                # cancelled.
                 self._start(self._try_sync(record))
                 await self.write(record)
             if older is not None:
@@ -219,7 +225,7 @@ class ImageWriter:
 
     async def write(self, record: ImageRecord) -> None:
         """Store a record that has changed."""
-        async with self._writing:
+        async with self._write_lock:
             if self._table.records.get(record.digest) is record:
                 write = partial(self._table.write, record.digest, msgspec.json.encode(record))
                 await asyncio.to_thread(write, durable=not record.boot_id)
@@ -231,7 +237,7 @@ class ImageWriter:
         await self.write(record)
 
     async def _try_sync(self, record: ImageRecord) -> None:
-        await asyncio.sleep(_REST_AFTER_S)
+        await asyncio.sleep(_COMPLETION_DELAY_S)
         try:
             await self.sync(record)
         except OSError as error:
@@ -264,18 +270,18 @@ class ImageWriter:
 
     async def _complete_in_background(self) -> None:
         """Complete the images that are in use, except data sets. Runs until cancelled."""
-        #: The images that were wanted at the last look, and those that have a task.
-        before, loading = set[str](), set[str]()
+        #: The images that were wanted in the previous round, and the images being fetched.
+        previously_wanted, loading = set[str](), set[str]()
         while True:
-            await asyncio.sleep(_REST_AFTER_S)
+            await asyncio.sleep(_COMPLETION_DELAY_S)
             incomplete = {key for key, each in self._table.records.items() if not each.is_complete}
             self._suspected &= incomplete
             incomplete = {key for key in incomplete if not self._table.records[key].is_on_demand}
             wanted = (incomplete and incomplete.intersection(self._in_use())) | self._suspected
-            for digest in (wanted & before) - loading:
+            for digest in (wanted & previously_wanted) - loading:
                 loading.add(digest)
                 self._start(self._try_complete(self._table.records[digest], loading.remove))
-            before = wanted
+            previously_wanted = wanted
 
     async def _try_complete(self, record: ImageRecord, on_end: Callable[[str], None]) -> None:
         try:
@@ -287,7 +293,7 @@ class ImageWriter:
             if isinstance(error, DataUnavailableError) and record.pulled_as:
                 await self._check_with_registry(record)
             if self._table.records.get(record.digest) is record:
-                await asyncio.sleep(_REST_AGAIN_S)
+                await asyncio.sleep(_COMPLETION_RETRY_S)
         finally:
             on_end(record.digest)
 
@@ -310,12 +316,12 @@ class ImageWriter:
         """Check the given layers of an image, as `LayerChecks.is_genuine` does.
 
         Raises:
-            ImageForgedError: One is forged. All images that have it are discarded.
+            ImageForgedError: A layer is forged. All images with that layer are discarded.
         """
         for layer in layers:
             if not await self._checks.is_genuine(name, layer, registry):
-                having = [each for each in self._table.records.values() if each.has(layer)]
-                await self._discard(having or [image])
+                affected = [each for each in self._table.records.values() if each.has(layer)]
+                await self._discard(affected or [image])
                 raise ImageForgedError(name)
 
     async def _check_with_registry(self, record: ImageRecord) -> None:
@@ -344,5 +350,5 @@ class ImageWriter:
         await self._cache.collect({blob_id for record in forged for blob_id in record.blobs})
 
 
-def _is_same(record: ImageRecord, layers: list[Layer]) -> bool:
+def _has_same_blobs(record: ImageRecord, layers: list[Layer]) -> bool:
     return [each.blob for each in record.layers] == [each.blob for each in layers]

@@ -15,15 +15,15 @@ from prism_contract.limits import KIB
 #: Timeouts. Reads have a shorter timeout, because programs wait for them.
 _READ_TIMEOUT_S, _WRITE_TIMEOUT_S = 5.0, 30.0
 _READ_ATTEMPTS, _WRITE_ATTEMPTS = 2, 4
-#: A read that is slower than this, after the time above, has failed too.
+#: Minimum throughput of a read, after a grace period of `_READ_TIMEOUT_S`.
 _BYTES_PER_S_MIN: Final = 64 * KIB
 _CONNECTIONS_MAX: Final = 32
-#: A bucket, and the beginning of the keys in it.
+#: A bucket, and an optional key prefix.
 _NAME: Final = re.compile(r"[a-z0-9][-.\w]{1,62}(/[-\w][-.\w]{0,62}){0,3}", re.ASCII)
 
 
 class ObjectStoreError(WrongStateError):
-    """The object store has failed, or does not have what it should have."""
+    """The object store has failed, or its data is missing or wrong."""
 
     reason = "OBJECT_STORE_FAILED"
 
@@ -33,7 +33,7 @@ class Location(NamedTuple):
 
     Attributes:
         name: BUCKET[/PREFIX]. Nodes with the same name have the same store.
-        endpoint: The URL of the server; empty: that of AWS, or of the variable AWS_ENDPOINT_URL.
+        endpoint: The URL of the server; empty: use AWS_ENDPOINT_URL, or else AWS.
     """
 
     name: str
@@ -53,7 +53,7 @@ def parse_location(text: str, flag: str) -> Location:
             found = Location(url.path[1:], f"{url.scheme}://{url.netloc}")
         if (url.scheme == "s3" or found.endpoint) and _NAME.fullmatch(found.name) and not url.query:
             return found
-    # Without the text, which may have a password.
+    # The message omits the URL, which may contain a password.
     raise InvalidArgumentError(
         f"{flag}: use s3://BUCKET[/PREFIX] or https://HOST[:PORT]/BUCKET[/PREFIX], and put the "
         "credentials into AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
@@ -64,7 +64,7 @@ def parse_location(text: str, flag: str) -> Location:
 class Bucket:
     """An object store. Methods block, can run in any thread, and raise ObjectStoreErrors.
 
-    It finds its credentials as all tools of AWS do.
+    The credentials come from the standard AWS credential chain.
 
     Raises:
         StartupError: boto3 is not installed, or its settings are invalid.
@@ -72,7 +72,7 @@ class Bucket:
 
     def __init__(self, location: Location) -> None:
         try:
-            # Only here: it is an extra, and needs 30 MiB of memory.
+            # Import lazily: boto3 is an optional dependency, and needs 30 MiB of memory.
             import boto3
             from botocore import config, exceptions
             from urllib3.exceptions import HTTPError
@@ -105,9 +105,9 @@ class Bucket:
             raise StartupError(f"--object-store: {error}") from None
 
     def read(self, key: str, size_max: int, start: int | None = None) -> bytes:
-        """Return an object of at most a size; with `start`, its part of this size from there."""
+        """Return an object of up to `size_max` bytes; with `start`, read from that offset."""
         part = {} if start is None else {"Range": f"bytes={start}-{start + size_max - 1}"}
-        with self._calling():
+        with self._translating_errors():
             body = self._reader.get_object(Bucket=self._bucket, Key=self._prefix + key, **part)
             data, began_s = bytearray(), time.monotonic()
             with contextlib.closing(body["Body"]) as stream:
@@ -122,7 +122,7 @@ class Bucket:
     def write(self, key: str, data: bytes) -> None:
         """Store an object. The store refuses it if it is damaged in transit."""
         digest = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
-        with self._calling():
+        with self._translating_errors():
             self._writer.put_object(
                 Bucket=self._bucket, Key=self._prefix + key, Body=data, ContentMD5=digest
             )
@@ -130,7 +130,7 @@ class Bucket:
     def sizes(self, folder: str) -> dict[str, int]:
         """Return the sizes of the objects in a folder, by their names."""
         start = f"{self._prefix}{folder}/"
-        with self._calling():
+        with self._translating_errors():
             pages = self._writer.get_paginator("list_objects_v2")
             return {
                 each["Key"].removeprefix(start): each["Size"]
@@ -140,11 +140,11 @@ class Bucket:
 
     def remove(self, key: str) -> None:
         """Remove an object, if there is one."""
-        with self._calling():
+        with self._translating_errors():
             self._writer.delete_object(Bucket=self._bucket, Key=self._prefix + key)
 
     @contextlib.contextmanager
-    def _calling(self) -> Iterator[None]:
+    def _translating_errors(self) -> Iterator[None]:
         try:
             yield
         except self._errors as error:

@@ -2,7 +2,7 @@
 
     FOLDER/0, FOLDER/1, …   packs: chunks as frames of zstd, one after the other
     FOLDER/BLOB             for each blob: its index, and the place of each chunk
-    FOLDER/record.json      what this is; written last
+    FOLDER/record.json      describes the snapshot or image; written last
 
 A chunk can be in a pack of an earlier folder. No object is ever changed. The leader chooses the
 names of the folders, and says when one is removed.
@@ -34,7 +34,7 @@ _FRAME_BYTES_MAX: Final = CHUNK_BYTES + 4096
 #: Maximum size of one request.
 _READ_BYTES_MAX: Final = 8 * MIB
 #: A store that has failed is tried last for this long.
-_FAILED_S: Final = 30.0
+_FAILURE_PENALTY_S: Final = 30.0
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,7 +45,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
         disk: Id of the blob with the disk of a snapshot; empty: there is none.
         snapshot: The record that nodes have of a snapshot.
         config: The configuration of the image; empty for a snapshot.
-        layers: Of each layer of this image or snapshot, the id of its blob and its size.
+        layers: The blob id and the size of each layer of this image or snapshot.
     """
 
     reference: str
@@ -120,17 +120,17 @@ class StoreSource:
     def __init__(self, bucket: Bucket, folder: str) -> None:
         self._bucket = bucket
         self._folder = folder
-        #: By the id of the blob, without their indexes.
+        #: Cached tables by blob id. Their indexes are dropped to save memory.
         self._tables: dict[str, Table] = {}
         self._failed_s = float("-inf")
 
     @property
     def has_failed(self) -> bool:
         """Whether a call has failed recently."""
-        return time.monotonic() - self._failed_s < _FAILED_S
+        return time.monotonic() - self._failed_s < _FAILURE_PENALTY_S
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
-        """Return the index of a blob, and its first reads."""
+        """Return the index of a blob, and the chunk numbers to prefetch."""
         try:
             table = read_table(self._bucket, self._folder, blob_id)
         except ObjectStoreError as error:
@@ -151,7 +151,9 @@ class StoreSource:
             self.read_index(blob_id)
         table = self._tables[blob_id]
         try:
-            for run in _runs(sorted((table.place(number), number) for number in numbers)):
+            for run in _contiguous_runs(
+                sorted((table.place(number), number) for number in numbers)
+            ):
                 first, last = run[0][0], run[-1][0]
                 size = last.offset + last.size - first.offset
                 data = self._bucket.read(f"{first.folder}/{first.pack}", size, first.offset)
@@ -166,7 +168,7 @@ class StoreSource:
         return SourceError(error.message)
 
 
-def _runs(places: list[tuple[Place, int]]) -> Iterator[list[tuple[Place, int]]]:
+def _contiguous_runs(places: list[tuple[Place, int]]) -> Iterator[list[tuple[Place, int]]]:
     """Yield the sorted chunks in groups that one request can read."""
     run: list[tuple[Place, int]] = []
     for place, number in places:

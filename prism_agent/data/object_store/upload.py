@@ -23,11 +23,11 @@ from prism_agent.data.object_store.folders import (
 )
 from prism_contract.limits import MIB, STORED_NEEDS_MAX
 
-#: Stores charge for each request, and each takes some tens of milliseconds.
+#: Packs are large, because each request costs money and takes tens of milliseconds.
 _PACK_BYTES: Final = 8 * MIB
 #: Maximum number of concurrent requests.
 _REQUESTS_MAX: Final = 4
-_LEVEL: Final = 1
+_ZSTD_LEVEL: Final = 1
 
 
 def write_folder(
@@ -56,7 +56,7 @@ def write_folder(
         OSError: A chunk cannot be read.
     """
     places = _find_stored(bucket, blobs, bases)
-    needs = sorted({place.folder for place in places.values()})
+    needed_folders = sorted({place.folder for place in places.values()})
     with ThreadPoolExecutor(_REQUESTS_MAX, "object-store") as threads:
         packs = _Packs(bucket, folder, threads)
         for blob in blobs:
@@ -68,10 +68,10 @@ def write_folder(
                     if (data := blob.read(number)) is None or blake3_digest(data) != name:
                         raise ObjectStoreError("the data on the node is damaged")
                     places[name] = packs.add(data)
-            packs.send(blob.id, _encode_table(blob, [folder, *needs], places))
+            packs.send(blob.id, _encode_table(blob, [folder, *needed_folders], places))
         packs.finish()
     bucket.write(f"{folder}/{RECORD}", msgspec.json.encode(record))
-    return needs
+    return needed_folders
 
 
 def remove_folder(bucket: Bucket, folder: str) -> None:
@@ -81,7 +81,7 @@ def remove_folder(bucket: Bucket, folder: str) -> None:
 
 
 def _find_stored(bucket: Bucket, blobs: Sequence[Blob], bases: Iterable[str]) -> dict[str, Place]:
-    """Return by their names the chunks that stay where they are.
+    """Return the places of the chunks that are reused from earlier folders, by chunk name.
 
     A folder is only removed as a whole. So it is reused only if at least half of it is needed. Then
     a replica never keeps more than twice its own size in the store.
@@ -113,22 +113,22 @@ def _find_stored(bucket: Bucket, blobs: Sequence[Blob], bases: Iterable[str]) ->
 
 
 def _encode_table(blob: Blob, folders: list[str], places: dict[str, Place]) -> bytes:
-    found = (places[blob.index.name(number)] for number in range(blob.index.count))
-    packed = b"".join(PLACE.pack(folders.index(each.folder), *each[1:]) for each in found)
+    chunk_places = (places[blob.index.name(number)] for number in range(blob.index.count))
+    packed = b"".join(PLACE.pack(folders.index(each.folder), *each[1:]) for each in chunk_places)
     table = Table(bytes(blob.index.data), blob.first_reads(), folders, packed)
-    return zstandard.ZstdCompressor(_LEVEL, write_checksum=True).compress(
+    return zstandard.ZstdCompressor(_ZSTD_LEVEL, write_checksum=True).compress(
         msgspec.msgpack.encode(table)
     )
 
 
 class _Packs:
-    """Collects chunks in packs, and sends these while the next ones are filled."""
+    """Collects chunks in packs, and uploads full packs while the next pack is filled."""
 
     def __init__(self, bucket: Bucket, folder: str, threads: ThreadPoolExecutor) -> None:
         self._bucket = bucket
         self._folder = folder
         self._threads = threads
-        self._compressor = zstandard.ZstdCompressor(_LEVEL)
+        self._compressor = zstandard.ZstdCompressor(_ZSTD_LEVEL)
         self._number, self._data = 0, bytearray()
         self._sending: deque[Future[None]] = deque()
 
@@ -146,7 +146,7 @@ class _Packs:
         self._sending.append(self._threads.submit(self._bucket.write, key, data))
 
     def finish(self) -> None:
-        """Return when the store has everything."""
+        """Upload the last pack, and wait for all uploads."""
         if self._data:
             self._send_pack()
         for each in self._sending:

@@ -50,14 +50,15 @@ _NOT_IN_REGISTRY: Final = frozenset(
     {_NOT_FOUND, "IMAGE_DENIED", "REGISTRY_UNREACHABLE", "REGISTRY_BUSY", "REGISTRY_CLOSED"}
 )
 #: These errors of the leader mean that another region has the image, but this node may not get it.
-_REFUSED: Final = frozenset({"REGION_NOT_ALLOWED", "QUOTA_EXCEEDED"})
+_REFUSAL_REASONS: Final = frozenset({"REGION_NOT_ALLOWED", "QUOTA_EXCEEDED"})
 
 
 class ClusterImages:
     """Provides the images of this node, of registries, and of other nodes.
 
     Objects come from other nodes. Other names are tags of registries, unless the leader finds them
-    in another region. It is asked first: in a public registry, somebody else could own the name.
+    in another region. The leader is asked first, because somebody else could own the name in a
+    public registry.
 
     Args:
         images: The images of this node and of registries.
@@ -98,7 +99,7 @@ class ClusterImages:
     async def pull(self, reference: str, on_progress: OnProgress) -> Image:
         """Fetch an object from other nodes, or a tag from its registry.
 
-        If the name means an object by now, this waits until the new assignment cancels it.
+        If the name now refers to an object, this call waits until a new assignment cancels it.
 
         Raises:
             InvalidArgumentError: The reference is invalid.
@@ -192,13 +193,13 @@ class ClusterImages:
         try:
             return await self._fetch(wanted, on_progress)
         except PrismError as error:
-            if isinstance(error, ImageError) or error.reason in _REFUSED:
+            if isinstance(error, ImageError) or error.reason in _REFUSAL_REASONS:
                 raise
             note = "; ".join(filter(None, map(error.metadata.get, ("similar", "regions"))))
             if failure is not None and note:
                 raise type(failure)(f"{failure.message}; {note}", reason=failure.reason) from None
             if error.reason != _NOT_FOUND:
-                # Such as: there is no leader now.
+                # For example, the cluster has no leader at the moment.
                 logger.info(
                     "cannot ask other nodes for an image",
                     extra={"image": wanted.image, "error": error.message},
@@ -231,7 +232,7 @@ class ClusterImages:
     async def _copy(
         self, reference: str, found: image_pb2.FindImageResponse, on_progress: OnProgress
     ) -> Image:
-        """Store an image that the leader has found. Most of its data comes when it is read."""
+        """Store an image that the leader has found. Most of its data is fetched on demand."""
         name, is_kept = OwnedName.parse(reference), is_object(reference) and not found.is_cache
         offer, leader = self._offer(reference, found)
         try:
@@ -268,12 +269,15 @@ class ClusterImages:
         """
         request = image_pb2.FindImageRequest(image=reference, node_id=self._node_id)
         found = await self._ask_leader(request)
-        near = self._near(found, image_pb2.ReadChunksRequest(image=reference))
-        return found, [*near, self._leader(reference, "", "region" if found.sender else "leader")]
+        direct_sources = self._direct_sources(found, image_pb2.ReadChunksRequest(image=reference))
+        return found, [
+            *direct_sources,
+            self._leader_source(reference, "", "region" if found.sender else "leader"),
+        ]
 
     def through_leader(self, reference: str) -> Source:
         """Return a source that reads a snapshot through the leader, from any node that has it."""
-        return self._leader(reference, "")
+        return self._leader_source(reference, "")
 
     async def _ask_leader(self, request: image_pb2.FindImageRequest) -> image_pb2.FindImageResponse:
         async with self._calling_leader() as leader:
@@ -316,7 +320,7 @@ class ClusterImages:
         )  # fmt: skip
         # The image of a move has no reference. The error of the move says what has happened.
         for _ in range(_ATTEMPTS if record.asked_as else 0):
-            with contextlib.suppress(PrismError):  # the log of this node has it too
+            with contextlib.suppress(PrismError):  # this node has also logged the forgery
                 async with self._calling_leader() as leader:
                     await leader.ReportForgery(request, timeout=_FIND_TIMEOUT_S)
                 return
@@ -335,12 +339,12 @@ class ClusterImages:
             raise ImageError(
                 f"image {without_owner(reference)}: another node has described it wrongly"
             )
-        sources = self._near(found, image_pb2.ReadChunksRequest(digest=digest))
-        leader = self._leader(reference, digest, "region" if found.sender else "leader")
+        sources = self._direct_sources(found, image_pb2.ReadChunksRequest(digest=digest))
+        leader = self._leader_source(reference, digest, "region" if found.sender else "leader")
         is_far = found.is_cache or not sources
         return Offer([*found.layer_blobs], [*sources, leader], reference, is_far), leader
 
-    def _near(
+    def _direct_sources(
         self, found: image_pb2.FindImageResponse, request: image_pb2.ReadChunksRequest
     ) -> list[Source]:
         """Return the sources that need no leader: the neighbours, and then the object store."""
@@ -354,7 +358,7 @@ class ClusterImages:
             sources.append(StoreSource(bucket, stored.folder))
         return sources
 
-    def _leader(self, reference: str, digest: str, kind: str = "leader") -> NodeSource:
+    def _leader_source(self, reference: str, digest: str, kind: str = "leader") -> NodeSource:
         """Return a source that reads an image through the leader, from any node that has it."""
         request = image_pb2.ReadChunksRequest(image=reference, digest=digest, node_id=self._node_id)
         return NodeSource("the leader", kind, self._channel_to_leader, request)
@@ -377,7 +381,7 @@ class ClusterImages:
         return self._channels.get(address, PeerRole.CONTROL, "")
 
     def _find_sources(self, record: ImageRecord) -> list[Source]:
-        return [self._leader(record.asked_as, record.digest)] if record.asked_as else []
+        return [self._leader_source(record.asked_as, record.digest)] if record.asked_as else []
 
     def close(self) -> None:
         """End the connections to other nodes."""

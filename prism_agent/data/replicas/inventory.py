@@ -13,34 +13,42 @@ from prism_daemon_base.objects import is_object
 def build_inventory(
     images: ImageStore, snapshots: SnapshotStore, others: Iterable[str]
 ) -> tuple[dict[str, bool], int]:
-    """Return whether each object of this node is partial, and how many whole ones are left out.
+    """Return whether each object of this node is partial, and how many replicas were not listed.
 
     `others` describes data that has no row in the catalogue, and for which the node must stay.
     """
-    found = _snapshots(images, snapshots)
+    is_partial_by_reference = _snapshots(images, snapshots)
     for record in images.records():
-        found |= dict.fromkeys(filter(is_object, record.names), not record.is_complete)
-    found |= {(OTHER_DATA + each)[:INVENTORY_REFERENCE_LENGTH_MAX]: False for each in others}
-    if len(found) <= INVENTORY_OBJECTS_MAX:
-        return found, 0
+        is_partial_by_reference |= dict.fromkeys(
+            filter(is_object, record.names), not record.is_complete
+        )
+    is_partial_by_reference |= {
+        (OTHER_DATA + each)[:INVENTORY_REFERENCE_LENGTH_MAX]: False for each in others
+    }
+    if len(is_partial_by_reference) <= INVENTORY_OBJECTS_MAX:
+        return is_partial_by_reference, 0
     caches = {name for it in images.records() for name, is_kept in it.names.items() if not is_kept}
-    caches.update(reference for reference, is_partial in found.items() if is_partial)
-    counts = Counter(split_owner(each)[0] for each in found)
-    # First those that could be lost. The project with the most objects loses its places.
-    order = sorted(found, key=lambda it: (it in caches, counts[split_owner(it)[0]], it))
-    listed = {each: found[each] for each in order[:INVENTORY_OBJECTS_MAX]}
+    caches.update(
+        reference for reference, is_partial in is_partial_by_reference.items() if is_partial
+    )
+    counts = Counter(split_owner(each)[0] for each in is_partial_by_reference)
+    # List replicas before caches. If the list is too long, cut the project with the most objects.
+    order = sorted(
+        is_partial_by_reference, key=lambda it: (it in caches, counts[split_owner(it)[0]], it)
+    )
+    listed = {each: is_partial_by_reference[each] for each in order[:INVENTORY_OBJECTS_MAX]}
     return listed, sum(each not in caches for each in order[INVENTORY_OBJECTS_MAX:])
 
 
 def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> dict[str, bool]:
-    whole_images = {each.digest: each for each in images.records() if each.is_complete}
-    found = {}
+    complete_images = {each.digest: each for each in images.records() if each.is_complete}
+    is_partial_by_reference = {}
     for snapshot in snapshots.all():
         # A copy is of no use without its image, which arrives later. The original always counts,
         # or its node could be stopped while it still loads the image.
         lacks_image = False
         if snapshot.is_copy and snapshot.image_digest:
-            image = whole_images.get(snapshot.image_digest)
+            image = complete_images.get(snapshot.image_digest)
             lacks_image = not (image and image.is_open_to(snapshot.owner))
-        found[snapshot.reference] = snapshot.is_partial or lacks_image
-    return found
+        is_partial_by_reference[snapshot.reference] = snapshot.is_partial or lacks_image
+    return is_partial_by_reference

@@ -7,12 +7,12 @@ from typing import Final, Self
 
 from prism_contract.limits import MIB
 
-#: As `Directory.memory_bytes` counts. That is enough for a million files.
+#: Memory limit for one file list, measured by `Directory.memory_bytes`. A million files fit.
 MEMORY_BYTES_MAX: Final = 512 * MIB
 #: Only one save at a time may take more than this, which is enough for 100,000 files.
 _LARGE_BYTES: Final = 64 * MIB
 _POLL_INTERVAL_S: Final = 0.1
-_large: Final = threading.Lock()
+_large_save_lock: Final = threading.Lock()
 
 
 class Budget:
@@ -32,7 +32,7 @@ class Budget:
 
     def __exit__(self, *_: object) -> None:
         if self._is_large:
-            _large.release()
+            _large_save_lock.release()
 
     def charge(self, size_bytes: int) -> None:
         """Charge more memory. Blocking. Raises an OSError if the limit is exceeded."""
@@ -45,4 +45,4 @@ class Budget:
             )
         while self.used_bytes > _LARGE_BYTES and not self._is_large:
             self._on_wait()
-            self._is_large = _large.acquire(timeout=_POLL_INTERVAL_S)
+            self._is_large = _large_save_lock.acquire(timeout=_POLL_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Snapshots for forks that are a clone of a disk, and the indexes by which other nodes read them.
+"""Fork snapshots that consist of a cloned disk, and the indexes for reading them remotely.
 
 A clone gets its index when another node first wants its files (`transfer.py`).
 """
@@ -28,7 +28,7 @@ from prism_daemon_base.files import write_atomically
 #: File name of a disk, in the directory of its snapshot.
 DISK: Final = "disk"
 INDEX: Final = "index"
-#: Disks that are indexed at the same time, and indexes that stay in memory.
+#: Number of disks that are indexed concurrently, and number of indexes cached in memory.
 _INDEXED_MAX, _OPEN_BLOBS_MAX = 2, 8
 
 
@@ -43,7 +43,7 @@ class CloneIndexes:
     def __init__(self, directory: Path, layers: SnapshotLayers) -> None:
         self._directory, self._layers = directory, layers
         self._indexers = ThreadPoolExecutor(_INDEXED_MAX, "snapshot-index")
-        #: By snapshot ID: the work on its index, and what stops it.
+        #: By snapshot ID: the running indexing job, and the event that cancels it.
         self._indexing: dict[str, tuple[Future[FilesBlob], threading.Event]] = {}
         self._open_blob = functools.lru_cache(_OPEN_BLOBS_MAX)(self._read_blob)
 
@@ -95,7 +95,7 @@ class CloneIndexes:
     def _index_clone(self, snapshot: Snapshot, stop: threading.Event) -> FilesBlob:
         """Read a cloned disk, and write its index. Blocking."""
         disk = self._directory / snapshot.id / DISK
-        # A mount replays the journal. So it needs another clone, because forks copy this one.
+        # Mounting replays the journal. So mount a second clone, because forks copy the original.
         (mounted := disk.with_suffix(".new")).unlink(missing_ok=True)
         try:
             copy_disk(disk, mounted, lambda: None)
@@ -107,7 +107,7 @@ class CloneIndexes:
         return blob
 
 
-def clone_disk(source: SourceDisk, target: Path, notes: Path) -> None:
+def clone_disk(source: SourceDisk, target: Path, marker_directory: Path) -> None:
     """Copy the disk of a sandbox to a new file."""
 
     def check_stop() -> None:
@@ -118,7 +118,7 @@ def clone_disk(source: SourceDisk, target: Path, notes: Path) -> None:
         if source.guest is not None:
             if source.guest.share_disk(target):
                 return
-            stack.enter_context(recording_freeze(notes, source.path))
+            stack.enter_context(recording_freeze(marker_directory, source.path))
             stack.enter_context(source.guest.freeze_disk())
         else:
             wait_until_released(source.path)

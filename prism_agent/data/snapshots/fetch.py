@@ -40,9 +40,9 @@ _ATTEMPTS: Final = 4
 _RETRY_S: Final = 1.0
 #: Delay before the rest of a snapshot is fetched, so that the fetch does not slow down the first
 #: command; and the retry delay after a failure.
-_REST_AFTER_S, _REST_AGAIN_S = 3.0, 30.0
+_COMPLETION_DELAY_S, _COMPLETION_RETRY_S = 3.0, 30.0
 #: Maximum number of snapshots through which a layer is looked up. Hundreds can share a layer.
-_ASKED_MAX: Final = 4
+_ASKED_SNAPSHOTS_MAX: Final = 4
 _PAUSED: Final = snapshot_pb2.SNAPSHOT_KIND_PAUSED
 _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 
@@ -50,11 +50,11 @@ _UNAVAILABLE: Final = grpc.StatusCode.UNAVAILABLE.value[0]
 class SnapshotFetcher:
     """Gets the snapshots that this node does not have.
 
-    A sandbox starts when the metadata of the layers is stored locally. Their data comes when it is
-    read, and the rest after a few seconds. The clone of a disk comes completely.
+    A sandbox starts when the metadata of the layers is stored locally. Their data is fetched on
+    demand, and completed after a few seconds. A cloned disk is fetched completely before the start.
 
     Args:
-        store: Stores them.
+        store: Stores the snapshots.
         locate: Asks the leader.
         through_leader: Takes a reference, and returns the source that asks whichever node has it.
     """
@@ -73,17 +73,17 @@ class SnapshotFetcher:
         self._fetches = Fetches()
 
     def _sources(self, blob_id: str) -> Iterator[Source]:
-        """Yield the sources of a layer. Those that have failed recently come last."""
+        """Yield the sources of a layer. Sources that failed recently come last."""
         offers: dict[str, tuple[Sequence[str], Sequence[Source]]]
-        lacking = [each for each in self._store.all() if each.is_partial]
-        offers = {each.name: (each.blobs, ()) for each in lacking}
+        incomplete = [each for each in self._store.all() if each.is_partial]
+        offers = {each.name: (each.blobs, ()) for each in incomplete}
         offers |= self._offers.copy()
         # The leader sends only what the sandboxes of this node refer to.
-        used, failed = self._used(), list[Source]()
-        in_use = {it.name for it in lacking if it.mounted in used}
+        used, failed = self._layers_in_use(), list[Source]()
+        in_use = {it.name for it in incomplete if it.mounted in used}
         names = [name for name in reversed(offers) if blob_id in offers[name][0]]
         names.sort(key=lambda name: name not in self._arriving and name not in in_use)
-        for name in names[:_ASKED_MAX]:
+        for name in names[:_ASKED_SNAPSHOTS_MAX]:
             for source in offers[name][1] or [self._through_leader(SNAPSHOT + name)]:
                 if source.has_failed:
                     failed.append(source)
@@ -91,7 +91,7 @@ class SnapshotFetcher:
                     yield source
         yield from failed
 
-    def _used(self) -> set[Sequence[str]]:
+    def _layers_in_use(self) -> set[Sequence[str]]:
         """Return the layers of each sandbox."""
         return set(self._store.users().values()) if self._store.users else set()
 
@@ -104,23 +104,25 @@ class SnapshotFetcher:
             except Exception as error:  # a bad source response must not crash the agent
                 is_bug = not isinstance(error, PrismError)
                 logger.warning("a snapshot stays incomplete: %s", error, exc_info=is_bug)
-                await asyncio.sleep(_REST_AGAIN_S)
+                await asyncio.sleep(_COMPLETION_RETRY_S)
             finally:
                 loading.remove(snapshot.name)
 
-        before, loading = set[str](), set[str]()
+        previously_wanted, loading = set[str](), set[str]()
         async with asyncio.TaskGroup() as group:
             while True:
-                await asyncio.sleep(_REST_AFTER_S)
-                lacking = {each.name: each for each in self._store.all() if each.is_partial}
-                for name in self._offers.keys() - lacking.keys() - self._arriving:
+                await asyncio.sleep(_COMPLETION_DELAY_S)
+                incomplete = {each.name: each for each in self._store.all() if each.is_partial}
+                for name in self._offers.keys() - incomplete.keys() - self._arriving:
                     del self._offers[name]
-                used = self._used() if lacking else ()
-                wanted = {name for name, each in lacking.items() if (each.mounted or None) in used}
-                for name in sorted((wanted & before) - loading):
+                used = self._layers_in_use() if incomplete else ()
+                wanted = {
+                    name for name, each in incomplete.items() if (each.mounted or None) in used
+                }
+                for name in sorted((wanted & previously_wanted) - loading):
                     loading.add(name)
-                    group.create_task(load(lacking[name]))
-                before = wanted
+                    group.create_task(load(incomplete[name]))
+                previously_wanted = wanted
 
     async def fetch(self, name: str, on_progress: OnProgress) -> None:
         """Get a snapshot, unless this node has it.
@@ -179,8 +181,8 @@ class SnapshotFetcher:
         # Fetch everything now if the sources may disappear: another region sends only to a waiting
         # sandbox, a disk may be gone after a reboot, and a paused sandbox's snapshot is removed
         # when it resumes.
-        may_go = found.sender or snapshot.has_disk or snapshot.kind == _PAUSED
-        if snapshot.layers and (may_go or layers.has_all(snapshot.blobs)):
+        sources_may_disappear = found.sender or snapshot.has_disk or snapshot.kind == _PAUSED
+        if snapshot.layers and (sources_may_disappear or layers.has_all(snapshot.blobs)):
             async with self._fetches.turn(found.sender):
                 await layers.complete(snapshot.blobs, snapshot.owner, on_progress)
             await layers.sync()

@@ -31,7 +31,7 @@ from prism_formats.archive.attributes import write_attributes
 VOLUME: Final = b"."
 #: The version of Linux from which overlayfs finds the holes of files in EROFS.
 _COPIES_HOLES_SINCE: Final = (6, 13)
-_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+_CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _DIRECTORY: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
@@ -78,7 +78,8 @@ def files_needed_on_disk(tree: Tree) -> Tree:
             part[path] = directory
         elif is_root(path) or path in sparse:
             files = directory.files.items() if kernel_fills_holes() else ()
-            # Without an origin of its own, overlayfs merges it with the same path in the layers.
+            # Set no origin, so that overlayfs merges the directory with the same path in the
+            # layers.
             part[path] = Directory(
                 directory.properties, None, {name: it for name, it in files if it.hole_bytes}
             )
@@ -110,12 +111,12 @@ def create_files(
     """Create the files of `fill`, and return each once. Without `read`, no data is written."""
     linked, placed = dict[int, Placed](), list[Placed]()
     for path in tree:
-        above, _, name = path.rpartition(b"/")
+        parent_path, _, name = path.rpartition(b"/")
         if path not in UPPERS and path != VOLUME:
-            with _opened(disk, above or b".") as parent:
+            with _opened(disk, parent_path or b".") as parent:
                 os.mkdir(name, 0o700, dir_fd=parent)
         with _opened(disk, path) as directory:
-            if above in tree and tree[path].origin != tree[above].origin_of(name):
+            if parent_path in tree and tree[path].origin != tree[parent_path].origin_of(name):
                 _set_origin(directory, tree[path].origin)
             for name, file in tree[path].files.items():
                 on_part()
@@ -161,12 +162,12 @@ def _create(directory: int, name: bytes, file: File, read: Callable[[Piece], byt
     if stat.S_ISLNK(file.mode):
         os.symlink(file.target, name, dir_fd=directory)
     elif stat.S_ISREG(file.mode):
-        with open(os.open(name, _NEW, 0o600, dir_fd=directory), "wb") as new:
+        with open(os.open(name, _CREATE_FLAGS, 0o600, dir_fd=directory), "wb") as new:
             for piece in file.pieces:
                 if read is not None:
                     new.seek(piece.offset)
                     new.write(read(piece))
-                elif len(file.pieces) > 1:  # its data comes in any order, and must not be scattered
+                elif len(file.pieces) > 1:  # preallocate, because the pieces arrive in any order
                     os.posix_fallocate(new.fileno(), piece.offset, piece.size)
             new.truncate(file.size)
     else:

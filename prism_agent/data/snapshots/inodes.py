@@ -9,11 +9,12 @@ import struct
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-#: Of the superblock: all inodes, log2 of the block size, inodes of a group, the magic number, bytes
+#: Superblock fields: all inodes, log2 of the block size, inodes of a group, the magic number, bytes
 #: of an inode, two sets of features, and bytes of a group descriptor.
 _SUPERBLOCK: Final = struct.Struct("<I20xI12xI12xH30xH6xII150xH")
 _SUPERBLOCK_OFFSET, _BLOCK_BYTES, _INODE_BYTES = 1024, 4096, 256
-#: Of a group descriptor: both halves of the block of its table, and of its number of unused inodes.
+#: Group descriptor fields: the low and high halves of the inode table's block number, and of the
+#: number of unused inodes.
 _GROUP: Final = struct.Struct("<8xI16xH10xI6xH12x")
 _MAGIC, _META_BG, _64BIT, _METADATA_CSUM = 0xEF53, 0x10, 0x80, 0x400
 #: Positions of i_ctime and i_ctime_extra in an inode, in words of 32 bits.
@@ -37,7 +38,7 @@ def read_tables(disk: int, inodes_max: int) -> Tables | None:
     """Return the change times of all inodes that were ever used on the file system of a descriptor.
 
     Returns:
-        None if that is not a disk of a sandbox, or if they are more than `inodes_max`.
+        None if the file system is not a sandbox's disk, or has used more than `inodes_max` inodes.
     """
     number = os.fstat(disk).st_dev
     try:
@@ -53,17 +54,19 @@ def read_tables(disk: int, inodes_max: int) -> Tables | None:
 def _read(device: int, inodes_max: int) -> Tables | None:
     os.posix_fadvise(device, 0, 0, os.POSIX_FADV_RANDOM)
     superblock = _SUPERBLOCK.unpack(os.pread(device, _SUPERBLOCK.size, _SUPERBLOCK_OFFSET))
-    inodes, block_log, per_group, magic, inode_bytes, features, more, group_bytes = superblock
-    found = magic, 1024 << block_log, inode_bytes, group_bytes, features & (_META_BG | _64BIT)
-    if found != (_MAGIC, _BLOCK_BYTES, _INODE_BYTES, _GROUP.size, _64BIT):
+    inodes, block_log, per_group, magic, inode_bytes, features, ro_compat_features, group_bytes = (
+        superblock
+    )
+    layout = magic, 1024 << block_log, inode_bytes, group_bytes, features & (_META_BG | _64BIT)
+    if layout != (_MAGIC, _BLOCK_BYTES, _INODE_BYTES, _GROUP.size, _64BIT):
         return None
-    if not more & _METADATA_CSUM:  # then the unused inodes are not counted
+    if not ro_compat_features & _METADATA_CSUM:  # then the unused inodes are not counted
         return None
     groups = _GROUP.iter_unpack(os.pread(device, inodes // per_group * _GROUP.size, _BLOCK_BYTES))
     used = [
         (1 + number * per_group, (high << 32 | low) * _BLOCK_BYTES, count)
-        for number, (low, unused, high, more_unused) in enumerate(groups)
-        if (count := per_group - (more_unused << 16 | unused)) > 0
+        for number, (low, unused, high, unused_high) in enumerate(groups)
+        if (count := per_group - (unused_high << 16 | unused)) > 0
     ]
     if sum(count for _, _, count in used) > inodes_max:
         return None

@@ -6,8 +6,8 @@ The *manifest* is the layer's list of `Change`. Agents read it; the kernel reads
 the metadata. The file system has the paths of a disk, and `N/links` if overlay N has hard links.
 
 A manifest takes up to forty times its size when it is decoded. So it consists of *frames*, each a
-size and a short list, and the reader counts its memory after each. A directory can continue in the
-next frame, and so can the pieces of a file.
+size and a short list, and the reader checks its memory use after each frame. A directory can
+continue in the next frame, and so can the pieces of a file.
 """
 
 import functools
@@ -43,7 +43,7 @@ MANIFEST_BYTES_MAX: Final = 160 * 1024 * 1024
 #: Enough for a directory with the longest path and origin, and one file.
 _FRAME_BYTES_MAX: Final = 2 * 1024 * 1024
 _REDIRECT: Final = b"trusted.overlay.redirect"
-_PLAIN: Final = File(stat.S_IFDIR | 0o755)
+_DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)
 _NO_ENTRY: Final = Entry(b"", Kind.OTHER)
 _decoder: Final = msgspec.msgpack.Decoder(list[Change])
 
@@ -63,7 +63,7 @@ class Encoded(NamedTuple):
 
 
 class _Node(nodes.Node):
-    """A file whose data is anywhere in the chunks of a blob."""
+    """A file whose data can be scattered over the chunks of a blob."""
 
     __slots__ = ("parts",)
 
@@ -92,7 +92,7 @@ def encode(changes: Sequence[Change], tree: Tree) -> Encoded:
     Raises:
         ValueError: Its files are too many or too large.
     """
-    first, data = _manifest(changes), _data(changes)
+    first, data = _manifest(changes), _data_chunk_sizes(changes)
     positions, end = dict[bytes, int](), sum(map(len, first))
     for chunk, size in data.items():
         positions[chunk], end = end, end + size
@@ -101,7 +101,7 @@ def encode(changes: Sequence[Change], tree: Tree) -> Encoded:
         built = erofs.build(_nodes(changes, tree, positions), end, salt=b"".join(digests))
     except nodes.LayerError as error:
         raise ValueError(str(error)) from None
-    last = _cut(built.metadata)
+    last = _split_into_chunks(built.metadata)
     index = _index(first, data, last, end, built.device_bytes, built.extents)
     return Encoded(index, [*first, *last], data)
 
@@ -112,14 +112,14 @@ def encode_files(changes: Sequence[Change]) -> tuple[bytes, list[bytes]]:
     Only the manifest's chunks count as content. Raises a ValueError like `encode`.
     """
     first = _manifest(changes)
-    return _index(first, _data(changes), [], sum(map(len, first)), 0, b""), first
+    return _index(first, _data_chunk_sizes(changes), [], sum(map(len, first)), 0, b""), first
 
 
 def _manifest(changes: Sequence[Change]) -> list[bytes]:
     frames = b"".join(_SIZE.pack(len(each)) + each for each in _frames(changes))
     if _SIZE.size + len(frames) > MANIFEST_BYTES_MAX:
         raise ValueError("it has too many files")
-    return _cut(_SIZE.pack(len(frames)) + frames)
+    return _split_into_chunks(_SIZE.pack(len(frames)) + frames)
 
 
 def _frames(changes: Sequence[Change]) -> Iterator[bytes]:
@@ -145,7 +145,7 @@ def _frames(changes: Sequence[Change]) -> Iterator[bytes]:
     yield from _frames(changes[half:])
 
 
-def _data(changes: Sequence[Change]) -> dict[bytes, int]:
+def _data_chunk_sizes(changes: Sequence[Change]) -> dict[bytes, int]:
     files = (file for change in changes for file in change.directory.files.values())
     return {piece.chunk: piece.chunk_bytes for file in files for piece in file.pieces}
 
@@ -170,14 +170,14 @@ def _nodes(changes: Sequence[Change], tree: Tree, positions: dict[bytes, int]) -
     directories: dict[bytes, nodes.Node] = {b"": result.root}
 
     def add(path: bytes, node: nodes.Node) -> nodes.Node:
-        above, _, name = path.rpartition(b"/")
-        nodes.children_of(directories[above])[name] = directories[path] = node
+        parent_path, _, name = path.rpartition(b"/")
+        nodes.children_of(directories[parent_path])[name] = directories[path] = node
         return node
 
     with_links = {path[: len(UPPERS[0])] for path, each in tree.items() if each.links}
     for upper in UPPERS:
-        add(upper[:1], _Node(_PLAIN, {}))
-        add(upper, _Node(_PLAIN, {}))
+        add(upper[:1], _Node(_DEFAULT_DIRECTORY, {}))
+        add(upper, _Node(_DEFAULT_DIRECTORY, {}))
         if upper in with_links:
             add(upper[:1] + b"/links", _Node(File(stat.S_IFREG), {}))
     for path, directory, is_new in changes:
@@ -185,11 +185,11 @@ def _nodes(changes: Sequence[Change], tree: Tree, positions: dict[bytes, int]) -
             continue
         node = add(path, _Node(directory.properties, {}))
         if is_new and not is_root(path):
-            above, _, name = path.rpartition(b"/")
+            parent_path, _, name = path.rpartition(b"/")
             marks = node.attributes = node.attributes or {}
             if directory.origin is None:
                 marks[nodes.OPAQUE] = b"y"
-            elif directory.origin != tree[above].origin_of(name):
+            elif directory.origin != tree[parent_path].origin_of(name):
                 marks[_REDIRECT] = b"/" + directory.origin
         children = nodes.children_of(node)
         for name, file in directory.files.items():
@@ -211,10 +211,10 @@ def read_manifest(blob: Blob, size_bytes_max: int = MANIFEST_BYTES_MAX) -> list[
         if start + size > size_bytes_max:
             raise ValueError("its manifest is too large")
         parts = []
-        for number, offset, taken in blob.index.in_stream(start, size):
+        for number, offset, part_bytes in blob.index.in_stream(start, size):
             if (chunk := read_chunk(number)) is None:
                 raise ValueError("a chunk is missing")
-            parts.append(chunk[offset : offset + taken])
+            parts.append(chunk[offset : offset + part_bytes])
         return b"".join(parts)
 
     try:
@@ -244,7 +244,7 @@ def _join(frames: Iterator[list[Change]]) -> list[Change]:
     changes, pieces = list[Change](), dict[tuple[int, bytes], list[Piece]]()
     for frame in frames:
         if changes and changes[-1].path == frame[0].path:
-            # A new object, because the earlier one remembers its size.
+            # A new object, because the earlier object has cached its size.
             changes[-1] = changes[-1]._replace(directory=replace(changes[-1].directory))
             files = changes[-1].directory.files
             for name, file in frame.pop(0).directory.files.items():
@@ -268,7 +268,7 @@ def check_chunks(changes: Sequence[Change], index: Index) -> dict[str, int]:
     return sizes
 
 
-def _cut(data: bytes | bytearray) -> list[bytes]:
+def _split_into_chunks(data: bytes | bytearray) -> list[bytes]:
     return [bytes(data[start : start + CHUNK_BYTES]) for start in range(0, len(data), CHUNK_BYTES)]
 
 

@@ -29,29 +29,29 @@ from prism_agent.storage.directory import sync_path
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
 
-#: Threads that wait for sources, and that read disks. One project gets half of the turns.
+#: Sizes of the thread pools that fetch layers and save disks. One project gets half of the slots.
 _LOADERS_MAX, _SAVES_MAX = 32, 8
 #: Layers whose trees stay in memory for the next forks and diffs.
 _LEVELS_MAX: Final = 32
 #: Memory limit for the cached trees, and the same for all savers. Eviction is LRU.
-_REMEMBERED_BYTES: Final = 256 * 1024 * 1024
+_CACHE_BYTES_MAX: Final = 256 * 1024 * 1024
 #: After this time without a save, the layers that only a saver references are removed.
-_IDLE_S: Final = 600.0
+_SAVER_IDLE_TIMEOUT_S: Final = 600.0
 _Result = TypeVar("_Result")
 
 
 class SnapshotLayers:
     """The layers of snapshots. Methods run on the event loop, unless they say "blocking".
 
-    A layer stays while a snapshot or a sandbox has it, or the next snapshot of a sandbox may.
+    A layer stays while a snapshot or a sandbox uses it, or a sandbox's next save may reuse it.
 
     Args:
         directory: The directory; created if necessary.
         templates: The directory for the templates of `Disks`.
-        notes: The directory for the markers of `recording_freeze`.
+        marker_directory: The directory for the markers of `recording_freeze`.
     """
 
-    def __init__(self, directory: Path, templates: Path, notes: Path) -> None:
+    def __init__(self, directory: Path, templates: Path, marker_directory: Path) -> None:
         directory.mkdir(mode=0o700, exist_ok=True)
         self.chunks = ChunkStore(directory / "chunks")
         #: Returns the sources of a blob. Thread-safe.
@@ -60,20 +60,21 @@ class SnapshotLayers:
         #: For each block of `offered`: the blobs, and their sources.
         self._offers: list[tuple[Sequence[str], Sequence[Source]]] = []
         self.files = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
-        self.disks, self._notes = Disks(templates), notes
+        self.disks, self._marker_directory = Disks(templates), marker_directory
         self._loaders = ThreadPoolExecutor(_LOADERS_MAX, "layer-loader")
         self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
         self._load_turns = SharedSlots(_LOADERS_MAX // 2)
         self._save_turns = SharedSlots(_SAVES_MAX)
-        #: Guards `_held` and `_present`, so that a thread can pin a blob before it adds the blob.
+        #: Guards `_pin_counts` and `_present`, so that a thread can pin a blob before it adds the
+        #: blob.
         self._lock = threading.Lock()
-        self._held = Counter[str]()
+        self._pin_counts = Counter[str]()
         #: The blobs that may be in the store, and the blobs that are known to be complete.
         self._present: set[str] = set()
-        self._whole: set[str] = set()
-        #: By `SourceDisk.key`, with the monotonic time of its last use; the latest last.
+        self._complete_blobs: set[str] = set()
+        #: Each disk's saver and its last use (monotonic), by `SourceDisk.key`; the latest is last.
         self._savers: dict[str, tuple[Saver, float]] = {}
-        #: By the ids of a layer and of those below it, with its memory; the latest last.
+        #: Cached levels and their memory use, by the ids of all their layers; the latest is last.
         self._levels: dict[tuple[str, ...], tuple[Level, int]] = {}
 
     def open(self) -> None:
@@ -106,7 +107,7 @@ class SnapshotLayers:
         def hold(blob_id: str) -> None:
             with self._lock:
                 held.append(blob_id)
-                self._held[blob_id] += 1
+                self._pin_counts[blob_id] += 1
                 self._present.add(blob_id)
 
         try:
@@ -115,7 +116,7 @@ class SnapshotLayers:
             yield hold
         finally:
             with self._lock:
-                self._held -= Counter(held)
+                self._pin_counts -= Counter(held)
 
     @property
     def is_empty(self) -> bool:
@@ -134,24 +135,28 @@ class SnapshotLayers:
             needed: The blobs of all snapshots and sandboxes.
             disks: The `SourceDisk.key` of each sandbox.
         """
-        kept, size, now_s = set(needed), 0, time.monotonic()
+        referenced, size, now_s = set(needed), 0, time.monotonic()
         for key, (saver, used_s) in reversed([*self._savers.items()]):
-            is_idle = now_s - used_s > _IDLE_S and not all(it in needed for it in saver.blobs)
-            if key not in disks or is_idle or size > _REMEMBERED_BYTES:
+            is_idle = now_s - used_s > _SAVER_IDLE_TIMEOUT_S and not all(
+                it in needed for it in saver.blobs
+            )
+            if key not in disks or is_idle or size > _CACHE_BYTES_MAX:
                 del self._savers[key]
             else:
-                kept.update(saver.blobs)
+                referenced.update(saver.blobs)
                 size += saver.memory_bytes
         directories = {}
         with self._lock:
-            for blob_id in self._present - kept - self._held.keys():
+            for blob_id in self._present - referenced - self._pin_counts.keys():
                 with contextlib.suppress(FileNotFoundError):
                     directories[blob_id] = self.chunks.discard(blob_id)
                 self._present.remove(blob_id)
-                self._whole.discard(blob_id)
+                self._complete_blobs.discard(blob_id)
             if directories:
-                here = (each for each in self._levels.items() if self._present.issuperset(each[0]))
-                self._levels = dict(here)
+                present_levels = (
+                    each for each in self._levels.items() if self._present.issuperset(each[0])
+                )
+                self._levels = dict(present_levels)
 
         def remove() -> None:
             for blob_id, directory in directories.items():
@@ -190,7 +195,7 @@ class SnapshotLayers:
             try:
                 blob = self.fetcher.open_for_mount(blob_id)
             finally:
-                with self._lock:  # also if the call was cancelled, and holds it no longer
+                with self._lock:  # even if a cancelled call has unpinned the blob
                     self._present.add(blob_id)
             with contextlib.suppress(RuntimeError):  # the agent stops
                 self._loaders.submit(fetch_first_reads, self.fetcher, blob)
@@ -210,7 +215,7 @@ class SnapshotLayers:
 
     def has_all(self, blobs: Iterable[str]) -> bool:
         """Return whether all chunks of the given layers are known to be here."""
-        return self._whole.issuperset(blobs)
+        return self._complete_blobs.issuperset(blobs)
 
     async def complete(
         self,
@@ -226,12 +231,12 @@ class SnapshotLayers:
             async with self._load_turns.turn(owner):
                 await self.run(work)
 
-        if missing := [each for each in blobs if each not in self._whole]:
+        if missing := [each for each in blobs if each not in self._complete_blobs]:
             with self.holding(missing):
                 await self.prepare(missing)
                 await fetch_all(self.fetcher, missing, self.run, fetch, report, can_wait=can_wait)
                 await self.run(self.files.note_complete, missing)
-                self._whole.update(missing)
+                self._complete_blobs.update(missing)
 
     async def sync(self) -> None:
         """Make all layers survive a crash of the machine."""
@@ -241,8 +246,8 @@ class SnapshotLayers:
         """Return the size of the chunks of the given layers that were not counted yet. Blocking.
 
         Args:
-            blobs: The layers. Those that are gone count nothing.
-            counted: The ids of layers, and the digests of chunks. This adds the new ones.
+            blobs: The layers. Removed layers are skipped.
+            counted: The ids of layers, and the digests of chunks. This call adds to the set.
         """
         size_bytes = 0
         for blob_id in (each for each in blobs if each not in counted):
@@ -262,7 +267,7 @@ class SnapshotLayers:
     def failed_read(self, blobs: Sequence[str], mounted_s: float, since_s: float | None) -> str:
         """Return why a read of a sandbox's layers has failed; see `ImageStore.failed_read`."""
         if since_s is None:
-            missing = [each for each in blobs if each not in self._whole]
+            missing = [each for each in blobs if each not in self._complete_blobs]
             return self.files.failed_read(missing, mounted_s, mounted_s) if blobs else ""
         return self.files.failed_read(blobs, mounted_s, since_s) if blobs else ""
 
@@ -274,16 +279,16 @@ class SnapshotLayers:
 
     def _level(self, blobs: tuple[str, ...]) -> Level:
         if (known := self._levels.get(blobs)) is not None:
-            return self._remember(blobs, known[0])
-        return self._remember(blobs, read_level(self.chunks, blobs[-1], self.tree(blobs[:-1])))
+            return self._cache_level(blobs, known[0])
+        return self._cache_level(blobs, read_level(self.chunks, blobs[-1], self.tree(blobs[:-1])))
 
-    def _remember(self, blobs: tuple[str, ...], level: Level) -> Level:
+    def _cache_level(self, blobs: tuple[str, ...], level: Level) -> Level:
         known = self._levels.get(blobs) or (level, memory_bytes_of(level.tree))
         with self._lock:
             self._levels.pop(blobs, None)
             self._levels[blobs], sizes = known, dict[str, int]()
             for count, (key, (_, size_bytes)) in enumerate(reversed([*self._levels.items()])):
-                if count >= _LEVELS_MAX or sum(sizes.values()) > _REMEMBERED_BYTES:
+                if count >= _LEVELS_MAX or sum(sizes.values()) > _CACHE_BYTES_MAX:
                     del self._levels[key]
                 # Trees with the same lowest layer share most of their memory.
                 sizes[key[0]] = max(sizes.get(key[0], 0), size_bytes)
@@ -295,9 +300,10 @@ class SnapshotLayers:
         return describe(levels, levels) if levels else Saved((), 0, 0, (), False)
 
     def changed_paths(self, key: str, old: Sequence[str], new: Sequence[str]) -> Iterator[bytes]:
-        """Return `changed_files` for two lists of layers of a disk. Errors: as `tree`.
+        """Return `changed_files` for two lists of layers of a disk. Raises like `tree`.
 
-        The disk's saver caches the new tree for the next call, because a busy node would evict it.
+        The disk's saver caches the new tree for the next call, because a busy node would evict it
+        from the shared cache.
         """
         if old == new:
             return iter(())
@@ -357,20 +363,23 @@ class SnapshotLayers:
         Args:
             source: Its disk.
             owner: The project, which takes turns with others.
-            hold: From `holding`. It gets all layers of the result.
-            check: As for `Saver.save`, whose errors this raises.
+            hold: A function from `holding`, which pins all layers of the result.
+            check: Called with the size of the new chunks so far.
+
+        Raises:
+            OSError, PrismError: See `Saver.save`.
         """
         saver = self._savers.get(source.key, (None,))[0]
-        check_room = partial(self._check_room, check)
+        check_space = partial(self._check_space, check)
 
         def save() -> Saved:
             nonlocal saver
             if saver is None:
                 base = (source.layers[: end + 1] for end in range(len(source.layers)))
                 saver = Saver(self.chunks, source.key, [*map(self._level, base)])
-            saved = saver.save(source, self._notes, hold, check_room)
+            saved = saver.save(source, self._marker_directory, hold, check_space)
             for end, level in enumerate(saver.levels, 1):
-                self._remember(tuple(saver.blobs[:end]), level)
+                self._cache_level(tuple(saver.blobs[:end]), level)
             return saved
 
         for blob_id in (*source.layers, *(saver.blobs if saver else ())):
@@ -385,7 +394,7 @@ class SnapshotLayers:
                 self._savers.pop(source.key, None)
                 if saver is not None and saver.memory_bytes:
                     self._savers[source.key] = saver, time.monotonic()
-        self._whole.update(blob_id for blob_id, _ in saved.layers)
+        self._complete_blobs.update(blob_id for blob_id, _ in saved.layers)
         return saved
 
     async def save_machine(
@@ -401,14 +410,21 @@ class SnapshotLayers:
         for blob_id in (*source.layers, *earlier):
             hold(blob_id)
         self._loaders.submit(self.files.prepare)
-        check = partial(self._check_room, check)
+        check = partial(self._check_space, check)
         save = partial(
-            save_machine, self.chunks, source, earlier, self._notes, hold, check, with_memory
+            save_machine,
+            self.chunks,
+            source,
+            earlier,
+            self._marker_directory,
+            hold,
+            check,
+            with_memory,
         )
         blob = await run_copy(save, source.stop, waits_for_guest=source.guest is not None)
-        self._whole.update(blob_id for blob_id, _ in blob.saved.layers)
+        self._complete_blobs.update(blob_id for blob_id, _ in blob.saved.layers)
         return blob
 
-    def _check_room(self, check: Callable[[int], None], size_bytes: int) -> None:
+    def _check_space(self, check: Callable[[int], None], size_bytes: int) -> None:
         check(size_bytes)
         check_reserve(self.chunks.directory)

@@ -1,8 +1,8 @@
 """The snapshot of a virtual machine: one blob with its disk and its memory (docs/adr/0182).
 
 The device of the blob has the format of `disks/saved_machine.py`. Each block that is not all zeros
-is a chunk. The first block and those behind the memory follow the blob's content, as the metadata
-of a layer does, so a node gets them before the start. All functions block.
+is a chunk. The header block and the blocks after the memory are stored in the blob's metadata
+section, like layer metadata, so a node fetches them before the start. All functions block.
 """
 
 import contextlib
@@ -31,9 +31,9 @@ from prism_contract.limits import DISK_BYTES_MAX, MIB
 
 _ZEROS: Final = bytes(BLOCK_BYTES)
 #: How much of a saved machine a start may write before it yields to other starts.
-_QUICK_BYTES: Final = 64 * MIB
+_YIELD_AFTER_BYTES: Final = 64 * MIB
 #: Number of memory chunks to prefetch for a guest, and chunks per request.
-_AHEAD_CHUNKS, _STEP_CHUNKS = 1024, 32
+_PREFETCH_CHUNKS, _CHUNKS_PER_REQUEST = 1024, 32
 
 
 class SavedBlob(NamedTuple):
@@ -48,7 +48,7 @@ def save_machine(
     chunks: ChunkStore,
     source: SourceDisk,
     earlier: Sequence[str],
-    notes: Path,
+    marker_directory: Path,
     hold: Callable[[str], None],
     check: Callable[[int], None],
     with_memory: bool,
@@ -57,12 +57,12 @@ def save_machine(
 
     Args:
         chunks: Stores the blob.
-        source: Its disk, whose own blob must be complete.
+        source: The VM's disk. Its base blob must be fully downloaded.
         earlier: The complete blob of its last snapshot, or else `source.layers`.
-        notes: The directory for the markers of `recording_freeze`.
+        marker_directory: The directory for the markers of `recording_freeze`.
         hold: Pins the new blob.
-        check: As for `Saver.save`, whose errors this raises.
-        with_memory: Also save its memory, if its guest can, or if it is in the disk.
+        check: Called with the size of the new chunks so far. If it raises, the call ends.
+        with_memory: Also save the memory, if the guest supports that or the disk contains it.
     """
     with contextlib.ExitStack() as stack:
         stack.callback(chunks.remove, directory := chunks.new_directory())
@@ -74,7 +74,7 @@ def save_machine(
             if guest is None:
                 wait_until_released(source.path)
             else:
-                frozen.enter_context(recording_freeze(notes, source.path))
+                frozen.enter_context(recording_freeze(marker_directory, source.path))
                 frozen.enter_context(guest.freeze_disk())
             machine = saved_machine.read_header(file)
             draft.add_disk(machine.disk_bytes if machine else os.fstat(file).st_size, frozen.close)
@@ -99,13 +99,13 @@ class _Draft:
         self._earlier, self._check = tuple(earlier), check
         self._base = chunks.open(source.layers[0]) if source.layers else None
         #: For each chunk that need not be stored again: a blob that has it. Empty: this draft.
-        self._having: dict[str, str] = {}
+        self._blob_by_chunk: dict[str, str] = {}
         for blob_id in dict.fromkeys((*source.layers, *earlier)):
             index = chunks.open(blob_id).index
-            self._having.update(dict.fromkeys(map(index.name, range(index.count)), blob_id))
+            self._blob_by_chunk.update(dict.fromkeys(map(index.name, range(index.count)), blob_id))
         #: The names of the chunks, by their positions.
         self._blocks: dict[int, str] = {}
-        self._first = b""
+        self._first_block_data = b""
         self._disk_bytes = self._new_bytes = 0
 
     def check_stop(self) -> None:
@@ -126,11 +126,11 @@ class _Draft:
             self._blocks.pop(position, None)
             return
         name = self._blocks[position] = blake3_digest(data)
-        if name not in self._having:
+        if name not in self._blob_by_chunk:
             self._new_bytes += BLOCK_BYTES
             self._check(self._new_bytes)
             self._chunks.put(self._directory, name, data)
-            self._having[name] = ""
+            self._blob_by_chunk[name] = ""
 
     def add_file(self, file: int, start: int, end: int) -> None:
         self._read(file, blocks_with_data(file, start, end), end)
@@ -152,7 +152,9 @@ class _Draft:
             if is_cloned := share_blocks(disk.fileno(), clone.fileno()):
                 release()
             file = (clone if is_cloned else disk).fileno()
-            self._first = os.pread(file, min(BLOCK_BYTES, size_bytes), 0)[len(GUEST_HEADER) :]
+            self._first_block_data = os.pread(file, min(BLOCK_BYTES, size_bytes), 0)[
+                len(GUEST_HEADER) :
+            ]
             if self._base is None:
                 self.add_file(file, BLOCK_BYTES, size_bytes)
             else:
@@ -162,26 +164,28 @@ class _Draft:
         if not is_cloned:
             release()
         if self._base is not None:
-            own, self._blocks = self._blocks, {}
-            self.keep(0, _whole_blocks(min(size_bytes, _describe(self._base)[0])))
-            self._blocks = {at: it for at, it in self._blocks.items() if at not in changed} | own
+            changed_chunks, self._blocks = self._blocks, {}
+            self.keep(0, _round_up_to_block(min(size_bytes, _read_header(self._base)[0])))
+            self._blocks = {
+                at: it for at, it in self._blocks.items() if at not in changed
+            } | changed_chunks
 
     def finish(self, machine: SavedMachine | None, hold: Callable[[str], None]) -> SavedBlob:
-        # The header is never that of the file, which QEMU can write.
-        self.put(0, saved_machine.encode_header(machine) + self._first)
-        end = _whole_blocks(machine.end if machine else self._disk_bytes)
-        listed = _encode(self._blocks, machine.state_offset if machine else end, end)
-        names, blob_id = set(self._blocks.values()), blake3_digest(listed)
+        # Do not copy the header from the file: QEMU can modify it.
+        self.put(0, saved_machine.encode_header(machine) + self._first_block_data)
+        end = _round_up_to_block(machine.end if machine else self._disk_bytes)
+        index_data = _encode(self._blocks, machine.state_offset if machine else end, end)
+        names, blob_id = set(self._blocks.values()), blake3_digest(index_data)
         for name in names:
             self.check_stop()
-            if having := self._having[name]:
-                self._chunks.share_chunk(having, self._directory, name, BLOCK_BYTES)
-        self._chunks.put_index(self._directory, listed)
+            if source_blob := self._blob_by_chunk[name]:
+                self._chunks.share_chunk(source_blob, self._directory, name, BLOCK_BYTES)
+        self._chunks.put_index(self._directory, index_data)
         hold(blob_id)
         self._chunks.keep(self._directory, blob_id)
-        size_bytes = len(names) * BLOCK_BYTES + len(listed)
-        added = sum(self._having[name] not in self._earlier for name in names)
-        added_bytes = 0 if blob_id in self._earlier else added * BLOCK_BYTES + len(listed)
+        size_bytes = len(names) * BLOCK_BYTES + len(index_data)
+        added = sum(self._blob_by_chunk[name] not in self._earlier for name in names)
+        added_bytes = 0 if blob_id in self._earlier else added * BLOCK_BYTES + len(index_data)
         saved = Saved(((blob_id, size_bytes),), size_bytes, added_bytes, self._earlier, False)
         return SavedBlob(saved, self._disk_bytes, machine)
 
@@ -202,25 +206,27 @@ def _encode(blocks: dict[int, str], state_offset: int, device_bytes: int) -> byt
 
 def fetch_memory(fetcher: Fetcher, blob_id: str) -> None:
     """Prefetch the start of a VM's memory. Otherwise the guest would fault on each block."""
-    with contextlib.suppress(PrismError, OSError):  # a machine that needs it reports that
-        if (machine := _describe(blob := fetcher.open(blob_id))[1]) is not None:
+    with contextlib.suppress(
+        PrismError, OSError
+    ):  # the VM reports the error when it reads the chunk
+        if (machine := _read_header(blob := fetcher.open(blob_id))[1]) is not None:
             parts = _parts(blob, machine.memory_offset, machine.state_offset)
-            numbers = [number for _, number, _, _ in itertools.islice(parts, _AHEAD_CHUNKS)]
-            for start in range(0, len(numbers), _STEP_CHUNKS):
-                fetcher.fetch(blob, numbers[start : start + _STEP_CHUNKS])
+            numbers = [number for _, number, _, _ in itertools.islice(parts, _PREFETCH_CHUNKS)]
+            for start in range(0, len(numbers), _CHUNKS_PER_REQUEST):
+                fetcher.fetch(blob, numbers[start : start + _CHUNKS_PER_REQUEST])
 
 
 def make_disk(
     fetcher: Fetcher, blob_id: str, path: Path, size_bytes: int, on_part: Callable[[], None]
 ) -> None:
-    """Create the disk of a machine that lies on a blob, its map, and its `ticket_of`.
+    """Create a VM disk backed by a blob, with its block map and its ticket (see `ticket_of`).
 
     Raises:
         OSError: They cannot be written, or the blob is not a machine that fits into the size.
-        DataUnavailableError: The sources do not send what follows the blob's content.
+        DataUnavailableError: No source has the blob's metadata chunks.
     """
     blob = fetcher.open_for_mount(blob_id)
-    (disk_bytes, machine), ticket = _describe(blob), saved_machine.ticket_of(path)
+    (disk_bytes, machine), ticket = _read_header(blob), saved_machine.ticket_of(path)
     memory_bytes = machine.memory_bytes if machine else 0
     if not len(GUEST_HEADER) <= disk_bytes <= size_bytes or memory_bytes > DISK_BYTES_MAX:
         raise _damaged()
@@ -238,7 +244,7 @@ def make_disk(
         for done, (at, number, start, size) in enumerate(
             _parts(blob, machine.state_offset, machine.end)
         ):
-            if done * BLOCK_BYTES > _QUICK_BYTES:
+            if done * BLOCK_BYTES > _YIELD_AFTER_BYTES:
                 on_part()
                 check_reserve(path.parent)
             data = _chunk(blob, number)[start : start + size]
@@ -246,7 +252,7 @@ def make_disk(
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 
-def _describe(blob: Blob) -> tuple[int, SavedMachine | None]:
+def _read_header(blob: Blob) -> tuple[int, SavedMachine | None]:
     """Return the size of the disk in a blob, and its saved machine."""
     device_bytes = blob.index.device_bytes
     machine = saved_machine.decode_header(_first_block(blob)[: len(GUEST_HEADER)], device_bytes)
@@ -287,7 +293,7 @@ def _new_file(path: Path) -> Iterator[int]:
         yield file.fileno()
 
 
-def _whole_blocks(size_bytes: int) -> int:
+def _round_up_to_block(size_bytes: int) -> int:
     return -(-size_bytes // BLOCK_BYTES) * BLOCK_BYTES
 
 

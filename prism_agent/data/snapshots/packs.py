@@ -19,16 +19,16 @@ from prism_agent.data.chunks.blob import CHUNK_BYTES, Index, blake3_digest
 from prism_agent.data.chunks.store import ID, ChunkStore
 from prism_contract.limits import HISTORY_PACKS_MAX, MIB, SNAPSHOT_LAYERS_MAX
 
-#: Packs are not merged into one with a larger manifest, and no manifest is larger than twice this.
+#: Size limit for the manifest of a merged pack. No manifest is larger than twice this size.
 _MERGED_BYTES_MAX: Final = 32 * MIB
-#: So many bytes of a manifest take as long to write as one more link to a chunk.
+#: Writing this many manifest bytes takes as long as creating one more link to a chunk.
 _LINK_BYTES: Final = 4096
-#: Manifests that stay in memory.
+#: Number of manifests cached in memory.
 _OPEN_MAX: Final = 8
 
 
 class Files(msgspec.Struct, frozen=True, array_like=True):
-    """The files of a sandbox at one moment. The fields are those of `saving.Saved`."""
+    """The files of a sandbox at one moment. See `saving.Saved` for the fields."""
 
     layers: tuple[tuple[str, int], ...] = ()
     needs_disk: bool = False
@@ -50,7 +50,7 @@ class PackedStep(msgspec.Struct, frozen=True, array_like=True):
 
 class _Manifest(msgspec.Struct, array_like=True):
     steps: list[PackedStep]
-    #: By the id of a layer.
+    #: The index of each layer, by the layer's id.
     indexes: dict[str, bytes]
 
 
@@ -78,11 +78,11 @@ class Packer:
         #: The ids of the layers, and the names of the chunks, that the packs have.
         self._known: set[str] = set()
         for pack in packs:
-            self._known.update(_read(chunks, pack.blob).indexes)
-            self._known.update(name for name, _ in _data_of(chunks.open(pack.blob).index))
+            self._known.update(_read_manifest(chunks, pack.blob).indexes)
+            self._known.update(name for name, _ in _content_chunks(chunks.open(pack.blob).index))
 
     def add(self, steps: Sequence[PackedStep], hold: Callable[[str], None]) -> None:
-        """Store steps, and pin their pack. Their layers must be complete and pinned. No sync.
+        """Store steps without a sync, and pin their pack. Their layers must be complete and pinned.
 
         Raises:
             OSError: They cannot be stored. Then nothing has changed.
@@ -99,19 +99,19 @@ class Packer:
                 if (name := index.name(number)) not in self._known:
                     data[name] = blob_id, index.size(number)
         new = [*manifest.indexes, *data]
-        packs, text_bytes = [*self.packs], len(msgspec.msgpack.encode(manifest))
+        packs, manifest_bytes = [*self.packs], len(msgspec.msgpack.encode(manifest))
         while packs:
             index = chunks.open(last := packs[-1].blob).index
-            more_bytes = index.size_bytes - index.content_bytes
-            weight = len(data) + 1 + text_bytes // _LINK_BYTES
-            is_large = index.content_chunks + more_bytes // _LINK_BYTES > 2 * weight
-            if is_large or text_bytes + more_bytes > _MERGED_BYTES_MAX:
+            earlier_manifest_bytes = index.size_bytes - index.content_bytes
+            weight = len(data) + 1 + manifest_bytes // _LINK_BYTES
+            is_large = index.content_chunks + earlier_manifest_bytes // _LINK_BYTES > 2 * weight
+            if is_large or manifest_bytes + earlier_manifest_bytes > _MERGED_BYTES_MAX:
                 break
-            earlier = _read(chunks, packs.pop().blob)
+            earlier = _read_manifest(chunks, packs.pop().blob)
             manifest = _Manifest(earlier.steps + manifest.steps, earlier.indexes | manifest.indexes)
-            data = {name: (last, size) for name, size in _data_of(index)} | data
-            text_bytes += more_bytes
-        if len(packs) >= HISTORY_PACKS_MAX or text_bytes > 2 * _MERGED_BYTES_MAX:
+            data = {name: (last, size) for name, size in _content_chunks(index)} | data
+            manifest_bytes += earlier_manifest_bytes
+        if len(packs) >= HISTORY_PACKS_MAX or manifest_bytes > 2 * _MERGED_BYTES_MAX:
             raise OSError(errno.EFBIG, "the history is too large")
         self.packs = (*packs, self._write(msgspec.msgpack.encode(manifest), data, hold))
         self._known.update(new)
@@ -142,7 +142,7 @@ class Packer:
 def read_steps(chunks: ChunkStore, packs: Sequence[str], first: int) -> Iterator[PackedStep]:
     """Yield the steps from a number on. Blocking. Raises an OSError if a manifest is not here."""
     for blob_id in packs:
-        yield from (each for each in _read(chunks, blob_id).steps if each.number >= first)
+        yield from (each for each in _read_manifest(chunks, blob_id).steps if each.number >= first)
 
 
 def unpack(
@@ -163,15 +163,17 @@ def unpack(
         try:
             blob = chunks.open(blob_id)
         except FileNotFoundError:
-            indexes = (_read(chunks, each).indexes.get(blob_id) for each in reversed(packs))
+            indexes = (
+                _read_manifest(chunks, each).indexes.get(blob_id) for each in reversed(packs)
+            )
             try:
                 blob = chunks.add_index(blob_id, next(filter(None, indexes), b""))
             except ValueError as error:
                 raise _damaged(str(error)) from None
         if missing := {blob.index.name(it): blob.index.size(it) for it in blob.missing()}:
-            # Not from the pool of chunks, which also has those of other projects.
+            # Do not link from the chunk pool, which also has the chunks of other projects.
             for pack in packs:
-                for name, size in _data_of(chunks.open(pack).index):
+                for name, size in _content_chunks(chunks.open(pack).index):
                     if missing.get(name) == size:
                         _share(chunks, pack, blob.path, name, missing.pop(name))
             if missing:
@@ -185,12 +187,12 @@ def _share(chunks: ChunkStore, pack: str, directory: str, name: str, size: int) 
         pass
 
 
-def _data_of(index: Index) -> Iterator[tuple[str, int]]:
+def _content_chunks(index: Index) -> Iterator[tuple[str, int]]:
     return ((index.name(number), index.size(number)) for number in range(index.content_chunks))
 
 
 @functools.lru_cache(_OPEN_MAX)
-def _read(chunks: ChunkStore, blob_id: str) -> _Manifest:
+def _read_manifest(chunks: ChunkStore, blob_id: str) -> _Manifest:
     """Return the manifest of a pack, which may come from a hostile node. Do not change it."""
     blob = chunks.open(blob_id)
     if blob.index.size_bytes - blob.index.content_bytes > 2 * _MERGED_BYTES_MAX:

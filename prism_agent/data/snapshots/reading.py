@@ -60,14 +60,14 @@ _DEVICE_WAIT_S, _LOOP_MAJOR = 1.0, 7
 _OWN_CHUNK_BYTES: Final = 64 * 1024
 #: The clock with which the kernel stamps files.
 _CLOCK_REALTIME_COARSE: Final = 5
-#: A file with a time further ahead was written before the clock was set back.
-_AHEAD_NS: Final = 10**9
+#: A file with a ctime further in the future was written before the clock was set back.
+_FUTURE_TOLERANCE_NS: Final = 10**9
 #: Where overlayfs keeps its copy of each file of a layer that has hard links, and was changed.
 _INDEXES: Final = frozenset(each.replace(b"upper", b"work/index") for each in UPPERS)
-_SAVED: Final = tuple(each + b"/" for each in (*UPPERS, MOUNTS))
+_SAVED_PREFIXES: Final = tuple(each + b"/" for each in (*UPPERS, MOUNTS))
 _READ_FLAGS: Final = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
 #: Errors that mean that a program has changed, removed or replaced a file.
-_CHANGED: Final = frozenset(
+_CHANGED_ERRNOS: Final = frozenset(
     {
         errno.ESTALE,
         errno.ENOENT,
@@ -94,7 +94,7 @@ class _ScannedDirectory:
         is_whole: Whether the directory and all its files were unchanged while they were read.
         redirect: The overlayfs redirect xattr: the old path of a renamed directory. None: the
             directory is opaque.
-        replaces: Only in an index: by the name of a file, the `File.link` of its original.
+        replaces: For an overlayfs index directory: the `File.link` of each file's original.
         merged: Cache for `build_tree`: (name, parent's lower path, own lower path, merged
             directory).
     """
@@ -141,7 +141,7 @@ class ScanPass:
     ) -> None:
         self._is_kept = is_kept
         self._saved, self._indexes = (
-            ((b"",), frozenset[bytes]()) if is_volume else (_SAVED, _INDEXES)
+            ((b"",), frozenset[bytes]()) if is_volume else (_SAVED_PREFIXES, _INDEXES)
         )
         self._budget, self._is_frozen = budget, is_frozen
         self._disk, self._salt, self._store, self._on_part = disk, salt, store, on_part
@@ -209,7 +209,7 @@ class ScanPass:
                 read.directories.add(name)
             elif stat.S_ISCHR(status.mode) and not status.is_device:
                 read.files[name] = WHITEOUT
-            elif not status.is_device:  # no sandbox can create or open one
+            elif not status.is_device:  # no sandbox can create or open a device
                 unread.append((name, status))
         self._on_part()
         self._budget.charge(NAME_BYTES * len(unread))
@@ -222,7 +222,7 @@ class ScanPass:
                 )
                 is_opaque = overlay_attribute(directory, "opaque") == b"y"
                 read.redirect = None if is_opaque else overlay_attribute(directory, "redirect")
-                self._check(listing.status, os.fstat(directory))
+                self._check_unchanged(listing.status, os.fstat(directory))
                 read.is_whole = not failed
             finally:
                 os.close(directory)
@@ -239,7 +239,7 @@ class ScanPass:
                 found = self._files[status] = *self._read_file(directory, name, status), []
             found[3].append((read, name))
         except OSError as error:
-            if error.errno not in _CHANGED:
+            if error.errno not in _CHANGED_ERRNOS:
                 raise
             return False
         return True
@@ -263,7 +263,7 @@ class ScanPass:
         pieces = list[Piece]()
         if not stat.S_ISREG(status.mode):
             target = os.readlink(name, dir_fd=directory) if stat.S_ISLNK(status.mode) else b""
-            self._check(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
+            self._check_unchanged(status, os.stat(name, dir_fd=directory, follow_symlinks=False))
             self._budget.charge(len(target))
             return (), target, pieces
         source = os.open(name, _READ_FLAGS, dir_fd=directory)
@@ -277,7 +277,7 @@ class ScanPass:
                 for start, end in data_ranges(source, 0, status.size):
                     self._read_range(source, start, end, pieces)
             attributes = self._attributes(source)
-            self._check(status, os.fstat(source))
+            self._check_unchanged(status, os.fstat(source))
         finally:
             os.close(source)
         return attributes, b"", pieces
@@ -307,8 +307,10 @@ class ScanPass:
                 pieces.append(Piece(offset, size, chunk, len(self._pack), start))
             self._pack, self._packed = bytearray(), []
 
-    def _check(self, scanned: Status, found: os.stat_result) -> None:
-        changed_during_scan = self._began_ns <= scanned.changed_ns <= time.time_ns() + _AHEAD_NS
+    def _check_unchanged(self, scanned: Status, found: os.stat_result) -> None:
+        changed_during_scan = (
+            self._began_ns <= scanned.changed_ns <= time.time_ns() + _FUTURE_TOLERANCE_NS
+        )
         if changed_during_scan or not scanned.describes(found):
             raise OSError(errno.ESTALE, "it has changed")
 
@@ -360,16 +362,16 @@ def _wait_for_device(disk: int) -> None:
 
 @contextlib.contextmanager
 def _unless_changed() -> Iterator[None]:
-    """End a block early if a program changes or removes what it reads."""
+    """End a block early if a program changes or removes the file that the block reads."""
     try:
         yield
     except OSError as error:
-        if error.errno not in _CHANGED:
+        if error.errno not in _CHANGED_ERRNOS:
             raise
 
 
 def build_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
-    """Return the files that overlayfs shows if a disk lies on the layers of a snapshot.
+    """Return the files that overlayfs shows for a disk on top of the layers of a snapshot.
 
     Args:
         known: The result of a consistent scan pass.
@@ -441,8 +443,8 @@ def _origin_in_image(base: Tree, path: bytes | None) -> bytes | None:
 def _merge(read: _ScannedDirectory, origin: bytes | None, lower: Directory | None) -> Directory:
     files, directories = read.files, frozenset(read.directories)
     if lower is not None:
-        kept = {name: it for name, it in lower.files.items() if name not in directories}
-        files, directories = kept | files, directories | (lower.directories - files.keys())
+        lower_files = {name: it for name, it in lower.files.items() if name not in directories}
+        files, directories = lower_files | files, directories | (lower.directories - files.keys())
     if origin is None and any(file is WHITEOUT for file in read.files.values()):
         files = {name: file for name, file in files.items() if file is not WHITEOUT}
     return Directory(read.properties, origin, files, directories)

@@ -39,7 +39,7 @@ _QUIET_WAIT_S, _QUIET_PASSES = 5.0, 5
 #: chunks, and more than `_WEIGHT_MIN`. So a snapshot has few layers, and files are rarely
 #: rewritten.
 _GROWTH, _WEIGHT_MIN = 4, 64
-#: All layers become one if they have more data than twice that of the files, and this much more.
+#: All layers are merged if their data exceeds twice the size of the files plus this amount.
 _GARBAGE_BYTES: Final = 16 * MIB
 
 
@@ -48,7 +48,7 @@ class Level(NamedTuple):
 
     Attributes:
         blob: The id of its blob.
-        tree: The files of all of them.
+        tree: The merged files of this layer and the layers below it.
         chunks: The sizes of its own chunks, by their names.
         weight: The number of its own files and pieces. That is what it costs to list them again.
         data_bytes: Size of its own files.
@@ -67,7 +67,7 @@ class Saved(NamedTuple):
     Attributes:
         layers: The id of each blob and the size of its chunks, the lowest first.
         data_bytes: Size of all their chunks. Duplicates count once.
-        added_bytes: Size of those that the layers `added_to` do not have.
+        added_bytes: Size of the chunks that the layers `added_to` do not have.
         needs_disk: Whether a sandbox must get some of the files on its disk before it starts.
         hole_bytes: Size of the holes in its sparse files.
     """
@@ -104,7 +104,7 @@ class Saver:
     Args:
         chunks: Stores the layers.
         key: The `SourceDisk.key`.
-        base: The layers on which the disk lies, the lowest first.
+        base: The layers below the disk, the lowest first.
     """
 
     def __init__(self, chunks: ChunkStore, key: str, base: Sequence[Level]) -> None:
@@ -121,13 +121,13 @@ class Saver:
 
     @property
     def blobs(self) -> list[str]:
-        """The ids of the blobs that must stay as long as it is used."""
+        """The ids of the blobs that must stay as long as this saver is used."""
         return [each.blob for each in self.levels]
 
     def save(
         self,
         source: SourceDisk,
-        notes: Path,
+        marker_directory: Path,
         hold: Callable[[str], None],
         check: Callable[[int], None],
     ) -> Saved:
@@ -135,7 +135,7 @@ class Saver:
 
         Args:
             source: The disk.
-            notes: The directory for the markers of `recording_freeze`.
+            marker_directory: The directory for the markers of `recording_freeze`.
             hold: Pins a new blob.
             check: Called with the size of the new chunks, before each one. If it raises, the call
                 ends.
@@ -143,7 +143,7 @@ class Saver:
         Raises:
             OSError: The disk cannot be read, or the layer cannot be stored.
             SandboxGoneError: `source.stop` was set.
-            WrongStateError: The files keep changing, and nothing can make that wait.
+            WrongStateError: The files keep changing, and the disk cannot be frozen.
         """
 
         def check_stop() -> None:
@@ -153,7 +153,7 @@ class Saver:
         draft = _Draft(self._chunks, self.levels, check)
         try:
             with Budget(check_stop) as budget:
-                known = self._read(source, notes, draft, check_stop, budget)
+                known = self._read(source, marker_directory, draft, check_stop, budget)
                 tree = build_tree(known, self._base, budget)
                 levels, changes = _plan(self.levels, tree)
                 if changes:
@@ -167,7 +167,7 @@ class Saver:
     def _read(
         self,
         source: SourceDisk,
-        notes: Path,
+        marker_directory: Path,
         draft: "_Draft",
         check_stop: Callable[[], None],
         budget: Budget,
@@ -178,9 +178,11 @@ class Saver:
         def is_consistent(*, is_frozen: bool = False) -> bool:
             nonlocal known
             check_stop()
-            this = ScanPass(disk, self._key, draft.store, check_stop, budget, is_frozen=is_frozen)
-            known, budget.used_bytes = this.read(known, self._scanner), 0
-            return this.is_consistent
+            scan_pass = ScanPass(
+                disk, self._key, draft.store, check_stop, budget, is_frozen=is_frozen
+            )
+            known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
+            return scan_pass.is_consistent
 
         with _opened(source) as disk:
             for _ in range(_PASSES):
@@ -190,7 +192,7 @@ class Saver:
                 if time.monotonic() - began_s < _LONG_PASS_S:
                     break
             if source.guest is not None and can_freeze:
-                with recording_freeze(notes, source.path), source.guest.freeze_disk():
+                with recording_freeze(marker_directory, source.path), source.guest.freeze_disk():
                     if is_consistent(is_frozen=True):
                         return known
             passes, end_s = 0, time.monotonic() + _QUIET_WAIT_S
@@ -234,8 +236,8 @@ class _Draft:
         for name in self._names - sizes.keys():  # its file has changed again
             self._chunks.remove_chunk(self.directory, name)
         for name in sizes.keys() - self._names:
-            having = next(each for each in self._earlier if name in each.chunks)
-            self._chunks.share_chunk(having.blob, self.directory, name, sizes[name])
+            source_level = next(each for each in self._earlier if name in each.chunks)
+            self._chunks.share_chunk(source_level.blob, self.directory, name, sizes[name])
         self._chunks.put_index(self.directory, encoded.listed)
         hold(blob_id := blake3_digest(encoded.listed))
         self._chunks.keep(self.directory, blob_id)
@@ -245,20 +247,20 @@ class _Draft:
 
 def _plan(levels: Sequence[Level], tree: Tree) -> tuple[list[Level], list[Change]]:
     """Return the layers that a new snapshot keeps, and the changes of its own layer, if any."""
-    kept, data_bytes = [*levels], sum(each.data_bytes for each in tree.values())
-    while kept:
-        changes = changes_between(kept[-1].tree, tree)
+    kept_levels, data_bytes = [*levels], sum(each.data_bytes for each in tree.values())
+    while kept_levels:
+        changes = changes_between(kept_levels[-1].tree, tree)
         if changes == []:
-            return kept, []
+            return kept_levels, []
         if changes is None:
             break
-        all_bytes = sum(each.data_bytes for each in kept) + _data_bytes(changes)
+        all_bytes = sum(each.data_bytes for each in kept_levels) + _data_bytes(changes)
         if all_bytes > 2 * data_bytes + _GARBAGE_BYTES:
             break
-        is_large = kept[-1].weight > max(_WEIGHT_MIN, _GROWTH * _weight(changes))
-        if is_large and len(kept) < SNAPSHOT_LAYERS_MAX:
-            return kept, changes
-        kept.pop()
+        is_large = kept_levels[-1].weight > max(_WEIGHT_MIN, _GROWTH * _weight(changes))
+        if is_large and len(kept_levels) < SNAPSHOT_LAYERS_MAX:
+            return kept_levels, changes
+        kept_levels.pop()
     return [], changes_between({}, tree) or []
 
 

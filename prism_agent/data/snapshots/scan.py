@@ -1,6 +1,7 @@
 """Lists the files on the disk of a sandbox.
 
-`supervisor/src/scan/scan.h` lists all. Later, only directories with changed inodes are listed.
+`supervisor/src/scan/scan.h` lists all files. Later, only directories with changed inodes are
+listed.
 """
 
 import contextlib
@@ -22,7 +23,7 @@ _FILE: Final = struct.Struct("=QqqqIIIIII")
 _DIRECTORY: Final = struct.Struct("=IIIIQ")
 _SELF_AT: Final = 16
 _CHANGED: Final = 3
-#: Its exit status if there are too many files, or they are nested too deeply.
+#: The exit status of the C scanner if there are too many files, or they are nested too deeply.
 _TOO_LARGE: Final = 4
 #: A disk with the most files takes a minute if none of them is in memory.
 _TIMEOUT_S: Final = 600
@@ -31,7 +32,7 @@ _TIMEOUT_S: Final = 600
 _INODES_PER_FILE, _INODES_MIN = 8, 200_000
 #: A full scan in C is faster if more entries than this, and more than a quarter of all, are stale.
 _RELISTED_MIN: Final = 500
-#: Deeper directories are left to the scan in C, which has the limit.
+#: Deeper directories are left to the scan in C, which enforces the depth limit.
 _DEPTH_MAX: Final = 64
 _SUBDIRECTORY: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFDIR, 0, 0, 0, 0)
 _WHITEOUT: Final = _FILE.pack(0, 0, 0, 0, 0, stat.S_IFCHR, 0, 0, 0, 0)
@@ -62,8 +63,8 @@ class Listing(NamedTuple):
     Attributes:
         path: Its path on the disk.
         length: The number of its entries.
-        data: All that the scan says about it. If that is the same as before, nothing in it has
-            changed, except perhaps in its directories.
+        data: The raw scan output for the directory. If the output is the same as before, nothing in
+            the directory has changed, except perhaps in its subdirectories.
     """
 
     path: bytes
@@ -103,12 +104,12 @@ class Scanner:
         self._is_volume = is_volume
         #: By their paths, each after its parent; empty: the next scan must list all.
         self._listings: dict[bytes, Listing] = {}
-        #: As they were before those listings were made.
+        #: The inode change times, read before `_listings` were made.
         self._tables: Tables = {}
         #: Inodes that changed so recently that another write might not change their ctime.
         self._recently_changed: set[int] = set()
         #: The number of files at the last full scan.
-        self._count = 0
+        self._file_count = 0
 
     def scan(self, disk: int, began_ns: int, budget: Budget) -> tuple[Collection[Listing], bool]:
         """Return the directories of a disk, each after its parent, and whether all could be read.
@@ -124,15 +125,15 @@ class Scanner:
         if self._is_volume:
             return _scan_all(disk, budget, "volume")
         listings, self._listings = self._listings, {}
-        tables = read_tables(disk, max(_INODES_MIN, _INODES_PER_FILE * self._count))
+        tables = read_tables(disk, max(_INODES_MIN, _INODES_PER_FILE * self._file_count))
         changed = changed_inodes(self._tables, tables or {})
         stale = self._recently_changed.union(changed)
-        entries_max = max(_RELISTED_MIN, self._count // 4)
+        entries_max = max(_RELISTED_MIN, self._file_count // 4)
         if tables and listings and _update(disk, listings, stale, entries_max):
             budget.charge(sum(len(each.data) + len(each.path) for each in listings.values()))
         else:
             found, is_whole = _scan_all(disk, budget)
-            self._count = sum(each.length for each in found)
+            self._file_count = sum(each.length for each in found)
             if not (tables and is_whole):
                 return found, is_whole
             listings = {each.path: each for each in found}
@@ -161,9 +162,9 @@ def _update(disk: int, listings: dict[bytes, Listing], stale: set[int], entries_
                 return False
             old, listings[path] = listings.get(path), new
             before, after = set() if old is None else old.children(), new.children()
-            kept = before & after if old is not None and old.inode == new.inode else set()
-            drop(before - kept)
-            waiting += after - kept
+            unchanged = before & after if old is not None and old.inode == new.inode else set()
+            drop(before - unchanged)
+            waiting += after - unchanged
             entries_max -= 1 + new.length
     return True
 
@@ -178,14 +179,16 @@ def _list(disk: int, path: bytes, entries_max: int) -> Listing | None:
             if len(files) >= entries_max:
                 return None
             found = entry.stat(follow_symlinks=False)
-            files.append(_SUBDIRECTORY if stat.S_ISDIR(found.st_mode) else _describe(found))
+            files.append(_SUBDIRECTORY if stat.S_ISDIR(found.st_mode) else _encode_status(found))
             names.append(os.fsencode(entry.name) + b"\0")
         own = os.fstat(directory)
-        return Listing(path, own.st_ino, len(files), b"".join((_describe(own), *files, *names)))
+        return Listing(
+            path, own.st_ino, len(files), b"".join((_encode_status(own), *files, *names))
+        )
     return None
 
 
-def _describe(found: os.stat_result) -> bytes:
+def _encode_status(found: os.stat_result) -> bytes:
     if stat.S_ISCHR(found.st_mode) and not found.st_rdev:
         return _WHITEOUT
     return _FILE.pack(
@@ -198,31 +201,31 @@ def _scan_all(disk: int, budget: Budget, *options: str) -> tuple[list[Listing], 
     command = [str(SUPERVISOR), "scan", *options]
     with open(os.memfd_create("scan", os.MFD_CLOEXEC), "rb", buffering=0) as output:
         try:
-            done = subprocess.run(  # noqa: S603
+            result = subprocess.run(  # noqa: S603
                 command, stdin=disk, stdout=output, stderr=subprocess.PIPE, env={},
                 timeout=_TIMEOUT_S, check=False,
             )  # fmt: skip
         except subprocess.TimeoutExpired:
             raise OSError(errno.ETIMEDOUT, "its files cannot be listed in time") from None
-        if done.returncode not in (0, _CHANGED):
-            reason = done.stderr.decode(errors="replace").strip()
-            number = errno.E2BIG if done.returncode == _TOO_LARGE else errno.EIO
+        if result.returncode not in (0, _CHANGED):
+            reason = result.stderr.decode(errors="replace").strip()
+            number = errno.E2BIG if result.returncode == _TOO_LARGE else errno.EIO
             raise OSError(number, reason or "its files cannot be listed")
         budget.charge(output.tell())
         output.seek(0)
-        return _parse(output.readall(), budget), not done.returncode
+        return _parse(output.readall(), budget), not result.returncode
 
 
 def _parse(data: bytes, budget: Budget) -> list[Listing]:
-    listings, way, at = list[Listing](), list[bytes](), 0
+    listings, ancestors, at = list[Listing](), list[bytes](), 0
     while at < len(data):
         depth, name_bytes, count, names_bytes, inode = _DIRECTORY.unpack_from(data, at)
         name_at = at + _SELF_AT + _FILE.size
         entries_at = name_at + name_bytes
         end = entries_at + _FILE.size * count + names_bytes
-        way[depth:] = [join(way[depth - 1], data[name_at:entries_at]) if depth else b""]
-        budget.charge(len(way[-1]))
+        ancestors[depth:] = [join(ancestors[depth - 1], data[name_at:entries_at]) if depth else b""]
+        budget.charge(len(ancestors[-1]))
         own = data[at + _SELF_AT : name_at] + data[entries_at:end]
-        listings.append(Listing(way[-1], inode, count, own))
+        listings.append(Listing(ancestors[-1], inode, count, own))
         at = end
     return listings

@@ -100,7 +100,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_id: str = ""
     #: Whether this is a replica of a snapshot that another node created.
     is_copy: bool = False
-    #: Of a history: how many of the last `layers` are packs, and its prism.snapshot.v1.HistoryPart.
+    #: For a history: how many of the last `layers` are packs, and its
+    #: prism.snapshot.v1.HistoryPart.
     pack_count: int = 0
     history: bytes = b""
 
@@ -147,7 +148,7 @@ def plain_name(name: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class SourceDisk:
-    """The disk of a sandbox that does not start, stop or pause now.
+    """The disk of a sandbox that is not starting, stopping or pausing.
 
     Attributes:
         path: The disk.

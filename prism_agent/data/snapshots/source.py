@@ -21,7 +21,8 @@ from prism_contract.image_names import split_owner, without_owner
 from prism_contract.limits import MIB
 from prism_daemon_base.objects import known_as
 
-#: Holes that may take space in a copy. With more, an older kernel gets the sparse files in advance.
+#: Maximum size of the holes that an older kernel may fill when it copies files up. Above this size,
+#: the sparse files are written to the disk in advance.
 _FILLED_BYTES_MAX: Final = 64 * MIB
 #: Gets a snapshot from another node.
 Fetch: TypeAlias = Callable[[str, Callable[[PullProgress], None]], Awaitable[None]]

@@ -1,6 +1,6 @@
 """The snapshots on this node: a directory for each, with its record.
 
-Most snapshots are layers (`layers.py`), also those of virtual machines. One for forks can have a
+Most snapshots are layers (`layers.py`), including VM snapshots. A snapshot for forks can have a
 clone of a disk in its directory (`clones.py`).
 A directory that is not complete has the prefix `new-`. The next agent process removes it.
 """
@@ -48,9 +48,9 @@ from prism_daemon_base.files import sync_directory, write_atomically
 logger = logging.getLogger(__name__)
 
 _RECORD: Final = "snapshot"
-_NEW: Final = "new-"
-#: Delay of the report about the snapshot of forks. Its removal follows the report, and would slow
-#: down the first command in a fork.
+_DRAFT_PREFIX: Final = "new-"
+#: Delay before a fork snapshot is reported. The snapshot is removed after the report, which would
+#: slow down the first command in a fork.
 _REPORT_DELAY_S: Final = 0.5
 #: Forks get clones of a disk with more new data than this, if the file system can share blocks.
 _CLONED_BYTES_MIN: Final = 32 * MIB
@@ -64,7 +64,7 @@ class SnapshotStore:
     Args:
         directory: The directory, on the file system of the sandboxes. Created if necessary.
         layers: Their layers.
-        notes: The directory for the markers of `recording_freeze`.
+        marker_directory: The directory for the markers of `recording_freeze`.
         on_change: Called on the event loop after a snapshot was added, completed or removed.
     """
 
@@ -72,10 +72,10 @@ class SnapshotStore:
         self,
         directory: Path,
         layers: SnapshotLayers,
-        notes: Path,
+        marker_directory: Path,
         on_change: Callable[[], None] = lambda: None,
     ) -> None:
-        self._directory, self._notes = directory, notes
+        self._directory, self._marker_directory = directory, marker_directory
         self.layers = layers
         #: Returns the layers of each sandbox by its `SourceDisk.key`; None: they are not known yet.
         self.users: Callable[[], Mapping[str, Sequence[str]]] | None = None
@@ -85,11 +85,11 @@ class SnapshotStore:
         #: Complete snapshots by name.
         self._snapshots: dict[str, Snapshot] = {}
         #: Names of the snapshots that are being created.
-        self._new: set[str] = set()
+        self._names_in_progress: set[str] = set()
         #: Held while a name is taken. Threads add snapshots.
         self._lock = threading.Lock()
         #: Held while a record is written again, or removed.
-        self._writing = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
         self.indexes = CloneIndexes(directory, layers)
 
     def recover(self) -> None:
@@ -100,7 +100,7 @@ class SnapshotStore:
         """
         self._directory.mkdir(mode=0o700, exist_ok=True)
         for path in sorted(self._directory.iterdir()):
-            if path.name.startswith(_NEW):
+            if path.name.startswith(_DRAFT_PREFIX):
                 remove_tree(path)
                 continue
             try:
@@ -152,7 +152,7 @@ class SnapshotStore:
             used: The layers of its sandboxes.
 
         Returns:
-            The size for each snapshot that is here as layers, and that of the remaining chunks.
+            The size for each snapshot that is here as layers, and the size of the remaining chunks.
         """
         sizes, counted = dict[str, int](), set[str]()
         for name in names:
@@ -173,13 +173,13 @@ class SnapshotStore:
         *,
         with_memory: bool = True,
     ) -> Snapshot:
-        """Save the files of a sandbox. The layers on which its disk lies must be complete.
+        """Save the files of a sandbox. The layers below its disk must be complete.
 
         Args:
             snapshot: The record, without the sizes.
             source: The disk.
             data_bytes_max: The project's remaining quota for it; 0: no limit.
-            with_memory: Also save its memory, if its guest can, or if it is in the disk.
+            with_memory: Also save the memory, if the guest supports that or the disk contains it.
 
         Returns:
             The complete record.
@@ -202,23 +202,23 @@ class SnapshotStore:
 
         is_fork = snapshot.kind == SNAPSHOT_KIND_FORK
         try:
-            if is_fork and not source.is_of_guest and await self._is_cloned(source):
+            if is_fork and not source.is_of_guest and await self._should_clone(source):
                 copy = functools.partial(self._save_disk, snapshot, source, check_quota)
                 return await run_copy(copy, source.stop)
             return await self._save_layers(snapshot, source, check_quota, with_memory)
         except OSError as error:
             raise explain(snapshot.name, error) from None
         finally:
-            # Also after a cancellation, at which the copy may have been complete.
+            # Report even after a cancellation, because the copy may have finished.
             asyncio.get_running_loop().call_later(_REPORT_DELAY_S * is_fork, self.on_change)
 
-    async def _is_cloned(self, source: SourceDisk) -> bool:
+    async def _should_clone(self, source: SourceDisk) -> bool:
         """Return whether to clone the disk for a fork, because saving layers would be too slow."""
         if self.layers.has_saved(source) or not source.path.is_file():
             return False
         if not can_share(self._directory):
             return False
-        # The file of a mounted disk lacks what is only in memory.
+        # The file of a mounted disk lacks the data that is still in the page cache.
         measure = disk_data_bytes if source.guest is None else mounted_data_bytes
         return await asyncio.to_thread(measure, source.path) > _CLONED_BYTES_MIN
 
@@ -236,7 +236,7 @@ class SnapshotStore:
                     source, earlier, hold, check_quota, with_memory=with_memory
                 )
                 memory = source.guest.memory if source.guest and with_memory else None
-                saved, snapshot = blob.saved, _of_machine(snapshot, blob, memory)
+                saved, snapshot = blob.saved, _with_machine_fields(snapshot, blob, memory)
             else:
                 saved = await self.layers.save(source, snapshot.owner, hold, check_quota)
                 size_bytes = source.path.stat().st_size if source.path.is_file() else 0
@@ -278,7 +278,7 @@ class SnapshotStore:
     async def files_of_step(
         self, history: Snapshot, number: int, hold: Callable[[str], None]
     ) -> Files:
-        """Return the files after a step of a history that is held. `hold` gets their layers.
+        """Return the files after a step of a pinned history. `hold` pins their layers.
 
         Raises:
             PrismError: The step has no files, or the history cannot be loaded.
@@ -303,7 +303,7 @@ class SnapshotStore:
         self, snapshot: Snapshot, source: SourceDisk, check_quota: Callable[[int], None]
     ) -> Snapshot:
         with self.add(snapshot) as draft:
-            clone_disk(source, disk := draft / DISK, self._notes)
+            clone_disk(source, disk := draft / DISK, self._marker_directory)
             layers = [(it, self.layers.chunks.open(it).index.disk_bytes()) for it in source.layers]
             check_quota(added_bytes := disk_data_bytes(disk))
             snapshot = msgspec.structs.replace(
@@ -325,15 +325,15 @@ class SnapshotStore:
             AlreadyExistsError: This node has a snapshot with this name.
         """
         with self._lock:
-            if snapshot.name in self._snapshots or snapshot.name in self._new:
+            if snapshot.name in self._snapshots or snapshot.name in self._names_in_progress:
                 raise AlreadyExistsError(f"this node has the snapshot {plain_name(snapshot.name)}")
-            self._new.add(snapshot.name)
-        draft = self._directory / f"{_NEW}{snapshot.id}"
+            self._names_in_progress.add(snapshot.name)
+        draft = self._directory / f"{_DRAFT_PREFIX}{snapshot.id}"
         try:
             draft.mkdir(mode=0o700)
             yield draft
         finally:
-            self._new.discard(snapshot.name)
+            self._names_in_progress.discard(snapshot.name)
             if draft.exists():
                 remove_tree(draft)
 
@@ -382,12 +382,12 @@ class SnapshotStore:
 
     async def _rewrite(self, snapshot: Snapshot, **changes: object) -> None:
         """Change the record of a snapshot, unless it was changed or removed meanwhile."""
-        fresh, path = msgspec.structs.replace(snapshot, **changes), self._directory / snapshot.id
-        async with self._writing:
+        updated, path = msgspec.structs.replace(snapshot, **changes), self._directory / snapshot.id
+        async with self._write_lock:
             if self.find(snapshot.name) is snapshot:
-                data = msgspec.json.encode(fresh)
-                await asyncio.to_thread(write_atomically, path / _RECORD, data, not fresh.boot_id)
-                self._snapshots[snapshot.name] = fresh
+                data = msgspec.json.encode(updated)
+                await asyncio.to_thread(write_atomically, path / _RECORD, data, not updated.boot_id)
+                self._snapshots[snapshot.name] = updated
 
     async def _sync_forks(self) -> None:
         """Let the layers of forks survive a reboot, here and as the source of other nodes."""
@@ -401,7 +401,7 @@ class SnapshotStore:
 
     async def delete(self, snapshot: Snapshot) -> None:
         """Remove a snapshot, and the layers that only it needs. Raises an OSError."""
-        async with self._writing:
+        async with self._write_lock:
             await asyncio.to_thread(self.remove, snapshot)
         if snapshot.pack_count:  # versions are replaced all the time, so collect them together
             self.on_change()
@@ -442,13 +442,15 @@ class SnapshotStore:
         self.indexes.cancel(snapshot)
         if (found := self.find(snapshot.name)) is not None and found.id == snapshot.id:
             del self._snapshots[snapshot.name]
-        leaving = self._directory / f"{_NEW}{snapshot.id}"
+        trash_path = self._directory / f"{_DRAFT_PREFIX}{snapshot.id}"
         with contextlib.suppress(FileNotFoundError):  # another call removes it
-            (self._directory / snapshot.id).rename(leaving)
-            remove_tree(leaving)
+            (self._directory / snapshot.id).rename(trash_path)
+            remove_tree(trash_path)
 
 
-def _of_machine(snapshot: Snapshot, blob: SavedBlob, memory: GuestMemory | None) -> Snapshot:
+def _with_machine_fields(
+    snapshot: Snapshot, blob: SavedBlob, memory: GuestMemory | None
+) -> Snapshot:
     """Return the record with the fields that are specific to a virtual machine."""
     return msgspec.structs.replace(
         snapshot,

@@ -1,7 +1,7 @@
 """Sends the files of a disk to another node, which writes them to a new disk (docs/adr/0172).
 
-So no kernel mounts a file system that another node has written. The blob is that of a layer without
-the metadata of EROFS. Its chunks do not enter the store on either node: the sender notes where they
+So no kernel mounts a file system that another node has written. The blob is a layer blob without
+the EROFS metadata. Its chunks do not enter the store on either node: the sender notes where they
 are in the file of its disk. So it needs no free space, and nothing stays mounted.
 """
 
@@ -62,7 +62,7 @@ class FilesBlob(Blob):
     Args:
         disk: The file of the disk. The files on it must not change while the blob is used.
         index: The index of the blob.
-        parts: For each chunk: its data if it is one of the manifest, and otherwise its places.
+        parts: For each chunk: the data of a manifest chunk, or the disk locations of a file chunk.
     """
 
     def __init__(self, disk: Path, index: bytes, parts: Sequence[bytes]) -> None:
@@ -124,9 +124,9 @@ def index_files(
 
     Args:
         disk: The disk, which this node has made.
-        base: The files of the layers on which it lies; None: it is a volume.
+        base: The files of the layers below the disk; None: the disk is a volume.
         stop: Ends the call when it is set.
-        mount: Mounts it, if others may do so meanwhile.
+        mount: Mounts the disk. Needed if other code may mount the disk at the same time.
 
     Raises:
         OSError: It cannot be read, or has too many files. ECANCELED: `stop` was set.
@@ -156,12 +156,12 @@ def _read(
 ) -> DirectoriesByInode:
     for _ in range(_PASSES):
         budget.used_bytes = 0
-        this = ScanPass(
+        scan_pass = ScanPass(
             top, "", lambda data: bytes.fromhex(blake3_digest(data)), check_stop, budget,
             is_frozen=True, is_volume=is_volume, is_kept=is_user_settable,
         )  # fmt: skip
-        known = this.read({}, Scanner(is_volume=is_volume))
-        if this.is_consistent:
+        known = scan_pass.read({}, Scanner(is_volume=is_volume))
+        if scan_pass.is_consistent:
             budget.used_bytes = 0
             return known
     raise OSError(errno.EBUSY, "its files keep changing")
@@ -181,7 +181,7 @@ def _volume_tree(known: DirectoriesByInode, budget: Budget) -> Tree:
 
 
 def _own_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
-    """Return the files that a disk must have to show the same on top of the same layers.
+    """Return the files that a new disk needs to show the same tree on top of the same layers.
 
     If a sandbox writes to a file of a layer that has hard links, overlayfs shows the new file under
     its other names by an index. That works only on this disk, so the new disk gets all names.
@@ -190,16 +190,20 @@ def _own_tree(known: DirectoriesByInode, base: Tree, budget: Budget) -> Tree:
     own = dict(build_tree(fresh, {}, budget))
     copied = {read.files[name].link for read in known.values() for name in read.replaces}
     budget.used_bytes = 0
-    whole = build_tree(known, base, budget) if copied else {}
-    for path in (it for it in whole if not copied.isdisjoint(whole[it].links)):
-        missing, above = list[bytes](), path
-        while above not in own and not is_root(above):
-            missing.insert(0, above)
-            above = above.rpartition(b"/")[0]
+    merged_tree = build_tree(known, base, budget) if copied else {}
+    for path in (it for it in merged_tree if not copied.isdisjoint(merged_tree[it].links)):
+        missing, parent_path = list[bytes](), path
+        while parent_path not in own and not is_root(parent_path):
+            missing.insert(0, parent_path)
+            parent_path = parent_path.rpartition(b"/")[0]
         for each in missing:
-            above, _, name = each.rpartition(b"/")
-            own[each] = Directory(whole[each].properties, own[above].origin_of(name), {})
-        names = {name: file for name, file in whole[path].files.items() if file.link in copied}
+            parent_path, _, name = each.rpartition(b"/")
+            own[each] = Directory(
+                merged_tree[each].properties, own[parent_path].origin_of(name), {}
+            )
+        names = {
+            name: file for name, file in merged_tree[path].files.items() if file.link in copied
+        }
         own[path] = msgspec.structs.replace(own[path], files=own[path].files | names)
     return own
 
@@ -285,21 +289,21 @@ def _read_tree(
     *,
     is_volume: bool,
 ) -> tuple[Blob, list[bytes], Tree]:
-    """Return a blob that has only its manifest, the chunks of that, and the checked files."""
-    (listed := Index(index)).check()
-    if listed.device_bytes:
+    """Return a blob that has only its manifest, the manifest's chunks, and the checked files."""
+    (parsed_index := Index(index)).check()
+    if parsed_index.device_bytes:
         raise ValueError("it has the blocks of a disk, and not its files")
-    if listed.content_bytes > layer.MANIFEST_BYTES_MAX:
+    if parsed_index.content_bytes > layer.MANIFEST_BYTES_MAX:
         raise ValueError("its manifest is too large")
-    blob = FilesBlob(Path(), index, manifest := [b""] * listed.content_chunks)
+    blob = FilesBlob(Path(), index, manifest := [b""] * parsed_index.content_chunks)
     in_steps(
         len(manifest),
         lambda numbers: fetcher.read_chunks(blob, numbers, sources, manifest.__setitem__),
         LANES,
         stop,
     )
-    changes = layer.read_manifest(blob, listed.content_bytes)
-    layer.check_chunks(changes, listed)
+    changes = layer.read_manifest(blob, parsed_index.content_bytes)
+    layer.check_chunks(changes, parsed_index)
     tree = apply({}, changes, is_user_settable)
     if is_volume:
         if any(is_root(path) != (path == UPPERS[0]) for path in tree):
@@ -345,7 +349,7 @@ def _write_data(
 
 @contextlib.contextmanager
 def _explaining_full() -> Iterator[None]:
-    """Say that it is the new disk that is full, and not that of the node."""
+    """Reword ENOSPC, to say that the new disk is full and not the node's disk."""
     try:
         yield
     except OSError as error:
@@ -378,8 +382,10 @@ def _locate(top: int, placed: Iterable[Placed], on_part: Callable[[], None]) -> 
 
 
 def _blob(disk: Path, index: bytes, manifest: list[bytes], places: dict[bytes, bytes]) -> FilesBlob:
-    listed = Index(index)
-    names = (bytes.fromhex(listed.name(it)) for it in range(len(manifest), listed.count))
+    parsed_index = Index(index)
+    names = (
+        bytes.fromhex(parsed_index.name(it)) for it in range(len(manifest), parsed_index.count)
+    )
     return FilesBlob(disk, index, [*manifest, *(places.get(each, b"") for each in names)])
 
 

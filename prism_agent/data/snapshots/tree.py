@@ -18,10 +18,10 @@ from prism_formats.archive.attributes import is_copied
 
 #: Approximate memory in the agent for a name, and for a piece or an attribute.
 NAME_BYTES, PART_BYTES = 350, 150
-#: The directories that are the upper ones of overlays, and that with the sandbox's own mounts.
+#: The upper directories of the overlays, and the directory with the sandbox's own mounts.
 UPPERS: Final = tuple(b"%d/upper" % number for number in range(8))
 MOUNTS: Final = b"mounts"
-#: A file with this much in holes counts as sparse.
+#: A file whose holes have at least this size counts as sparse.
 _SPARSE_BYTES: Final = 1024 * 1024
 _KINDS: Final = frozenset({stat.S_IFREG, stat.S_IFLNK, stat.S_IFIFO, stat.S_IFSOCK})
 _ID_MAX: Final = 2**32 - 2
@@ -87,7 +87,7 @@ class Directory(msgspec.Struct, frozen=True, array_like=True, dict=True):
     Attributes:
         properties: Its mode, owner, time and attributes.
         origin: The directory of the image whose files it shows too, relative to the root of its
-            overlay. That is another path than its own if it was renamed. None: it shows none.
+            overlay. The path differs from its own if it was renamed. None: no image files show.
         files: Its files by name.
         directories: The names of the directories in it that are in the tree.
     """
@@ -166,19 +166,22 @@ def below(tree: Tree, top: bytes) -> Iterator[bytes]:
 def changes_between(old: Tree, new: Tree) -> list[Change] | None:
     """Return the layer that turns one tree into a later one of the same sandbox.
 
-    It is empty if they are equal. It is None if a directory of the image has got another path:
-    overlayfs would look for its files in the earlier layers, so only the lowest layer can say that.
+    The layer is empty if the trees are equal. The result is None if a directory of the image was
+    renamed: overlayfs would look for its files in the earlier layers, so only the lowest layer can
+    record a rename.
     """
     changed: dict[bytes, dict[bytes, File]] = {}
     fresh, links = set[bytes](), set[int]()
     for path, directory in new.items():
         if (earlier := old.get(path)) is directory and not fresh:
             continue
-        above, _, name = path.rpartition(b"/")
-        if earlier is None or above in fresh or earlier.origin != directory.origin:
+        parent_path, _, name = path.rpartition(b"/")
+        if earlier is None or parent_path in fresh or earlier.origin != directory.origin:
             if old and not is_root(path) and directory.origin is not None:
-                is_hidden = earlier is not None or (above in old and name in old[above].files)
-                if is_hidden or directory.origin != new[above].origin_of(name):
+                is_hidden = earlier is not None or (
+                    parent_path in old and name in old[parent_path].files
+                )
+                if is_hidden or directory.origin != new[parent_path].origin_of(name):
                     return None
             fresh.add(path)
             changed[path] = directory.files
@@ -234,7 +237,7 @@ def _with_parents(
 def apply(
     old: Tree, changes: Iterable[Change], is_allowed: Callable[[bytes], bool] = is_copied
 ) -> Tree:
-    """Return the tree that a layer makes of another one. The layer may come from a hostile node.
+    """Apply a layer to a tree, and return the result. The layer may come from a hostile node.
 
     `is_allowed` says which extended attributes its files may have.
 
@@ -248,8 +251,8 @@ def apply(
             del tree[each]
 
     for path, change, is_new in changes:
-        above, _, name = path.rpartition(b"/")
-        if path in children or not (is_root(path) or above in children):
+        parent_path, _, name = path.rpartition(b"/")
+        if path in children or not (is_root(path) or parent_path in children):
             raise ValueError("a directory is listed twice, or before its parent")
         _check_directory(path, change, is_allowed)
         if is_new:
@@ -263,8 +266,8 @@ def apply(
         children[path] = {*(earlier.directories - change.files.keys())}
         tree[path] = Directory(change.properties, change.origin, files)
         if not is_root(path):
-            tree[above].files.pop(name, None)
-            children[above].add(name)
+            tree[parent_path].files.pop(name, None)
+            children[parent_path].add(name)
     for path, names in children.items():
         tree[path] = msgspec.structs.replace(tree[path], directories=frozenset(names))
     return tree

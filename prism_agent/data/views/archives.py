@@ -32,7 +32,7 @@ class _Writer:
     def __init__(self, view: View, *, is_layer: bool) -> None:
         self._view, self._is_layer = view, is_layer
         #: By `File.link`: the first path of the file in the archive.
-        self._linked: dict[int, bytes] = {}
+        self._hard_links: dict[int, bytes] = {}
 
     def write(self, path: bytes, node: Node) -> Iterator[bytes]:
         file = node.file
@@ -41,8 +41,8 @@ class _Writer:
         time_ns = file.modified_ns - file.modified_ns % _SECOND_NS * self._is_layer
         entry = Entry(path, kind, stat.S_IMODE(file.mode), file.uid, file.gid, time_ns)
         entry.target = file.target
-        if kind is Kind.FILE and file.link and self._linked.setdefault(file.link, path) != path:
-            entry.kind, entry.target = Kind.HARD_LINK, self._linked[file.link]
+        if kind is Kind.FILE and file.link and self._hard_links.setdefault(file.link, path) != path:
+            entry.kind, entry.target = Kind.HARD_LINK, self._hard_links[file.link]
         else:
             entry.attributes = dict(self._view.attributes(node))
         if entry.kind is not Kind.FILE:
@@ -52,7 +52,7 @@ class _Writer:
         with self._view.open(node) as content:
             areas = [(0, file.size)]
             if not self._is_layer and sum(size for _, size in content.areas) < file.size:
-                areas = _joined(content.areas, file.size)
+                areas = _merge_areas(content.areas, file.size)
                 entry.areas = array("q", (number for area in areas for number in area))
             yield encode(entry)
             for area in areas:
@@ -60,7 +60,7 @@ class _Writer:
         yield padding(entry.data_bytes)
 
 
-def _joined(areas: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
+def _merge_areas(areas: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
     """Return the areas of a sparse file as GNU tar expects them: the last ends with the file."""
     joined: list[tuple[int, int]] = []
     for offset, size in (*areas, (size_bytes, 0)):
@@ -81,7 +81,7 @@ def write_archive(view: View, files: Iterable[tuple[bytes, Node]]) -> Iterator[b
 
 def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
     """Yield the same layer archive as `read_changes`, for a view with one overlay and no mounts."""
-    writer, left_out = _Writer(view, is_layer=True), {*exclude, *SANDBOX_SPECIFIC_PATHS}
+    writer, excluded = _Writer(view, is_layer=True), {*exclude, *SANDBOX_SPECIFIC_PATHS}
     #: Each directory, and whether the layer hides all that the image has at its path.
     waiting = [(view.root, False)]
     while waiting:
@@ -94,13 +94,13 @@ def write_layer(view: View, exclude: Collection[bytes]) -> Iterator[bytes]:
                 yield encode(Entry(join(directory.path, OPAQUE_MARKER), Kind.FILE))
         for name in sorted(view.names(directory) if is_replaced else view.saved_names(directory)):
             # A name with the whiteout prefix would be treated as a deletion.
-            if (path := join(directory.path, name)) in left_out or name.startswith(WHITEOUT_PREFIX):
+            if (path := join(directory.path, name)) in excluded or name.startswith(WHITEOUT_PREFIX):
                 continue
-            if (found := view.find(directory, name)) is None:
+            if (child := view.find(directory, name)) is None:
                 if not is_replaced and view.find_in_image(directory, name) is not None:
                     yield encode(Entry(join(directory.path, WHITEOUT_PREFIX + name), Kind.FILE))
-            elif not found.is_directory:
-                yield from writer.write(path, found)
+            elif not child.is_directory:
+                yield from writer.write(path, child)
             elif path not in MOUNT_POINTS:
-                waiting.append((found, is_replaced))
+                waiting.append((child, is_replaced))
     yield END

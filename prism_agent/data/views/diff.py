@@ -28,14 +28,14 @@ class Comparison:
     """Compares two views. Methods block, and raise the errors of `View`.
 
     Two files are equal if they have the same type, data, mode, owner and extended attributes. Times
-    and hard links do not count, and neither do the files of a directory for the directory.
+    and hard links are ignored. A change inside a directory does not make the directory differ.
 
     Args:
         old: The earlier view.
         new: The later view.
         ignored: Paths at and below which nothing is a change.
         prepared: Directories that Prism creates. They and their parents are not a change while they
-            have nothing else.
+            contain no other files.
     """
 
     def __init__(
@@ -49,8 +49,8 @@ class Comparison:
         self._ignored = frozenset(ignored)
         self._prepared = _with_parents((*ignored, *prepared))
         #: The directories of the trees in which, or below which, the trees differ.
-        self._touched = _with_parents(_different(old.tree, new.tree))
-        #: What is below a mount does not follow from the directories above it.
+        self._touched = _with_parents(_changed_directories(old.tree, new.tree))
+        #: The mount points. Their content can differ even if the directories above are equal.
         self._mounts = old.covered | new.covered
         self._above_mounts = _with_parents(self._mounts)
 
@@ -67,18 +67,18 @@ class Comparison:
         top = Difference(b"", _find_top(self.old, path), _find_top(self.new, path))
         if top.old is None and top.new is None:
             raise OSError(errno.ENOENT, os.strerror(errno.ENOENT))
-        way = [iter((top,))]
-        while way:
-            if (pair := next(way[-1], None)) is None:
-                way.pop()
+        stack = [iter((top,))]
+        while stack:
+            if (pair := next(stack[-1], None)) is None:
+                stack.pop()
             # Not `Node.path`: with a link to an ignored directory, a sandbox could hide changes.
-            elif (named := (path + b"/" + pair.path).strip(b"/")) not in self._ignored:
-                if self._differs(pair.old, pair.new, named in self._prepared):
+            elif (full_path := (path + b"/" + pair.path).strip(b"/")) not in self._ignored:
+                if self._differs(pair.old, pair.new, full_path in self._prepared):
                     yield pair
                 if _directory(pair.old) or _directory(pair.new):
-                    way.append(self._inside(pair, skipped))
+                    stack.append(self._child_pairs(pair, skipped))
 
-    def _inside(self, pair: Difference, skipped: bytes) -> Iterator[Difference]:
+    def _child_pairs(self, pair: Difference, skipped: bytes) -> Iterator[Difference]:
         old, new = _directory(pair.old), _directory(pair.new)
         for name in sorted(self._names(old, new) - {skipped}):
             found = old and self.old.find(old, name), new and self.new.find(new, name)
@@ -160,7 +160,7 @@ def _find_top(view: View, path: bytes) -> Node | None:
     return None
 
 
-def _different(old: Tree, new: Tree) -> Iterator[bytes]:
+def _changed_directories(old: Tree, new: Tree) -> Iterator[bytes]:
     """Yield the paths of the directories that are not the same in two trees."""
     yield from old.keys() - new.keys()
     for path, directory in new.items():
@@ -178,14 +178,14 @@ def _with_parents(paths: Iterable[bytes]) -> set[bytes]:
 
 
 def walk(view: View, top: Node, name: bytes) -> Iterator[tuple[bytes, Node]]:
-    """Yield a file, or a directory with all in it, with paths that begin with a name, if any."""
-    way = [iter((top,))]
-    while way:
-        if (node := next(way[-1], None)) is None:
-            way.pop()
+    """Yield a file, or a directory and its descendants. Their paths are prefixed with `name`."""
+    stack = [iter((top,))]
+    while stack:
+        if (node := next(stack[-1], None)) is None:
+            stack.pop()
             continue
         inner = node.path[len(top.path) :].lstrip(b"/")
         if path := (join(name, inner) if inner else name):
             yield path, node
         if node.is_directory:
-            way.append(view.children(node))
+            stack.append(view.children(node))

@@ -18,9 +18,9 @@ from prism_formats.archive.attributes import read_attributes
 
 Layer: TypeAlias = Path | MountedLayer
 _READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_NOCTTY
-#: A sandbox has the users below this id.
+#: The number of user ids in a sandbox.
 _IDS = 65_536
-#: Names in one directory. They are all in memory, to be sorted.
+#: Maximum number of names in one directory, because they are sorted in memory.
 _NAMES_MAX = 1_000_000
 
 
@@ -78,7 +78,7 @@ class ImageFiles:
         return None if top is None else (top, Place(path, tuple(merged)))
 
     def names(self, directory: Place) -> set[bytes]:
-        """Return the names in a directory, with those of whiteouts."""
+        """Return the names in a directory, including whiteouts."""
         names = set[bytes]()
         for layer in directory.layers:
             with self.open(Place(directory.path, (layer,))) as opened, os.scandir(opened) as found:

@@ -1,7 +1,7 @@
 """Compares two texts line by line, in a time that grows only with their length.
 
 `difflib` has no such limit: a sandbox could write files that keep it busy for hours. Here, lines
-that both texts have just once divide them into parts, as in "patience diff". Myers' algorithm
+that are unique in both texts divide them into parts, as in "patience diff". Myers' algorithm
 compares the parts, until it has used up its steps. From then on, a part is replaced as a whole. The
 result is always right, but then longer than necessary.
 """
@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
-#: Steps for two texts, and for each of their lines. The first are enough for about 600 changed
-#: lines in one part, and take about 0.1 s.
+#: The step budget of a comparison: a base amount, and an amount per line. The base amount is
+#: enough for about 600 changed lines in one part, and takes about 0.1 s.
 _STEPS, _STEPS_PER_LINE = 200_000, 4
 #: Equal lines around each change.
 _CONTEXT: Final = 3
@@ -98,7 +98,7 @@ def _trimmed(old: _Lines, new: _Lines, part: _Edit) -> _Edit:
 
 
 def _anchors(old: _Lines, new: _Lines, part: _Edit) -> list[tuple[int, int]]:
-    """Return the positions of the most lines that both sides have once, and in the same order."""
+    """Return the positions of the longest common subsequence of lines unique on both sides."""
     if part.old_start == part.old_end:
         return []
     before, after = old[part.old_start : part.old_end], new[part.new_start : part.new_end]
@@ -111,14 +111,14 @@ def _anchors(old: _Lines, new: _Lines, part: _Edit) -> list[tuple[int, int]]:
         length = bisect.bisect(ends, pair[1], key=lambda each: each[1])
         previous[pair[0]] = ends[length - 1] if length else None
         ends[length : length + 1] = [pair]
-    found = ends[-1:]
-    while found and (earlier := previous[found[-1][0]]) is not None:
-        found.append(earlier)
-    return found[::-1]
+    sequence = ends[-1:]
+    while sequence and (earlier := previous[sequence[-1][0]]) is not None:
+        sequence.append(earlier)
+    return sequence[::-1]
 
 
 class _Search:
-    """Myers' algorithm ("An O(ND) Difference Algorithm", 1986), with a number of steps in all."""
+    """Myers' algorithm ("An O(ND) Difference Algorithm", 1986), with a total budget of steps."""
 
     def __init__(self, steps: int) -> None:
         self._steps = steps
@@ -136,7 +136,7 @@ class _Search:
                     x, y = x + 1, y + 1
                 row.append(x)
                 if x >= len(old) and y >= len(new):
-                    return _way_back([*rows, row], number)
+                    return _backtrack([*rows, row], number)
                 self._steps -= 1 + x - start
                 if self._steps < 0:
                     return []
@@ -153,7 +153,7 @@ def _step(earlier: list[int], edits: int, number: int) -> tuple[int, int]:
     return earlier[number - 1] + 1, number - 1
 
 
-def _way_back(rows: list[list[int]], number: int) -> list[tuple[int, int]]:
+def _backtrack(rows: list[list[int]], number: int) -> list[tuple[int, int]]:
     pairs = list[tuple[int, int]]()
     for edits in reversed(range(len(rows) - 1)):
         start, came_from = _step(rows[edits], edits, number)

@@ -17,7 +17,7 @@ from prism_contract.limits import MIB
 
 #: A larger file counts as binary, because both versions of a text are in memory, with their lines.
 _TEXT_BYTES_MAX, _LINES_MAX = 8 * MIB, 250_000
-#: A patch has no larger file. A hole would cost as much time as data, and git refuses 1 GiB.
+#: Maximum size of a file in a patch. A hole would cost as much time as data, and git refuses 1 GiB.
 _FILE_BYTES_MAX: Final = 256 * MIB
 #: git refuses a patch with a path below this name.
 _GIT: Final = b".git"
@@ -47,8 +47,8 @@ class _Version:
         self._view, self.node = view, node
         self.is_link = stat.S_ISLNK(node.file.mode)
         self.size = len(node.file.target) if self.is_link else node.file.size
-        is_program = node.file.mode & stat.S_IXUSR
-        self.mode = b"120000" if self.is_link else b"100755" if is_program else b"100644"
+        is_executable = node.file.mode & stat.S_IXUSR
+        self.mode = b"120000" if self.is_link else b"100755" if is_executable else b"100644"
 
     def blocks(self) -> Iterator[bytes]:
         if self.is_link:
@@ -78,7 +78,7 @@ class _Version:
 def write_patch(comparison: Comparison, path: bytes, binaries: Binaries) -> Iterator[bytes]:
     """Yield the patch for a directory or a file, with names that are relative to the directory.
 
-    Like git, it has only regular files and links, and of a mode only whether the file is a program.
+    As in git, the patch has only regular files and links, and records only the executable bit.
     Unless `binaries` is AS_TEXT, it is valid UTF-8.
 
     Raises:

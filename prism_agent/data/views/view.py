@@ -36,7 +36,7 @@ _NAME_BYTES_MAX: Final = 255
 #: Links in one path, as in the kernel.
 _LINKS_MAX: Final = 40
 #: The root of an overlay that no sandbox has changed.
-_PLAIN: Final = File(stat.S_IFDIR | 0o755)
+_DEFAULT_DIRECTORY: Final = File(stat.S_IFDIR | 0o755)
 
 
 class Node(NamedTuple):
@@ -45,7 +45,7 @@ class Node(NamedTuple):
     Attributes:
         path: Without links, and without the first slash.
         file: Its properties. Only a file from the tree has attributes and pieces.
-        key: Of a directory in the tree: its path there.
+        key: The path in the tree, if this is a directory of the tree.
         place: Its location in the image; None if it has no part in the image.
         overlay: The root of the image's layers in which it is.
     """
@@ -94,7 +94,7 @@ class Layout:
 
 
 class View:
-    """A tree on top of an image. Methods block, and raise errors as those of `ImageFiles`.
+    """A tree on top of an image. Methods block, and raise the same errors as `ImageFiles`.
 
     Args:
         files: Reads the image.
@@ -127,7 +127,7 @@ class View:
 
     def _overlay(self, path: bytes, key: bytes, root: Place) -> Node:
         if (saved := self.tree.get(key)) is None:
-            return Node(path, _PLAIN, None, root, root)
+            return Node(path, _DEFAULT_DIRECTORY, None, root, root)
         return Node(path, saved.properties, key, root, root)
 
     def saved(self, directory: Node) -> Directory | None:
@@ -197,7 +197,7 @@ class View:
         return Node(join(directory.path, name), found[0], None, found[1], directory.overlay)
 
     def _find_origin(self, overlay: Place, origin: bytes) -> Node | None:
-        found: Node | None = Node(b"", _PLAIN, None, overlay, overlay)
+        found: Node | None = Node(b"", _DEFAULT_DIRECTORY, None, overlay, overlay)
         for name in origin.split(b"/") if origin else ():
             if found is None or not found.is_directory:
                 return None
@@ -206,30 +206,30 @@ class View:
         return found
 
     def resolve(self, path: bytes, *, follows: bool = True) -> Node:
-        """Return the file at a path. `follows`: also a link at the end of the path is followed.
+        """Return the file at a path. With `follows`, a link at the end is followed too.
 
         Raises:
             OSError: As a system call: ENOENT, ENOTDIR or ELOOP.
         """
-        way, waiting, links = [self.root], path.split(b"/")[::-1], 0
+        ancestors, waiting, links = [self.root], path.split(b"/")[::-1], 0
         while waiting:
             name = waiting.pop()
-            if not way[-1].is_directory:
+            if not ancestors[-1].is_directory:
                 raise _error(errno.ENOTDIR)
             if name == b"..":
-                del way[max(1, len(way) - 1) :]
+                del ancestors[max(1, len(ancestors) - 1) :]
             elif name not in (b"", b"."):
-                if (found := self.find(way[-1], name)) is None:
+                if (found := self.find(ancestors[-1], name)) is None:
                     raise _error(errno.ENOENT)
                 if not (stat.S_ISLNK(found.file.mode) and (follows or waiting)):
-                    way.append(found)
+                    ancestors.append(found)
                     continue
                 if (links := links + 1) > _LINKS_MAX or len(found.file.target) > PATH_BYTES_MAX:
                     raise _error(errno.ELOOP)
                 if found.file.target.startswith(b"/"):
-                    del way[1:]
+                    del ancestors[1:]
                 waiting += found.file.target.split(b"/")[::-1]
-        return way[-1]
+        return ancestors[-1]
 
     def real_path(self, path: bytes) -> bytes:
         """Return the `Node.path` that a directory has, or would get if it were created."""
@@ -246,8 +246,8 @@ class View:
         place = node.place
         if node.key is not None or place is None or not (place.path and place.layers):
             return node.file.attributes
-        has_some = node.is_directory or stat.S_ISREG(node.file.mode)
-        return self._files.attributes(place) if has_some else ()
+        can_have_attributes = node.is_directory or stat.S_ISREG(node.file.mode)
+        return self._files.attributes(place) if can_have_attributes else ()
 
     @contextlib.contextmanager
     def open(self, node: Node) -> Iterator[Content]:

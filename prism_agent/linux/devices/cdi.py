@@ -24,12 +24,12 @@ _DEV: Final = "/dev/"
 #: A device with this name stands for all others of its kind.
 _ALL: Final = "all"
 #: Programs of NVIDIA with hooks. The first argument that is not `hook` names the hook.
-_NVIDIA: Final = frozenset({"nvidia-ctk", "nvidia-cdi-hook"})
+_NVIDIA_PROGRAMS: Final = frozenset({"nvidia-ctk", "nvidia-cdi-hook"})
 #: NVIDIA hooks whose work the agent does inside the sandbox.
-_DONE_INSIDE: Final = frozenset({"create-symlinks", "update-ldcache"})
-#: Their hooks without which most programs work. Directories in /dev are readable anyway, nobody in
+_EMULATED_HOOKS: Final = frozenset({"create-symlinks", "update-ldcache"})
+#: NVIDIA hooks that most programs do not need. Directories in /dev are readable anyway, nobody in
 #: a sandbox can create device nodes, and the others help images with a newer CUDA, and Vulkan.
-_LEFT_OUT: Final = frozenset(
+_SKIPPED_HOOKS: Final = frozenset(
     {
         "chmod",
         "disable-device-node-modification",
@@ -76,14 +76,14 @@ class Hook(Struct, frozen=True, rename="camel"):
 
     @property
     def name(self) -> str:
-        """Name of the hook, such as update-ldcache; that of the program if it is unknown."""
+        """Name of the hook, such as update-ldcache; the program's name for an unknown hook."""
         program = posixpath.basename(self.path)
         names = (each for each in self.args[1:] if each != "hook")
-        return next(names, program) if program in _NVIDIA else program
+        return next(names, program) if program in _NVIDIA_PROGRAMS else program
 
     def values_of(self, option: str) -> list[str]:
         """Return the values of a repeated option, if the agent does the work of the hook."""
-        if self.name not in _DONE_INSIDE:
+        if self.name not in _EMULATED_HOOKS:
             return []
         pairs = zip(self.args, self.args[1:], strict=False)
         return [value for each, value in pairs if each == option]
@@ -197,7 +197,7 @@ def _read(path: Path, changed_ns: int, size: int) -> _File | None:
 
 def _is_usable(name: str, edits: Edits) -> bool:
     for hook in edits.hooks:
-        if hook.name not in _DONE_INSIDE | _LEFT_OUT:
+        if hook.name not in _EMULATED_HOOKS | _SKIPPED_HOOKS:
             kind = name.partition("=")[0]
             _warn_once("sandboxes get devices without the work of a hook", kind, hook.name)
     problem = _problem(edits)

@@ -70,7 +70,7 @@ class DevicePool:
         return tuple(chosen)
 
     def edits(self, names: Iterable[str]) -> Edits:
-        """Return what a sandbox with these devices gets."""
+        """Return the combined CDI edits for the given devices."""
         return sum((self._devices.get(name, NO_EDITS) for name in names), NO_EDITS)
 
 

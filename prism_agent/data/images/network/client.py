@@ -44,13 +44,15 @@ MANIFEST_BYTES_MAX: Final = 4 * MIB
 _RESPONSE_BYTES_MAX: Final = 1 * MIB
 _MANIFEST: Final = "application/vnd.oci.image.manifest.v1+json"
 _DOCKER: Final = "application/vnd.docker.distribution.manifest"
-_MANIFESTS: Final = f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
-_OCTETS: Final = "application/octet-stream"
+_ACCEPTED_MANIFEST_TYPES: Final = (
+    f"{_MANIFEST}, {MEDIA}.index.v1+json, {_DOCKER}.v2+json, {_DOCKER}.list.v2+json"
+)
+_OCTET_STREAM: Final = "application/octet-stream"
 #: Maximum attempts of a download whose connection breaks, and the retry delay.
 _ATTEMPTS, _RETRY_S = 4, 1.0
-#: Files of certificates are read again after this time. That takes 30 ms.
-_TRUST_S: Final = 60.0
-#: Without the boundary, a long word would be tried from each of its characters.
+#: CA certificates are reloaded after this time. A reload takes 30 ms.
+_CA_RELOAD_S: Final = 60.0
+#: The word boundary prevents quadratic backtracking on a long word.
 _CHALLENGE: Final = re.compile(r'\b(\w+)="([^"]*)"')
 _Body: TypeAlias = bytes | Iterator[bytes] | None
 
@@ -94,8 +96,8 @@ class RegistryClient:
         self._sockets = WeakSet[socket.socket]()
         self._is_aborted = False
         variables = (os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR"))
-        self._tls = _context(
-            settings.ca, self._may_use_http, variables, time.monotonic() // _TRUST_S
+        self._tls = _tls_context(
+            settings.ca, self._may_use_http, variables, time.monotonic() // _CA_RELOAD_S
         )
         self._connector = Connector(registries)
         #: `http` or `https`; empty: not known yet.
@@ -136,7 +138,7 @@ class RegistryClient:
         return digest
 
     def upload(self, parts: Iterable[bytes]) -> Descriptor:
-        """Store a blob whose size is not known before.
+        """Store a blob whose size is not known in advance.
 
         Raises:
             ImageError: The registry cannot be used.
@@ -151,14 +153,16 @@ class RegistryClient:
                 yield part
 
         _, headers = self._call_required("POST", "blobs/uploads/", b"")
-        _, headers = self._call_required("PATCH", headers.get("Location", ""), counted(), _OCTETS)
+        _, headers = self._call_required(
+            "PATCH", headers.get("Location", ""), counted(), _OCTET_STREAM
+        )
         self._finish_upload(headers, f"sha256:{digest.hexdigest()}", b"")
         return Descriptor(f"sha256:{digest.hexdigest()}", size_bytes)
 
     def _finish_upload(self, headers: Any, digest: str, data: bytes) -> None:
         location = headers.get("Location", "")
         location += f"{'&' if '?' in location else '?'}digest={urllib.parse.quote(digest)}"
-        self._call_required("PUT", location, data, _OCTETS)
+        self._call_required("PUT", location, data, _OCTET_STREAM)
 
     def stream_blob(
         self, blob: Descriptor, on_progress: Callable[[int], None] = lambda _: None
@@ -296,7 +300,7 @@ class RegistryClient:
         try:
             address = urllib.parse.urljoin(f"{origin}v2/{self._repository}/", path)
             if "/manifests/" in address:
-                headers = {**headers, "Accept": _MANIFESTS}
+                headers = {**headers, "Accept": _ACCEPTED_MANIFEST_TYPES}
             # A stream cannot be sent again. The request that began its upload has logged in.
             for may_log_in in (not isinstance(data, Iterator), False):
                 if self._authorization and address.startswith(origin):
@@ -359,8 +363,8 @@ class RegistryClient:
                 raise self._refused(response)
             content = _read(response, _RESPONSE_BYTES_MAX)
         try:
-            found = json.loads(content)
-            token = found.get("token") or found["access_token"]
+            token_response = json.loads(content)
+            token = token_response.get("token") or token_response["access_token"]
         except (ValueError, KeyError, AttributeError, TypeError, RecursionError):
             raise self._error("its token server returns no token", RegistryError) from None
         self._authorization = f"Bearer {token}"
@@ -384,7 +388,7 @@ class RegistryClient:
                 "`prismctl image login`",
                 reason="REGISTRY_BUSY",
             )
-        # After a redirect, another server can have written the text. So users do not get it.
+        # After a redirect, another server can have written the text. So the text is only logged.
         text = _read(response, 200).decode(errors="replace")
         logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
         message = f"{self._subject}: the registry responds with status {response.status_code}"
@@ -432,8 +436,8 @@ def _read(response: "Response", size_max: int) -> bytes:
 
 
 @functools.lru_cache(maxsize=32)
-def _context(authority: str, is_insecure: bool, *_version: object) -> ssl.SSLContext:
-    """Return the settings of TLS. A new `_version` makes it read the files again."""
+def _tls_context(authority: str, is_insecure: bool, *_version: object) -> ssl.SSLContext:
+    """Return a cached TLS context. A new `_version` reloads the certificate files."""
     if is_insecure:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE

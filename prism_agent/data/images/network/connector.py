@@ -1,4 +1,4 @@
-"""Decides with which servers the traffic of images may connect, and opens these connections.
+"""Decides which servers the node may contact for images, and opens the connections.
 
 Users choose registries, and registries name further servers: for logins, blobs and uploads.
 """
@@ -22,11 +22,11 @@ from prism_agent.data.images.registries import (
 )
 from prism_contract.egress import Address, allowed_networks, is_public, parse_cidr
 
-_CONNECT_S: Final = 10.0
+_CONNECT_TIMEOUT_S: Final = 10.0
 #: Connect timeout if more addresses remain to try: a node can have an IPv6 address but no route.
-_NEXT_S: Final = 1.0
-#: Addresses of a name that are checked, and how many of them are tried. A hostile name can have
-#: thousands, and its connection takes a thread that nobody can interrupt.
+_FALLBACK_TIMEOUT_S: Final = 1.0
+#: How many addresses of a host name are checked, and how many are tried. A hostile name can have
+#: thousands, and the connection attempts block a thread that cannot be interrupted.
 _CHECKED_MAX, _TRIED_MAX = 64, 8
 _HOST: Final = re.compile(r"[0-9a-z._:-]{1,253}")
 #: From <linux/rtnetlink.h> and <linux/netlink.h>.
@@ -51,17 +51,17 @@ class AddressPolicy:
             for part in allowed_networks(parse_cidr(network, "networks"))
         ]
         #: Host and port of each server that the settings name, and whether it may use plain HTTP.
-        self._named: dict[tuple[str, int], bool] = {}
+        self._configured_servers: dict[tuple[str, int], bool] = {}
         for name, settings in registries.named().items():
             host, port = split_registry(name)
             is_insecure = settings.insecure or is_loopback(name)
-            self._named[host, port] = is_insecure
+            self._configured_servers[host, port] = is_insecure
             if not name.endswith(f":{port}"):
-                self._named[host, HTTP_PORT] = is_insecure
+                self._configured_servers[host, HTTP_PORT] = is_insecure
 
     def allows_plain_http(self, host: str, port: int) -> bool:
         """Return whether a server may be used without TLS."""
-        return self._named.get((normalize_host(host), port), False)
+        return self._configured_servers.get((normalize_host(host), port), False)
 
     def allows(self, host: str, port: int, address: Address, *, is_own: bool) -> bool:
         """Return whether a server may be used at an address.
@@ -72,7 +72,7 @@ class AddressPolicy:
             address: The address that the name has now.
             is_own: Whether the address belongs to this node.
         """
-        if (normalize_host(host), port) in self._named:
+        if (normalize_host(host), port) in self._configured_servers:
             return True
         if any(address in network for network in self._networks):
             return True
@@ -118,7 +118,7 @@ class Connector:
         # The proxy resolves names. Addresses can have unusual forms, such as 127.1 or 0x7f000001.
         with contextlib.suppress(socket.gaierror):
             self._resolve(host, port, socket.AI_NUMERICHOST)
-        return open_tunnel(proxy, host, port, _CONNECT_S)
+        return open_tunnel(proxy, host, port, _CONNECT_TIMEOUT_S)
 
     def _resolve(self, host: str, port: int, flags: int = 0) -> list[str]:
         """Return the allowed addresses of a server, in the order to try them.
@@ -127,7 +127,7 @@ class Connector:
             ImageDeniedError: The policy denies all its addresses.
             OSError: It has none.
         """
-        # As bytes, because Python would reject some names with another kind of error.
+        # Pass the name as bytes, because Python would reject some names with another kind of error.
         found = socket.getaddrinfo(host.encode(), port, type=socket.SOCK_STREAM, flags=flags)
         allowed: dict[int, list[str]] = {}
         for *_, socket_address in found[:_CHECKED_MAX]:
@@ -144,8 +144,8 @@ class Connector:
         *others, last = self._resolve(host, port)[:_TRIED_MAX]
         for address in others:
             with contextlib.suppress(OSError):
-                return socket.create_connection((address, port), _NEXT_S)
-        return socket.create_connection((last, port), _CONNECT_S)
+                return socket.create_connection((address, port), _FALLBACK_TIMEOUT_S)
+        return socket.create_connection((last, port), _CONNECT_TIMEOUT_S)
 
 
 def is_own_address(address: Address) -> bool:

@@ -36,7 +36,7 @@ def find_proxy(
 
 
 def _covers(entry: str, host: str, port: int) -> bool:
-    """Return whether an entry of NO_PROXY contains a server, as programs in Go understand it."""
+    """Return whether an entry of NO_PROXY matches a server, by the rules of Go programs."""
     entry = entry.lower()
     if entry == "*":
         return True

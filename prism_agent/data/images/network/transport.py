@@ -35,7 +35,8 @@ class _Stream(httpcore2.NetworkStream):
         connection = self._connection
         parts, timeout_s = [connection.recv(max_bytes)], connection.gettimeout()
         self.has_ended = not parts[0]
-        # TLS returns 16 KiB at a time. Add all that has arrived, also before a broken connection.
+        # TLS returns 16 KiB at a time. Read all data that has arrived, even if the connection broke
+        # after it.
         connection.setblocking(False)
         with contextlib.suppress(OSError):
             while parts[-1] and (max_bytes := max_bytes - len(parts[-1])):
@@ -86,12 +87,12 @@ class Transport:
         try:
             request = httpx2.Request(method, url, headers=_HEADERS | headers, content=content)
             first = request
-            for left in range(_REDIRECTS_MAX if method in ("GET", "HEAD") else 0, -1, -1):
+            for redirects_left in range(_REDIRECTS_MAX if method in ("GET", "HEAD") else 0, -1, -1):
                 with self._exchange(request) as response:
                     if request is not first:
                         # Only the registry may name the server that gets its password.
                         response.headers.pop("WWW-Authenticate", None)
-                    if not left or not response.has_redirect_location:
+                    if not redirects_left or not response.has_redirect_location:
                         yield response
                         return
                 # Registries redirect to storage services, which must not get the credentials.

@@ -2,9 +2,9 @@
 
 The format is that of fs/erofs/erofs_fs.h in Linux 5.15, without compression: blocks of 4 KiB, and
 extended inodes. The device has the superblock, the inodes, the directories that are too large to
-be behind their inodes, and then the data of each file from the beginning of a block.
+be stored inline, and then the data of each file from the beginning of a block.
 
-A file with holes has a block map behind its inode. So the kernel knows its holes, and overlayfs
+A file with holes has a block map after its inode. So the kernel knows its holes, and overlayfs
 leaves them out when it copies the file (Linux 6.13 and later).
 """
 
@@ -31,7 +31,7 @@ _INODE: Final = struct.Struct("<HHH2xQIIIIqII16x")
 _IN_BLOCKS, _INLINE, _MAPPED = 1, 1 | 2 << 1, 1 | 4 << 1
 #: The entry of a block map for a hole. Other entries are the first block of a part of the file.
 _HOLE: Final = 0xFFFF_FFFF
-#: Entries for the holes of all files in a layer, about. Holes take no space in an archive, but
+#: Approximate limit of the hole entries in a layer. Holes take no space in an archive, but
 #: their entries do. If more were needed, an entry stands for a larger part.
 _HOLE_ENTRIES_MAX: Final = 128 * 1024
 #: Inode, position of the name in the block, type.
@@ -60,7 +60,7 @@ class FileSystem(NamedTuple):
 def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
     """Return the file system with the files of a layer. The same tree gives the same bytes.
 
-    `salt` gives it another UUID than a layer with the same metadata and other data.
+    `salt` changes the UUID, to distinguish layers that have the same metadata but different data.
 
     Raises:
         LayerError: Its files or their attributes are too large.
@@ -74,9 +74,9 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
             links[directory] += 1
             parents[node] = directory
     units = _map_units(links)
-    positions, outside, end = _place(links, units)
+    positions, out_of_line_sizes, end = _place_inodes(links, units)
     block = -(-end // _BLOCK)
-    data_block = block + sum(-(-size // _BLOCK) for size in outside.values())
+    data_block = block + sum(-(-size // _BLOCK) for size in out_of_line_sizes.values())
     metadata = bytearray(data_block * _BLOCK)
     extents = array("Q", (0, archive_bytes, len(metadata)))
     for number, (node, position) in enumerate(positions.items(), 1):
@@ -97,9 +97,13 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
                 metadata[at : at + len(content)] = content
                 layout, where = _MAPPED, (unit // _BLOCK).bit_length() - 1
         elif kind in (stat.S_IFDIR, stat.S_IFLNK):
-            content = node.target if kind == stat.S_IFLNK else _list(node, parents[node], positions)
+            content = (
+                node.target
+                if kind == stat.S_IFLNK
+                else _directory_content(node, parents[node], positions)
+            )
             size, at = len(content), position + _INODE.size + len(attributes)
-            if node in outside:
+            if node in out_of_line_sizes:
                 where, at = block, block * _BLOCK
                 block += -(-size // _BLOCK)
             else:
@@ -143,27 +147,27 @@ def _block_map(file: Node, unit_bytes: int, first_block: int) -> bytes:
     return entries.tobytes()
 
 
-def _place(
+def _place_inodes(
     nodes: Counter[Node], units: dict[Node, int]
 ) -> tuple[dict[Node, int], dict[Node, int], int]:
     """Return the position of each inode, the sizes of contents that need blocks, and the end."""
-    positions, outside, position = {}, {}, _SUPERBLOCK_AT + _SUPERBLOCK.size
+    positions, out_of_line_sizes, position = {}, {}, _SUPERBLOCK_AT + _SUPERBLOCK.size
     for node in nodes:
         size = _INODE.size + len(_attributes(node))
         if node.children is not None or node.mode & _TYPE_BITS == stat.S_IFLNK:
-            content_bytes = len(node.target) if node.children is None else _list_bytes(node)
+            content_bytes = len(node.target) if node.children is None else _directory_bytes(node)
             if size + content_bytes <= _BLOCK:
                 size += content_bytes
             else:
-                outside[node] = content_bytes
-        # What is behind an inode must be in the same block.
+                out_of_line_sizes[node] = content_bytes
+        # Inline data must be in the same block as its inode.
         if size <= _BLOCK < position % _BLOCK + size:
             position += -position % _BLOCK
         positions[node] = position
         if node in units:  # a block map can continue in the next blocks
             size += 4 * -(-node.size // units[node])
         position += size + -size % _SLOT
-    return positions, outside, position
+    return positions, out_of_line_sizes, position
 
 
 def _blocks_of_names(directory: Node) -> list[list[bytes]]:
@@ -180,12 +184,12 @@ def _blocks_of_names(directory: Node) -> list[list[bytes]]:
     return blocks
 
 
-def _list_bytes(directory: Node) -> int:
+def _directory_bytes(directory: Node) -> int:
     *full, last = _blocks_of_names(directory)
     return len(full) * _BLOCK + _DIRECTORY_ENTRY.size * len(last) + sum(map(len, last))
 
 
-def _list(directory: Node, parent: Node, positions: dict[Node, int]) -> bytes:
+def _directory_content(directory: Node, parent: Node, positions: dict[Node, int]) -> bytes:
     """Return the content of a directory."""
     nodes, content = {b".": directory, b"..": parent, **(directory.children or {})}, bytearray()
     for names in _blocks_of_names(directory):

@@ -28,7 +28,7 @@ _PART_BYTES: Final = 256 * 1024
 #: Smaller files are not searched for zeros: overlayfs copies this much at once, with its holes.
 _SEARCHED_BYTES_MIN: Final = 1024 * 1024
 _ZEROS: Final = bytes(HOLE_BYTES)
-_START_BYTES: Final = 6
+_MAGIC_BYTES: Final = 6
 _DAMAGED: Final[Any] = (
     ArchiveError, LayerError, OSError, EOFError, ValueError, isal_zlib.error, lzma.LZMAError,
     zstandard.ZstdError,
@@ -56,7 +56,7 @@ def _decompressor(start: bytes) -> Any:
     """Return the decompressor for a file that begins with `start`; None: not compressed."""
     if start.startswith(b"\x1f\x8b"):
         return igzip.open
-    # The second form is a frame that readers skip.
+    # The second magic number marks a skippable zstd frame.
     if start.startswith(b"\x28\xb5\x2f\xfd") or start[1:4] == b"\x2a\x4d\x18":
         return partial(zstandard.ZstdDecompressor().stream_reader, read_across_frames=True)
     if start.startswith(b"BZh") and start[4:] == b"1A":
@@ -70,7 +70,7 @@ def decompress(file: IO[bytes]) -> Iterator[bytes]:
     Raises:
         UnreadableError: It is damaged, or needs too much memory.
     """
-    start = file.read(_START_BYTES)
+    start = file.read(_MAGIC_BYTES)
     source: Any = io.BufferedReader(_PrefixedStream(start, file))
     if open_packed := _decompressor(start):
         source = open_packed(source)
@@ -84,7 +84,7 @@ def decompress(file: IO[bytes]) -> Iterator[bytes]:
 class _HoleFinder:
     """Turns the long runs of zeros in a file into holes. Docker and commits store holes as zeros.
 
-    The result does not depend on the parts in which the data arrives.
+    The result does not depend on how the data is split into writes.
     """
 
     def __init__(self, file: Node) -> None:
@@ -125,7 +125,7 @@ class _Layer:
         start = b""
         try:
             for data in decompress(file):
-                start += data[: _START_BYTES - len(start)]
+                start += data[: _MAGIC_BYTES - len(start)]
                 self.size_bytes += len(data)
                 self._reader.feed(data)
                 yield data
@@ -165,7 +165,7 @@ def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:
     Raises:
         UnreadableError: It is not a valid layer.
     """
-    layer, start, held = _Layer(), 0, list[memoryview]()
+    layer, start, pending_parts = _Layer(), 0, list[memoryview]()
     for data in layer.read(file):
         rest = memoryview(data)
         while True:
@@ -176,10 +176,10 @@ def index_layer(file: IO[bytes]) -> Iterator[bytes | memoryview]:
                 break
             taken = len(rest) - (layer.size_bytes - end)
             yield FRAME.pack(end - start)
-            yield from (*held, rest[:taken])
-            start, held, rest = end, [], rest[taken:]
-        held.append(rest)
-    yield from _frames(b"".join(held))
+            yield from (*pending_parts, rest[:taken])
+            start, pending_parts, rest = end, [], rest[taken:]
+        pending_parts.append(rest)
+    yield from _frames(b"".join(pending_parts))
     try:
         built = erofs.build(layer.tree, layer.size_bytes)
     except LayerError as error:

@@ -28,13 +28,13 @@ from prism_contract.limits import MIB
 
 #: The headers of an archive take up to 130 MiB, and Python some 60 MiB.
 MEMORY_BYTES: Final = 400 * MIB
-#: The hardest valid requests take less than a second.
+#: The most expensive valid requests take less than a second.
 CPU_S: Final = 10
 #: To decompress an archive of 10 GiB takes two minutes.
 STREAM_CPU_S: Final = 3600
 #: For the tasks that read a layer: its list of files, and a window of zstd of up to 128 MiB.
 LAYER_MEMORY_BYTES: Final = 1024 * MIB
-_IDLE_S: Final = 60.0
+_IDLE_TIMEOUT_S: Final = 60.0
 _NAME_BYTES_MAX: Final = 64
 
 
@@ -46,7 +46,7 @@ def main() -> None:
     os.chdir("/")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     agent = socket.socket(fileno=os.dup(0))
-    agent.settimeout(_IDLE_S)
+    agent.settimeout(_IDLE_TIMEOUT_S)
     while True:
         try:
             name, descriptors, _, _ = socket.recv_fds(agent, _NAME_BYTES_MAX, 4)
@@ -57,7 +57,7 @@ def main() -> None:
         if not os.fork():
             try:
                 agent.close()
-                _take(descriptors)
+                _set_up_descriptors(descriptors)
                 sys.stderr.write(_run(name.decode()))
                 sys.stderr.flush()
             except BaseException:  # noqa: BLE001 - the agent logs it
@@ -68,7 +68,7 @@ def main() -> None:
             os.close(each)
 
 
-def _take(descriptors: list[int]) -> None:
+def _set_up_descriptors(descriptors: list[int]) -> None:
     """Send this worker's pidfd to the agent, and keep only the three standard descriptors."""
     with socket.socket(fileno=descriptors.pop()) as answer:
         socket.send_fds(answer, [b"\0"], [os.pidfd_open(os.getpid())])
@@ -82,7 +82,7 @@ def _run(name: str) -> str:
     work, memory_bytes, cpu_s = getattr(layers, name, None), LAYER_MEMORY_BYTES, STREAM_CPU_S
     if work is None:
         work, memory_bytes, cpu_s = getattr(tasks, name), MEMORY_BYTES, CPU_S
-    gc.disable()  # nothing has cycles, and it would look at all files of a layer repeatedly
+    gc.disable()  # there are no cycles, and the collector would rescan all files of a layer
     confine(memory_bytes, cpu_s)
     try:
         with open(0, "rb") as file, open(1, "wb") as output:

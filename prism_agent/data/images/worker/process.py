@@ -48,19 +48,19 @@ class Stop:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._is_set = False
-        self._ends: list[Callable[[], None]] = []
+        self._cancel_callbacks: list[Callable[[], None]] = []
 
     def set(self) -> None:
         """Cancel the running work, and any work that the thread starts later."""
         with self._lock:
             self._is_set = True
-            for end in self._ends:
+            for end in self._cancel_callbacks:
                 end()
 
     def watch(self, end: Callable[[], None]) -> None:
         """Register a function that cancels a worker or a transfer."""
         with self._lock:
-            self._ends.append(end)
+            self._cancel_callbacks.append(end)
             if self._is_set:
                 end()
 
@@ -121,7 +121,7 @@ def run(task: str, file: IO[bytes]) -> Any:
         InvalidArgumentError: An argument of the user is invalid.
         WorkerError: The input cannot be read, or takes too much memory or time.
     """
-    # Opened again, so that the worker cannot write to it, and reads from its beginning.
+    # Reopen the file read-only, so that the worker cannot write to it and starts at offset 0.
     with open(f"/proc/self/fd/{file.fileno()}", "rb") as source, _started(task, source) as output:
         result = output.read(_RESULT_BYTES_MAX + 1)
         if len(result) > _RESULT_BYTES_MAX:
@@ -176,7 +176,7 @@ def read_frames(output: IO[bytes], size_max: int) -> Iterator[bytes]:
     """Yield the frames of a worker up to an empty one.
 
     Raises:
-        EOFError: The worker has failed. The end of its block says why.
+        EOFError: The worker has failed. The `piped` context raises the reason when it exits.
     """
     while len(header := output.read(FRAME.size)) == FRAME.size:
         (size,) = FRAME.unpack(header)
@@ -193,14 +193,14 @@ def read_frames(output: IO[bytes], size_max: int) -> Iterator[bytes]:
 def _pipe() -> tuple[int, int]:
     """Return a pipe that holds several chunks, so that its ends seldom wait for each other."""
     reading, writing = os.pipe2(os.O_CLOEXEC)
-    with suppress(OSError):  # a user without root has only some such pipes
+    with suppress(OSError):  # the kernel limits large pipes for users without root
         fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, _PART_BYTES)
     return reading, writing
 
 
 @contextmanager
 def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
-    """Start a worker, and return its output. It has ended when the block ends.
+    """Start a worker, and return its output. The end of the block waits for the worker to exit.
 
     Args:
         task: Name of its function.
@@ -213,14 +213,14 @@ def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
         finally:
             os.close(writing)
             source.close()
-        # It is an object, so that a late `kill` fails instead of using another descriptor.
+        # `process` is a file object, so a late `kill` fails instead of using a reused descriptor.
         with process, charged("worker", project_of_owner(_owner.get()), process.fileno()) as charge:
             on_stop(partial(_kill, process))
-            is_cut = False
+            is_truncated = False
             try:
                 yield output
             except EOFError:
-                is_cut = True
+                is_truncated = True
             except BaseException:
                 _kill(process)
                 raise
@@ -230,7 +230,7 @@ def _started(task: str, source: IO[bytes]) -> Iterator[IO[bytes]]:
                 ended.register(process, select.POLLIN)
                 ended.poll()
         errors.seek(0)
-        if (text := errors.read()) != SUCCESS.encode() or is_cut:
+        if (text := errors.read()) != SUCCESS.encode() or is_truncated:
             if charge.is_killed:
                 raise WorkerError("the node ran out of memory while it was read: try again")
             raise _read_error(text[-_ERROR_BYTES_MAX:])
@@ -256,12 +256,12 @@ class _Parent:
         """
         # The parent can end at any time.
         for _ in range(2):
-            own, of_worker = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            with self._lock, own:
+            agent_socket, worker_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with self._lock, agent_socket:
                 parent = self._socket = self._socket or self._start()
-                with of_worker, suppress(ConnectionError):
-                    socket.send_fds(parent, [task.encode()], [*descriptors, of_worker.fileno()])
-                for process in socket.recv_fds(own, 1, 1)[1]:
+                with worker_socket, suppress(ConnectionError):
+                    socket.send_fds(parent, [task.encode()], [*descriptors, worker_socket.fileno()])
+                for process in socket.recv_fds(agent_socket, 1, 1)[1]:
                     os.set_inheritable(process, False)
                     return open(process, "rb", buffering=0)
                 self.close()
@@ -274,22 +274,22 @@ class _Parent:
 
     @staticmethod
     def _start() -> socket.socket:
-        own, of_parent = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with of_parent:
+        agent_socket, parent_socket = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with parent_socket:
             pid = os.posix_spawn(
                 sys.executable,
                 # Without the module `site`, it starts in half the time.
                 [sys.executable, "-SP", "-m", f"{__package__}.main"],
                 {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                 file_actions=[
-                    (os.POSIX_SPAWN_DUP2, of_parent.fileno(), 0),
+                    (os.POSIX_SPAWN_DUP2, parent_socket.fileno(), 0),
                     (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
                     (os.POSIX_SPAWN_DUP2, 1, 2),
                 ],
                 setsid=True,
             )
         threading.Thread(target=os.waitpid, args=(pid, 0), name="workers", daemon=True).start()
-        return own
+        return agent_socket
 
 
 _parent: Final = _Parent()
@@ -332,7 +332,7 @@ class FairWorkerPool:
     ) -> _Result:
         """Run a function that blocks, and return its result.
 
-        If this is cancelled, the worker is killed, and the function has ended before this call.
+        If this call is cancelled, it kills the worker and waits until the function has ended.
 
         Args:
             project: The project whose images are read.

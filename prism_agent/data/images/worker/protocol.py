@@ -20,7 +20,8 @@ class ListedFile(msgspec.Struct, array_like=True):
 
     Attributes:
         directory: Number of its directory.
-        first: Number of the first name of the same file. If that is another one, it is a hard link.
+        first: Number of the first name of the same file. If it differs from this entry's number,
+            the entry is a hard link.
         data: The parts that are not holes: offset, position in the archive, and size.
     """
 

@@ -18,19 +18,21 @@ from prism_formats.dockerfile.parser import parse_change
 
 #: Larger lists of images are refused.
 _LIST_BYTES_MAX: Final = 4 * MIB
-#: All headers of an archive, with its list of images. `tarfile` keeps them in memory.
+#: Size limit for all headers of an archive and its image list. `tarfile` keeps them in memory.
 _HEADER_BYTES_MAX: Final = 16 * MIB
 _FULL_NAME: Final = "io.containerd.image.name"
 _SHORT_NAME: Final = "org.opencontainers.image.ref.name"
 #: Files that only an archive of images has.
-_LISTS: Final = frozenset({"manifest.json", "index.json", "oci-layout"})
-#: The parts of a configuration that a new image keeps. Others, of old versions of Docker, describe
-#: the container in which the image was built.
-_KEPT: Final = frozenset({"architecture", "variant", "os", "config", "rootfs", "history"})
+_IMAGE_ARCHIVE_FILES: Final = frozenset({"manifest.json", "index.json", "oci-layout"})
+#: The parts of a configuration that a new image keeps. The other parts come from old Docker
+#: versions, and describe the container in which the image was built.
+_KEPT_CONFIG_KEYS: Final = frozenset(
+    {"architecture", "variant", "os", "config", "rootfs", "history"}
+)
 
 
-#: What the readers of the standard library raise for damaged files.
-_DAMAGED: Final = (
+#: The errors that the standard library raises for damaged files.
+_PARSE_ERRORS: Final = (
     OSError, tarfile.TarError, ValueError, RecursionError, LookupError, TypeError, AttributeError,
 )  # fmt: skip
 
@@ -56,7 +58,10 @@ def configure(file: IO[bytes]) -> dict[str, Any]:
     if not isinstance(settings, dict):
         raise InvalidArgumentError("settings_json: it is not a JSON object", field="settings_json")
     apply(settings, map(parse_change, request["changes"]))
-    config = {**{key: value for key, value in base.items() if key in _KEPT}, "config": settings}
+    config = {
+        **{key: value for key, value in base.items() if key in _KEPT_CONFIG_KEYS},
+        "config": settings,
+    }
     if len(json.dumps(config)) > CONFIG_BYTES_MAX:
         raise InvalidArgumentError(
             f"changes: the configuration would have more than {CONFIG_BYTES_MAX >> 20} MiB",
@@ -71,12 +76,12 @@ def configure(file: IO[bytes]) -> dict[str, Any]:
 class _HeaderFile(io.FileIO):
     """An archive of which only the headers and the list of images are read."""
 
-    _left_bytes = _HEADER_BYTES_MAX
+    _remaining_bytes = _HEADER_BYTES_MAX
 
     def read(self, size: int | None = -1, /) -> bytes:
-        if size is None or not 0 <= size <= self._left_bytes:
+        if size is None or not 0 <= size <= self._remaining_bytes:
             raise tarfile.ReadError("its headers are too large")
-        self._left_bytes -= size
+        self._remaining_bytes -= size
         return super().read(size) or b""
 
 
@@ -94,8 +99,8 @@ class _Archive:
         member = self._members.get(posixpath.normpath(name))
         # `docker save` writes a link for a layer that is equal to another one.
         if member is not None and (member.issym() or member.islnk()):
-            above = posixpath.dirname(member.name) if member.issym() else ""
-            member = self._members.get(posixpath.normpath(posixpath.join(above, member.linkname)))
+            parent = posixpath.dirname(member.name) if member.issym() else ""
+            member = self._members.get(posixpath.normpath(posixpath.join(parent, member.linkname)))
         if member is None or not member.isreg() or member.issparse():
             return None
         return member.offset_data, member.size
@@ -127,7 +132,7 @@ def list_images(file: IO[bytes]) -> Any:
             return msgspec.to_builtins(_list_docker(archive))
         if archive.find("index.json"):
             return msgspec.to_builtins(_list_layout(archive))
-    except _DAMAGED as error:
+    except _PARSE_ERRORS as error:
         raise UnreadableError(str(error)) from None
     raise UnreadableError("it has neither manifest.json nor index.json")
 
@@ -135,7 +140,9 @@ def list_images(file: IO[bytes]) -> Any:
 def _list_docker(archive: _Archive) -> list[ArchivedImage]:
     return [
         ArchivedImage(
-            _complete(name), archive.need(each["Config"]), [*map(archive.find, each["Layers"])]
+            _complete_reference(name),
+            archive.need(each["Config"]),
+            [*map(archive.find, each["Layers"])],
         )
         for each in json.loads(archive.read("manifest.json"))
         for name in each.get("RepoTags") or [""]
@@ -161,28 +168,28 @@ def _list_layout(archive: _Archive) -> list[ArchivedImage]:
             raise ValueError("a manifest has no configuration")
         layers = [archive.find(path(layer.digest)) for layer in manifest.layers]
         config = archive.need(path(manifest.config.digest))
-        images.append(ArchivedImage(_complete(full), config, layers))
+        images.append(ArchivedImage(_complete_reference(full), config, layers))
     return images
 
 
-def _complete(name: str) -> str:
+def _complete_reference(name: str) -> str:
     return str(parse_image(name)) if name else ""
 
 
 def check_rootfs(file: IO[bytes]) -> None:
-    """Check that a tar file begins as a root file system can, and not as an archive of images.
+    """Check that a tar file looks like a root file system, and not like an archive of images.
 
     Raises:
-        UnreadableError: It does not.
+        UnreadableError: The file is damaged, empty, or an archive of images.
     """
     try:
         source = _HeaderFile(file.fileno(), closefd=False)
         with tarfile.open(fileobj=source, mode="r:") as archive:
             found = (archive.next(), archive.next())
-    except _DAMAGED as error:
+    except _PARSE_ERRORS as error:
         raise UnreadableError(str(error)) from None
     names = {member.name.removeprefix("./") for member in found if member}
     if not names:
         raise UnreadableError("it is empty")
-    if names & _LISTS:
+    if names & _IMAGE_ARCHIVE_FILES:
         raise UnreadableError("it is an archive of images: leave out --rootfs")

@@ -75,7 +75,7 @@ class Tree:
         self.root = Node(stat.S_IFDIR | 0o755, _NO_ENTRY)
         self._count = 0
         #: The directory of the last entry. Most entries follow another one of the same directory.
-        self._last = (b"", self.root)
+        self._last_directory = (b"", self.root)
 
     def add(self, entry: Entry, position: int) -> Node | None:
         """Add an entry, whose data begins at a position of the archive. Return its new file.
@@ -90,16 +90,16 @@ class Tree:
             if entry.kind is Kind.DIRECTORY:
                 self._update(self.root, entry)
             return None
-        above, _, name = path.rpartition(b"/")
-        if above != self._last[0]:
-            self._last = (above, self._directory(above, entry))
-        directory = self._last[1]
+        parent_path, _, name = path.rpartition(b"/")
+        if parent_path != self._last_directory[0]:
+            self._last_directory = (parent_path, self._directory(parent_path, entry))
+        directory = self._last_directory[1]
         children = children_of(directory)
         if name == _OPAQUE_MARKER:
             directory.attributes = {**(directory.attributes or {}), OPAQUE: b"y"}
             return None
         if name.startswith(_WHITEOUT_PREFIX * 2):
-            return None  # of AUFS
+            return None  # AUFS metadata
         if name.startswith(_WHITEOUT_PREFIX):
             name = name.removeprefix(_WHITEOUT_PREFIX)
             node = Node(stat.S_IFCHR, Entry(b"", Kind.OTHER, 0, entry.uid, entry.gid))
@@ -111,7 +111,10 @@ class Tree:
         else:
             node = self._node(entry, position)
         if name in children:
-            self._last = (b"", self.root)  # the path may have led through the old one
+            self._last_directory = (
+                b"",
+                self.root,
+            )  # the path may have led through the replaced file
         self._insert(children, name, node, entry)
         return node
 
@@ -125,16 +128,15 @@ class Tree:
 
     def _node(self, entry: Entry, position: int) -> Node:
         if entry.kind is Kind.HARD_LINK:
-            above, _, name = _clean(entry.target).rpartition(b"/")
-            found = (self._directory(above, entry).children or {}).get(name)
-            if found is None or found.children is not None:
+            parent_path, _, name = _clean(entry.target).rpartition(b"/")
+            link_target = (self._directory(parent_path, entry).children or {}).get(name)
+            if link_target is None or link_target.children is not None:
                 raise _invalid(entry, "the target of the hard link is not a file in its layer")
-            return found
+            return link_target
         kind = _TYPES.get(entry.kind) or _SPECIAL_TYPES.get(entry.type_flag)
         if kind is None:
             raise _invalid(entry, "it has an unknown type")
-        # Archivers write whole blocks. Tiny parts would keep the chunk server busy, which all
-        # share.
+        # Archivers write whole blocks. Tiny extents would keep the shared chunk server busy.
         if entry.areas and len(entry.areas) // 2 > entry.data_bytes // BLOCK + 2:
             raise _invalid(entry, "it has too many holes for its data")
         if kind != stat.S_IFLNK:
@@ -152,25 +154,25 @@ class Tree:
 
     def _directory(self, path: bytes, entry: Entry) -> Node:
         """Return a directory, and create missing ones. Links lead to places in this tree."""
-        way, names, links = [self.root], path.split(b"/")[::-1], 0
+        ancestors, names, links = [self.root], path.split(b"/")[::-1], 0
         while names:
-            name, children = names.pop(), children_of(way[-1])
+            name, children = names.pop(), children_of(ancestors[-1])
             if name == b"..":
-                way = way[:-1] or way
+                ancestors = ancestors[:-1] or ancestors
             if name in (b"", b".", b".."):
                 continue
             if name not in children:
                 self._insert(children, name, Node(stat.S_IFDIR | 0o755, _NO_ENTRY), entry)
             node = children[name]
             if node.children is not None:
-                way.append(node)
+                ancestors.append(node)
             elif stat.S_ISLNK(node.mode) and links < _LINKS_MAX:
                 links += 1
                 names += node.target.split(b"/")[::-1]
-                way = way[:1] if node.target.startswith(b"/") else way
+                ancestors = ancestors[:1] if node.target.startswith(b"/") else ancestors
             else:
                 raise _invalid(entry, "a part of its path is not a directory")
-        return way[-1]
+        return ancestors[-1]
 
     def walk(self) -> Iterator[tuple[Node, bytes, Node]]:
         """Yield each name with its directory and its file. A directory comes before its files."""

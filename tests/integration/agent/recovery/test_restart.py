@@ -271,7 +271,7 @@ def copy_half(source, target, on_part):
     os.kill(os.getpid(), signal.SIGKILL)
 async def is_cloned(*_):
     return True
-clones.copy_disk, store.SnapshotStore._is_cloned = copy_half, is_cloned
+clones.copy_disk, store.SnapshotStore._should_clone = copy_half, is_cloned
 from prism_agent.main import main
 main()
 """

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from prism_agent.data.disks.disk import Disks
-from prism_agent.data.disks.freeze import frozen, share_mounted, thaw_disks
+from prism_agent.data.disks.freeze import frozen, reflink_mounted_disk, thaw_disks
 from prism_contract.limits import MIB
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="only root can mount disks")
@@ -71,7 +71,7 @@ def xfs(tmp_path: Path) -> Iterator[Path]:
 def test_copy_without_a_freeze_has_all_files(xfs: Path) -> None:
     with mounted(xfs / "disk") as file:
         file.write_text("written")
-        assert share_mounted(xfs / "disk", xfs / "copy")
+        assert reflink_mounted_disk(xfs / "disk", xfs / "copy")
         file.write_text("changed later")
     with mounted(xfs / "copy") as file:
         assert file.read_text() == "written"

@@ -59,8 +59,8 @@ class Leader(OtherNode):
 def small_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunk_store, "LATEST_CHUNKS", 8)
     monkeypatch.setattr(loading, "_READ_BYTES_MIN", 4 * MIB)
-    monkeypatch.setattr(cache, "_REPLICA_KNOWN_S", 0)
-    monkeypatch.setattr(writer, "_REST_AFTER_S", 0.01)
+    monkeypatch.setattr(cache, "_REPLICA_CACHE_S", 0)
+    monkeypatch.setattr(writer, "_COMPLETION_DELAY_S", 0.01)
 
 
 @pytest.fixture

@@ -91,7 +91,7 @@ async def test_a_forger_cannot_hide_by_holding_back_chunks(
     registry: Registry, store: ImageStore, other: OtherNode, tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip
-    monkeypatch.setattr("prism_agent.data.images.writer._REST_AFTER_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
     forge(store, "a file")
     async with run_node(tmp_path, other, store.settings) as node:
         hooks = watch(node.store)
@@ -107,7 +107,7 @@ async def test_neither_a_false_report_nor_a_killed_worker_removes_an_image(
     def killed(*_: object) -> None:
         raise WorkerError("the node ran out of memory")
 
-    monkeypatch.setattr("prism_agent.data.images.writer._REST_AFTER_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
     async with run_node(tmp_path, other) as node:
         hooks, image = watch(node.store), await node.fetch()
         with monkeypatch.context() as patch, refused("IMAGE_INVALID", "cannot be checked"):

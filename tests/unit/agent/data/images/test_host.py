@@ -15,7 +15,7 @@ def etc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for name in ("etc", "usr", "dpkg"):
         (tmp_path / name).mkdir()
     monkeypatch.setattr(host, "_ETC", tmp_path / "etc")
-    monkeypatch.setattr(host, "_PACKAGES", tmp_path / "dpkg")
+    monkeypatch.setattr(host, "_DPKG_DIRECTORY", tmp_path / "dpkg")
     monkeypatch.setattr(host, "SYSTEM_DIRECTORIES", (str(tmp_path / "usr"),))
     write(tmp_path / "etc/passwd", "root:x:0:0::/root:/bin/sh\nann:x:1001:1001::/home/ann:\n")
     write(tmp_path / "etc/group", "sudo:x:27:ann\nssl-cert:x:101:\nother:x:102:\nann:x:1001:\n")

@@ -87,7 +87,7 @@ async def test_pull_shows_its_progress_and_survives_a_broken_connection(
 async def test_silent_registry_is_reported_but_an_archive_may_be_slow(
     proxy: Proxy, large: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote, "_SILENCE_S", 0.05)
+    monkeypatch.setattr(remote, "_IDLE_TIMEOUT_S", 0.05)
     proxy.hold = ""
     async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
         with refused("REGISTRY_UNREACHABLE", "timeout"):
@@ -134,7 +134,7 @@ async def test_download_goes_on_where_its_connection_broke(
 async def test_cancelled_pull_ends_at_once_although_its_registry_is_silent(
     proxy: Proxy, large: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(remote, "_SILENCE_S", 600.0)
+    monkeypatch.setattr(remote, "_IDLE_TIMEOUT_S", 600.0)
     async with ImageStore(tmp_path / "images", open_registries(proxy.address)) as store:
         pull = asyncio.get_running_loop().create_task(store.pull(large))
         await wait_until(lambda: any(tmp_path.glob("images/spare/[!.]*")))
@@ -147,7 +147,7 @@ async def test_only_synced_images_survive_a_crash_of_the_machine(
 ) -> None:
     """Without a sync, files that were written shortly before a power failure can be empty."""
     images = tmp_path / "images"
-    monkeypatch.setattr("prism_agent.data.images.writer._REST_AFTER_S", 600.0)
+    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 600.0)
     async with ImageStore(images, open_registries(registry.address)) as store:
         await import_layout(store, small_image(tmp_path / "layout"), "localhost/synced:1")
         await store.pull(push(file("new", _content("new"))))

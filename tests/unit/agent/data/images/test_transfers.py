@@ -165,7 +165,7 @@ async def test_only_objects_are_kept_and_reported_and_a_node_waits_while_another
 async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.images.writer._REST_AFTER_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
     used = set[str]()
     async with run_node(tmp_path, other, used=used) as node:
         image = await node.fetch()
@@ -185,9 +185,11 @@ async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use
 async def test_the_rest_pauses_if_a_link_is_slow_but_a_pull_does_not(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.images.writer._REST_AFTER_S", 0.01)
-    monkeypatch.setattr("prism_agent.data.images.loading._STEP_CHUNKS", 4)
-    monkeypatch.setattr("prism_agent.data.images.loading._STEP_S", -10.0)  # each request is slow
+    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.images.loading._CHUNKS_PER_REQUEST", 4)
+    monkeypatch.setattr(
+        "prism_agent.data.images.loading._SLOW_REQUEST_S", -10.0
+    )  # each request is slow
     used = set[str]()
     async with run_node(tmp_path, other, used=used) as node:
         image = await node.fetch()
@@ -330,7 +332,7 @@ async def test_an_image_of_zeros_leaves_the_space_that_it_does_not_take(
 async def test_reads_make_room_and_fail_if_there_is_none(
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("prism_agent.data.images.writer._REST_AFTER_S", 600.0)
+    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 600.0)
     used = set[str]()
     async with run_node(tmp_path, other, ImageSettings(disk_bytes=9 * MIB), used) as node:
         used.add((image := await node.fetch()).digest)
@@ -348,7 +350,7 @@ async def test_read_does_not_wait_for_ever_for_a_slow_registry(
     registry: Registry, other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("prism_agent.data.chunks.fetcher._STREAM_TIMEOUT_S", 0.05)
-    monkeypatch.setattr("prism_agent.data.images.remote._SILENCE_S", 600.0)
+    monkeypatch.setattr("prism_agent.data.images.remote._IDLE_TIMEOUT_S", 600.0)
     registry.push(tmp_path / "layout", "lazy:1")
     async with (
         run_proxy(registry.address) as proxy,
@@ -531,9 +533,9 @@ async def test_image_whose_pull_is_cancelled_in_the_last_moment_survives_a_resta
     other: OtherNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Sandboxes can find it, and the next agent process would remove its data under them."""
-    monkeypatch.setattr("prism_agent.data.images.writer._REST_AFTER_S", 0.01)
+    monkeypatch.setattr("prism_agent.data.images.writer._COMPLETION_DELAY_S", 0.01)
     async with run_node(tmp_path, other) as node, asyncio.TaskGroup() as tasks:
-        async with node.store._writer._writing:  # noqa: SLF001
+        async with node.store._writer._write_lock:  # noqa: SLF001
             fetching = tasks.create_task(node.fetch())
             await wait_until(lambda: bool(node.store.list()))
             fetching.cancel()
