@@ -48,11 +48,12 @@ Service = Callable[[Scope, Receive, Send], Awaitable[None]]
 _TEXT: Final = b"text/plain; charset=utf-8"
 _E2B: Final = "/e2b"
 #: Services whose requests need nothing from the cluster.
-_OWN: Final = frozenset({"gateway", "console", "none"})
+_LOCAL_SERVICES: Final = frozenset({"gateway", "console", "none"})
 #: Services whose clients have an API key.
-_WITH_KEYS: Final = frozenset({"e2b", "mcp"})
+_SERVICES_WITH_KEYS: Final = frozenset({"e2b", "mcp"})
 _CONNECT_STREAM: Final = (b"content-type", connect.STREAM_TYPE.encode())
-#: Time for the error at the end of a stream. A client that reads nothing must not keep its request.
+#: Timeout for sending the error at the end of a stream. A client that does not read must not keep
+#: its request open.
 _END_TIMEOUT_S: Final = 1.0
 #: RFC 6455: the close code for a failure of the server, and the maximum length of its reason.
 _SERVER_ERROR: Final = 1011
@@ -138,7 +139,7 @@ class GatewayApp:
         try:
             name, service = self._find_service(scope)
             span = _begin_span(scope, name)
-            if name in _WITH_KEYS:
+            if name in _SERVICES_WITH_KEYS:
                 await self._cluster.update_policy()
             if name == "e2b" and not self._cluster.needs_tokens:
                 check_host(Headers(scope["headers"]), self._domain)
@@ -180,9 +181,9 @@ class GatewayApp:
         headers = Headers(scope["headers"])
         if target := find_sandbox_port(headers, self._domain):
             if target.port != ENVD_PORT:
-                return "port", self._ports.to(target)
+                return "port", self._ports.app_for(target)
             if scope["type"] == "http":
-                return "envd", self._envd.to(target.sandbox)
+                return "envd", self._envd.app_for(target.sandbox)
         path: str = scope["path"]
         if self._rest.serves(path):
             return "rest", self._rest
@@ -201,8 +202,8 @@ class GatewayApp:
             return "envd", self._envd.serve_signed
         if self._console.serves(path):
             return "console", self._console
-        own = {"/healthz": _answer_health, "/readyz": self._ready, "/metrics": self._metrics}
-        return "gateway", own.get(path, _refuse_unknown)
+        handlers = {"/healthz": _answer_health, "/readyz": self._ready, "/metrics": self._metrics}
+        return "gateway", handlers.get(path, _refuse_unknown)
 
     async def _ready(self, scope: Scope, receive: Receive, send: Send) -> None:
         del scope, receive
@@ -224,7 +225,7 @@ def _begin_request(scope: Scope) -> str:
     headers = Headers(scope["headers"])
     request_id = caller.accept_request_id(headers.get(caller.REQUEST_ID))
     client = scope["client"][0] if scope.get("client") else ""
-    # The values that proxies in front of the gateway have seen.
+    # The client addresses that proxies in front of the gateway have seen.
     earlier = headers.get(caller.FORWARDED_FOR)
     addresses = f"{earlier}, {client}" if earlier else client
     if not caller.VALID_ADDRESSES.fullmatch(addresses):
@@ -240,7 +241,9 @@ def _begin_span(scope: Scope, service: str) -> tracing.CallSpan | None:
         return None
     parent = Headers(scope["headers"]).get(trace_context.TRACEPARENT)
     method = scope.get("method", "WEBSOCKET")
-    return tracing.begin_call(f"{method} {service}", parent, may_begin=service not in _OWN)
+    return tracing.begin_call(
+        f"{method} {service}", parent, may_begin=service not in _LOCAL_SERVICES
+    )
 
 
 def _add_request_id(message: Message, request_id: str) -> None:
@@ -268,7 +271,7 @@ async def _answer_error(send: Send, error: PrismError) -> None:
 
 
 async def _end_stream(send: Send, service: str, first: Message, error: PrismError) -> None:
-    """Send an error at the end of a response that began with `first`, if its protocol can.
+    """Send an error at the end of a response that began with `first`, if its protocol allows.
 
     Other responses are aborted. That is the only way for the client to see that a file or a
     program's response is incomplete. A client of server-sent events then resumes.
@@ -281,6 +284,7 @@ async def _end_stream(send: Send, service: str, first: Message, error: PrismErro
         last = {"type": "http.response.body", "body": connect.frame_error(error)}
     else:
         return
-    with suppress(OSError, RuntimeError):  # the time is up, or the answer has ended already
+    # Ignore a timeout, and the error for a response that has ended already.
+    with suppress(OSError, RuntimeError):
         async with asyncio.timeout(_END_TIMEOUT_S):
             await send(last)

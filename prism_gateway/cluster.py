@@ -22,7 +22,7 @@ from prism_contract.limits import project_limit
 from prism_contract.names import shorten
 from prism_daemon_base.tokens import is_token
 
-#: Ids are random, so nobody can guess that of another sandbox. Names can be guessed.
+#: Ids are random, so nobody can guess the id of another sandbox. Names can be guessed.
 _SANDBOX_ID: Final = re.compile(r"sb-[0-9a-f]{20}")
 #: An id as clients of the gateway know it. Without the project, the gateway could not find it.
 _PUBLIC_ID: Final = re.compile(r"(?:([a-z0-9][a-z0-9-]{0,62})-)?(sb-[0-9a-f]{20})")
@@ -36,8 +36,8 @@ _GONE: Final = frozenset(
 )
 _READY_TIMEOUT_S: Final = 2.0
 #: How long the gateway caches whether the cluster needs tokens.
-_POLICY_S: Final = 0.5
-#: Connections of clients that are kept open.
+_POLICY_TTL_S: Final = 0.5
+#: Maximum number of cached connections for clients.
 _CLIENTS_MAX: Final = 200
 Result = TypeVar("Result")
 
@@ -47,10 +47,7 @@ class Cluster:
 
     Args:
         config: Where the cluster is, and the gateway's own token.
-
-    Args:
-        config: How the gateway reaches the cluster.
-        requests_max: Requests of HTTP clients in progress: one for each of their connections.
+        requests_max: Maximum number of HTTP requests in progress. Each connection can have one.
 
     Attributes:
         own: The gateway's own connection. It is for requests that have no API key, but prove in
@@ -77,7 +74,7 @@ class Cluster:
         Raises:
             PrismError: No control node answers.
         """
-        if time.monotonic() - self._asked_s >= _POLICY_S:
+        if time.monotonic() - self._asked_s >= _POLICY_TTL_S:
             await self._asking.run(None, self._ask_policy)
 
     async def _ask_policy(self) -> None:
@@ -100,8 +97,8 @@ class Cluster:
 
         Args:
             key: The client's API key: a token of the cluster. If the cluster needs no tokens, any
-                other text will do.
-            project: Project of the calls; empty: that of the token.
+                text is accepted.
+            project: Project of the calls; empty: the token's project.
             region: Region that serves the calls; empty: this one.
 
         Raises:
@@ -113,7 +110,7 @@ class Cluster:
                 "the API key is not a token of this cluster; get one with `prismctl token create`"
             )
         config = replace(self._config, token=token, project=project, region=region)
-        return _find(self._clients, f"{token} {project} {region}", config)
+        return _cached_connection(self._clients, f"{token} {project} {region}", config)
 
     @contextmanager
     def charge(self, connection: Connection) -> Iterator[None]:
@@ -161,7 +158,7 @@ class Cluster:
         """Return the gateway's own connection to a project; empty: the default project."""
         if not project:
             return self.own
-        return _find(self._projects, project, replace(self._config, project=project))
+        return _cached_connection(self._projects, project, replace(self._config, project=project))
 
     async def check(self) -> None:
         """Check that a control node answers.
@@ -175,7 +172,8 @@ class Cluster:
     async def keep_contact(self) -> None:
         """Stay connected until cancelled, so that an idle gateway learns of new control nodes."""
         while True:
-            with suppress(PrismError):  # requests and /readyz report it
+            # Ignore errors here: requests and /readyz report them.
+            with suppress(PrismError):
                 await self.own.connect(Deadline(_READY_TIMEOUT_S))
             await asyncio.sleep(ASK_INTERVAL_S)
 
@@ -197,7 +195,9 @@ async def may_run_programs(connection: Connection) -> bool:
     return (await get_caller(connection)).role >= access_pb2.ROLE_USER
 
 
-def _find(connections: OrderedDict[str, Connection], key: str, config: ClientConfig) -> Connection:
+def _cached_connection(
+    connections: OrderedDict[str, Connection], key: str, config: ClientConfig
+) -> Connection:
     """Return a cached connection. If there are too many, evict the least recently used one."""
     connection = connections.pop(key, None) or Connection(config)
     connections[key] = connection
@@ -236,7 +236,7 @@ async def get_sandbox(
 
     Args:
         connection: A connection to its project.
-        sandbox_id: Its id, also a public one.
+        sandbox_id: The sandbox's id, or its public id.
         with_usage: Also return its resource usage.
 
     Raises:
@@ -299,7 +299,8 @@ class SharedCalls(Generic[Result]):
             def forget(done: asyncio.Task[Result]) -> None:
                 del self._running[key]
                 if not done.cancelled():
-                    done.exception()  # all who wanted it may have disconnected
+                    # Retrieve the exception, because all waiting clients may have disconnected.
+                    done.exception()
 
             task.add_done_callback(forget)
         # Other requests wait for the call too, so it is not cancelled with this request.

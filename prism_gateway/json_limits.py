@@ -26,7 +26,7 @@ def check_json(text: bytes | str) -> None:
     # Most texts need no closer look, such as those with a long string.
     if len(data) <= _SMALL_BYTES or not _has_too_many([data]):
         return
-    # What is inside of strings does not count.
+    # Ignore the contents of strings.
     parts = data.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 2 * VALUES_MAX)
     if len(parts) > 2 * VALUES_MAX or _has_too_many(parts[::2]):
         raise InvalidArgumentError(f"the JSON has more than {VALUES_MAX} values")

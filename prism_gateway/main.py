@@ -188,7 +188,7 @@ def command(log_level: str, log_format: log.Format, log_file: str | None, **flag
 
 
 def _parse_history(text: str) -> float | None:
-    history_option()  # a wrong PRISM_HISTORY would fail each request for a sandbox
+    history_option()  # a wrong PRISM_HISTORY would fail each create
     if not text:
         return None
     if (seconds := to_seconds("--e2b-history", text)) > TTL_S_MAX:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 _BEARER: Final = "bearer "
 #: The token of the request that is being served.
 _token: Final[ContextVar[str]] = ContextVar("token", default="")
-#: Its region for new sandboxes.
+#: The region for new sandboxes that the current request has chosen.
 _region: Final[ContextVar[str]] = ContextVar("region", default="")
 
 
@@ -30,19 +30,19 @@ class McpService:
 
     Args:
         cluster: Access to the cluster.
-        domain: What follows `PORT-SANDBOX.`, with the port if there is one.
+        domain: The domain that follows `PORT-SANDBOX.`, with the port if there is one.
     """
 
     def __init__(self, cluster: Cluster, domain: str) -> None:
         self._cluster = cluster
         self._domain = domain
-        self._wanted = asyncio.Event()
+        self._first_request = asyncio.Event()
         loop = asyncio.get_running_loop()
         self._sessions: asyncio.Future[StreamableHTTPSessionManager] = loop.create_future()
 
     async def run(self) -> None:
         """Serve requests until the task is cancelled."""
-        await self._wanted.wait()
+        await self._first_request.wait()
         try:
             sessions = await asyncio.to_thread(self._load)
         except Exception as error:  # noqa: BLE001 - all requests get it
@@ -84,7 +84,7 @@ class McpService:
         _token.set(value[len(_BEARER) :].strip() if is_bearer else "")
         if scope["method"] == "POST":
             receive = await self._read(receive)
-        self._wanted.set()
+        self._first_request.set()
         sessions = await asyncio.shield(self._sessions)
         with ExitStack() as until_answered:
             with suppress(UnauthenticatedError):  # such a request calls no tool

@@ -63,9 +63,9 @@ class ConsolePages:
         if scope["method"] not in ("GET", "HEAD"):
             raise RefusedError(405, f"{scope['method']} is not possible here; use GET")
         headers = Headers(scope["headers"])
-        is_known = file.tag in headers.get("if-none-match")
-        is_packed = "gzip" in headers.get("accept-encoding")
-        body = b"" if is_known else file.packed if is_packed else file.plain
+        is_cached = file.tag in headers.get("if-none-match")
+        accepts_gzip = "gzip" in headers.get("accept-encoding")
+        body = b"" if is_cached else file.packed if accepts_gzip else file.plain
         fields = {
             "content-type": file.content_type,
             "content-security-policy": _POLICY,
@@ -76,12 +76,12 @@ class ConsolePages:
             "etag": file.tag,
             "vary": "accept-encoding",
         }
-        if not is_known:
+        if not is_cached:
             fields["content-length"] = str(len(body))
-            if is_packed:
+            if accepts_gzip:
                 fields["content-encoding"] = "gzip"
         raw = [(name.encode(), value.encode()) for name, value in fields.items()]
-        status = 304 if is_known else 200
+        status = 304 if is_cached else 200
         await send({"type": "http.response.start", "status": status, "headers": raw})
         is_head = scope["method"] == "HEAD"
         await send({"type": "http.response.body", "body": b"" if is_head else body})

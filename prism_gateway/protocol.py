@@ -13,7 +13,7 @@ from prism_contract.limits import KIB
 from prism_gateway.stored_data import StoredData
 from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 
-#: Size of the request line and the headers.
+#: Maximum size of the request line and the headers.
 HEAD_BYTES_MAX: Final = 64 * KIB
 #: Short headers take thirty times as much memory as their text. Browsers send about 20.
 HEADERS_MAX: Final = 200
@@ -25,7 +25,7 @@ BLOCKED_TIMEOUT_S: Final = 3600.0
 #: responses.
 _WAITING_MAX: Final = 16
 #: The fraction of the connections that are evicted at once, because finding them takes time.
-_ROOM: Final = 1 / 32
+_EVICTED_FRACTION: Final = 1 / 32
 #: The status with which a WebSocket is closed.
 _TRY_AGAIN_LATER: Final = 1013
 
@@ -93,7 +93,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
             if isinstance(each, LimitedProtocol) and each is not self and each.is_idle
         ]
         idle.sort(key=lambda each: each._used_s)
-        for each in idle[: len(self.connections) - limit + 1 + int(limit * _ROOM)]:
+        for each in idle[: len(self.connections) - limit + 1 + int(limit * _EVICTED_FRACTION)]:
             each.transport.close()
 
     @property
@@ -109,7 +109,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
             data = self._parse(data)
 
     def _parse(self, data: bytes) -> bytes:
-        """Read requests. Returns what must be read next."""
+        """Parse requests. Return the data that must be parsed next."""
         try:
             self.parser.feed_data(data)
         except httptools.HttpParserError:
@@ -135,7 +135,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
     def _without_upgrade(self) -> bytes:
         """Return the headers of a request without the offer to use another protocol, such as h2c.
 
-        The parser would take a body for data of this protocol.
+        The parser would mistake the request body for data of the other protocol.
         """
         fields = [pair for pair in self.headers if pair[0] != b"upgrade"]
         if len(fields) == len(self.headers):  # the method is CONNECT
@@ -240,7 +240,8 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
         """Close the connection, because clients use too much memory."""
         if not self.close_sent:
             self.close_sent = True
-            self.buffer.clear()  # now: the connection can take long to end
+            # Free the buffer now, because the connection can take a long time to close.
+            self.buffer.clear()
             self.queue.put_nowait({"type": "websocket.disconnect", "code": _TRY_AGAIN_LATER})
             self.transport.write(self.conn.send(CloseConnection(code=_TRY_AGAIN_LATER)))
             self.transport.close()
@@ -251,14 +252,15 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
         super().connection_lost(exc)
 
     def handle_events(self) -> None:
-        """Handle what has arrived. The rest of very many messages follows later."""
+        """Handle received messages. If there are very many, handle the rest after a pause."""
         if self._next_turn is not None:
             return
         super().handle_events()
         is_interrupted = isinstance(self.conn, TurnSocket) and self.conn.is_interrupted
         if is_interrupted and not self.transport.is_closing():
             self.transport.pause_reading()
-            self.read_paused = False  # so the application does not resume
+            # With this flag off, the application does not resume reading.
+            self.read_paused = False
             self._next_turn = self.loop.call_later(PAUSE_S, self._continue)
 
     def _continue(self) -> None:

@@ -13,7 +13,8 @@ from prism_contract.limits import KIB, MIB
 from prism_contract.rpc.status import RemoteError, code_of
 from prism_gateway.stored_data import StoredData
 
-#: Time for a request of up to some megabytes. Slow clients must not use up the connections.
+#: Timeout for a request body of up to a few megabytes. Slow clients must not use up the
+#: connections.
 _BODY_TIMEOUT_S: Final = 30.0
 #: Limit for the total size of all incomplete request bodies. Small bodies do not count, so they
 #: always pass.
@@ -83,8 +84,8 @@ def http_status(error: PrismError) -> int:
 
 def describe(error: PrismError, status: int) -> dict[str, object]:
     """Return the JSON of an error as E2B has it; if a sandbox does not run, with the cause."""
-    known = {key: value for key, value in error.metadata.items() if key in ("cause", "retry")}
-    return {"code": status, "message": error.message, **known}
+    details = {key: value for key, value in error.metadata.items() if key in ("cause", "retry")}
+    return {"code": status, "message": error.message, **details}
 
 
 class BodyMemory:
@@ -108,7 +109,7 @@ class BodyMemory:
         BodyMemory._used_bytes -= self._bytes
 
     def resize(self, size: int) -> None:
-        """Record how much of the body is there.
+        """Record how many bytes of the body are buffered.
 
         Raises:
             RefusedError: The bodies of all requests together need too much memory.
@@ -147,11 +148,11 @@ async def read_body(receive: Receive, limit: int, *, is_known: bool = False) -> 
     Raises:
         RefusedError: The body is larger, does not arrive in time, or there is no memory for it.
     """
-    body, late = bytearray(), asyncio.timeout(_BODY_TIMEOUT_S)
-    stored = StoredData(lambda: late.reschedule(0))
+    body, timeout = bytearray(), asyncio.timeout(_BODY_TIMEOUT_S)
+    stored = StoredData(lambda: timeout.reschedule(0))
     try:
         with BodyMemory() as memory:
-            async with late:
+            async with timeout:
                 async for chunk in read_chunks(receive):
                     body += chunk
                     if len(body) > limit:
@@ -258,7 +259,7 @@ async def send_problem_page(send: Send, error: PrismError, page: str, policy: by
     Args:
         send: Sends the parts of the response.
         error: The error.
-        page: HTML with a place for {message}.
+        page: HTML with the placeholder {message}.
         policy: The content security policy of the page.
     """
     body = page.format(message=html.escape(error.message)).encode()

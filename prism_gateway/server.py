@@ -28,8 +28,8 @@ from prism_gateway.protocol import LimitedProtocol, SmallSocketProtocol
 
 logger = logging.getLogger(__name__)
 
-#: Longer than proxies and SDKs keep idle connections, so that they close them, not the gateway.
-#: Otherwise a request could arrive while the gateway closes its connection.
+#: Longer than proxies and SDKs keep idle connections, so that the client closes an idle connection
+#: first. Otherwise a request could arrive while the gateway closes its connection.
 _KEEP_ALIVE_S: Final = 310
 _STOP_TIMEOUT_S: Final = 5
 _SECRET_BYTES_MIN: Final = 32
@@ -43,7 +43,7 @@ class GatewaySettings:
         listen: Address to listen on.
         cluster: Where the cluster is.
         domain: Domain for the host names of ports.
-        connections_max: Connections of clients at the same time.
+        connections_max: Maximum number of concurrent client connections.
         port_idle_timeout_s: Time without data after which a connection to a port is closed.
         e2b_image: Image of E2B's template `base`.
         e2b_image_key: Key of the metadata that names the image of an E2B sandbox; empty: none.
@@ -95,7 +95,7 @@ async def serve(settings: GatewaySettings) -> int:
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     listener.bind((settings.listen.host, settings.listen.port))
     port = listener.getsockname()[1]
-    # A domain of the operator's is behind a proxy with TLS, on the usual port.
+    # A custom domain is behind a TLS proxy on port 443.
     domain = settings.domain if settings.domain != "localhost" else f"localhost:{port}"
     scheme = "http" if settings.domain == "localhost" else "https"
     cluster = Cluster(

@@ -8,7 +8,7 @@ from prism_contract.limits import MIB
 
 #: The high and the low watermark for the data of all clients. Above the first, requests are aborted
 #: until the total is below the second. So a few clients cannot lock all others out.
-_ALL_BYTES_MAX, _KEPT_BYTES = 64 * MIB, 48 * MIB
+_HIGH_WATERMARK_BYTES, _LOW_WATERMARK_BYTES = 64 * MIB, 48 * MIB
 #: The age at which a request reaches its maximum weight for eviction. An incomplete request is
 #: aborted at this age.
 _AGE_MAX_S: Final = 30.0
@@ -26,7 +26,7 @@ class StoredData:
 
     _all_bytes: ClassVar[int] = 0
     #: The requests that currently store data.
-    _used: ClassVar[set["StoredData"]] = set()
+    _active: ClassVar[set["StoredData"]] = set()
 
     def __init__(self, end: Callable[[], None]) -> None:
         self._end = end
@@ -38,16 +38,16 @@ class StoredData:
     def set(self, size: int) -> bool:
         """Set how many bytes are stored. Returns whether the request must end."""
         self._count(0 if self.is_refused else size)
-        if StoredData._all_bytes > _ALL_BYTES_MAX:
+        if StoredData._all_bytes > _HIGH_WATERMARK_BYTES:
             self._evict()
         return self.is_refused
 
     def _count(self, size: int) -> None:
         if size and not self._bytes:
             self._began_s = time.monotonic()
-            StoredData._used.add(self)
+            StoredData._active.add(self)
         elif not size:
-            StoredData._used.discard(self)
+            StoredData._active.discard(self)
         StoredData._all_bytes += size - self._bytes
         self._bytes = size
 
@@ -57,10 +57,10 @@ class StoredData:
         def weigh(each: StoredData) -> float:
             return each._bytes * min(now_s - each._began_s, _AGE_MAX_S)
 
-        for each in sorted(StoredData._used, key=weigh, reverse=True):
+        for each in sorted(StoredData._active, key=weigh, reverse=True):
             each.is_refused = True
             each._count(0)
             if each is not self:
                 each._end()
-            if StoredData._all_bytes <= _KEPT_BYTES:
+            if StoredData._all_bytes <= _LOW_WATERMARK_BYTES:
                 return

@@ -6,7 +6,7 @@ from typing import Final, Self
 from wsproto.connection import Connection
 from wsproto.events import Event
 
-#: Parts of messages that are read at once, which takes some milliseconds.
+#: Maximum number of events in one turn. Reading them takes a few milliseconds.
 EVENTS_MAX: Final = 100
 #: The pause that lets other tasks run before the next parts are read.
 PAUSE_S: Final = 0.005
@@ -25,9 +25,9 @@ class TurnSocket(Connection):
     @classmethod
     def of(cls, connection: Connection) -> Self:
         """Return a connection of this class that replaces an existing one."""
-        made = cls.__new__(cls)
-        made.__dict__.update(connection.__dict__)
-        return made
+        instance = cls.__new__(cls)
+        instance.__dict__.update(connection.__dict__)
+        return instance
 
     def events(self) -> Generator[Event, None, None]:
         """Yield the next events."""

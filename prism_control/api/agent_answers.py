@@ -1,6 +1,6 @@
 """Checks the answers of agents, before a control node adds them up or merges them with others.
 
-The rules follow from the types of the fields, so they also hold for new fields. One agent with a
+The rules follow from the types of the fields, so they also apply to new fields. One agent with a
 wrong answer then counts as one node that has failed, and the call of the client goes on.
 """
 
@@ -19,11 +19,13 @@ _ITEMS_MAX: Final = 50_000
 #: Maximum values in a response, including nested messages. The check takes about 2 µs for each.
 _VALUES_MAX: Final = 500_000
 #: After this number of values, the check yields to the event loop.
-_VALUES_AT_ONCE: Final = 2000
-#: Size of an item of a list. It must fit into a response, together with a full page of others.
+_YIELD_AFTER_VALUES: Final = 2000
+#: Maximum size of a list item. The item must fit into a response, together with a full page of
+#: others.
 _ITEM_BYTES_MAX: Final = 1 * limits.MIB
-#: The seconds that clients can read, by type: the years 1 to 9999, and up to 10,000 years.
-_SECONDS: Final = {
+#: The valid range of the field `seconds`: the years 1 to 9999 for a timestamp, and up to 10,000
+#: years for a duration.
+_SECONDS_RANGES: Final = {
     "google.protobuf.Timestamp": range(-62_135_596_800, 253_402_300_800),
     "google.protobuf.Duration": range(315_576_000_001),
 }
@@ -47,10 +49,10 @@ async def check_answer(answer: Message | None, node_name: str) -> None:
 
 
 async def _find_problem(answer: Message) -> str:
-    waiting: list[Any] = [answer]
-    count = turns = 0
-    while waiting:
-        for field, value in waiting.pop().ListFields():
+    unchecked: list[Any] = [answer]
+    count = yields = 0
+    while unchecked:
+        for field, value in unchecked.pop().ListFields():
             values = [value]
             if field.is_repeated:
                 if len(value) > _ITEMS_MAX:
@@ -61,17 +63,20 @@ async def _find_problem(answer: Message) -> str:
                 return f"it has more than {_VALUES_MAX} values"
             if not all(_is_valid(field, each) for each in values):
                 return f"{field.name} is out of range"
-            if isinstance(values[0], Message) and field.message_type.full_name not in _SECONDS:
-                waiting += values
-            if count // _VALUES_AT_ONCE > turns:
-                turns = count // _VALUES_AT_ONCE
+            if (
+                isinstance(values[0], Message)
+                and field.message_type.full_name not in _SECONDS_RANGES
+            ):
+                unchecked += values
+            if count // _YIELD_AFTER_VALUES > yields:
+                yields = count // _YIELD_AFTER_VALUES
                 await asyncio.sleep(0)
     return ""
 
 
 def _is_valid(field: FieldDescriptor, value: Any) -> bool:
     if isinstance(value, Message):
-        seconds = _SECONDS.get(value.DESCRIPTOR.full_name)
+        seconds = _SECONDS_RANGES.get(value.DESCRIPTOR.full_name)
         if seconds is None:
             return not field.is_repeated or value.ByteSize() <= _ITEM_BYTES_MAX
         time: Any = value

@@ -36,12 +36,12 @@ Answer = TypeVar("Answer")
 
 #: Timeout for a short call to an agent, which normally takes milliseconds.
 AGENT_TIMEOUT_S: Final = 5.0
-#: Nodes that are asked at the same time.
+#: Maximum number of nodes that are called concurrently.
 _CALLS_MAX: Final = 64
 
 
 def call_options(timeout_s: float | None) -> dict[str, Any]:
-    """Return the arguments for a call to an agent: its timeout, and who makes it.
+    """Return the arguments for a call to an agent: its timeout, and the caller's metadata.
 
     The agent needs the client for its per-client limits, and the other metadata for its logs.
     """
@@ -91,7 +91,8 @@ def _start(
 ) -> Any:
     """Start a call with the messages of a client.
 
-    Most execs end while the client could still send. gRPC would format a traceback for each.
+    Most execs end while the request stream is still open. This function hides the cancellation of
+    that stream, because gRPC would format a traceback for each one.
     """
 
     async def until_end(messages: AsyncIterator[Any]) -> AsyncIterator[Any]:
@@ -99,11 +100,12 @@ def _start(
             async for message in messages:
                 yield message
         except asyncio.CancelledError:
-            if not call.done():  # the server must not think that it has all messages
+            # The server must not mistake the cancellation for the end of the requests.
+            if not call.done():
                 raise
 
-    sent = until_end(requests) if isinstance(requests, AsyncIterator) else requests
-    call = start_call(channel, requests, lambda: start(sent))
+    outgoing = until_end(requests) if isinstance(requests, AsyncIterator) else requests
+    call = start_call(channel, requests, lambda: start(outgoing))
     return call
 
 
@@ -201,7 +203,7 @@ async def read_first(requests: AsyncIterator[Any], context: ServerCall) -> Any:
 
 
 async def chain(first: Message, rest: AsyncIterator[Any]) -> AsyncIterator[Any]:
-    """Yield the messages of a client, of which the first one was read already."""
+    """Yield a client's first message, which was read already, and then the other messages."""
     yield first
     async for request in rest:
         yield request
@@ -248,7 +250,7 @@ async def ask_nodes(
         machine: The nodes.
         node: Id or name of the node; empty: all.
         ask: Asks one agent.
-        calls_max: Agents that are asked at the same time.
+        calls_max: Maximum number of concurrent calls.
 
     Returns:
         The answers and the failures, in the order of the nodes' names.
@@ -281,7 +283,7 @@ async def ask_some(
 
 
 async def or_failure(node: NodeRow, call: Awaitable[Answer]) -> Answer | image_pb2.NodeFailure:
-    """Return the result of a call to an agent, or why it failed."""
+    """Return the result of a call to an agent, or a `NodeFailure` if the call fails."""
     try:
         return await call
     except PrismError as error:

@@ -33,15 +33,17 @@ _NAMES_MAX: Final = 16
 #: Maximum runtimes of a node, and kinds of its devices. The summary for other regions lists their
 #: names.
 _KINDS_MAX: Final = 32
-#: gRPC would take the port of these hosts for the name of a socket on the control node's machine.
+#: gRPC would interpret the port after these host names as the name of a socket on the control
+#: node's machine.
 _SOCKET_HOSTS: Final = frozenset({"unix", "unix-abstract"})
-#: Bytes of version, images, runtimes and devices together. Each response that lists nodes contains
-#: them.
+#: Maximum total size of a node's version, images, runtimes and devices. Each response that lists
+#: nodes contains them.
 _NODE_BYTES_MAX: Final = 64 * 1024
-#: Bytes of a registration with all its parts: enough for 100,000 sandboxes. A registration becomes
-#: one log entry, which must fit into one Raft message.
+#: Maximum size of a registration with all its parts: enough for 100,000 sandboxes. A registration
+#: becomes one log entry, which must fit into one Raft message.
 _REGISTER_BYTES_MAX: Final = 16 * limits.MIB
-#: Sandboxes in a registration. Each takes the leader about 2 µs, even if it is small.
+#: Maximum number of sandboxes in a registration. Each takes the leader about 2 µs, even if it is
+#: small.
 _SANDBOXES_MAX: Final = 200_000
 #: Maximum streams of one node. An agent needs one, but the leader may not know yet that earlier
 #: ones are dead.
@@ -49,7 +51,8 @@ _STREAMS_MAX: Final = 3
 #: A stream is closed if the agent has not registered within this time.
 _REGISTER_TIMEOUT_S: Final = 10.0
 #: How long an agent waits here during an election. Otherwise the agents would ask all control nodes
-#: again and again, just when these must elect a leader. It is less than agents wait for an answer.
+#: again and again, just when these must elect a leader. This time is shorter than the agents' own
+#: timeout.
 _ELECTION_WAIT_S: Final = 2.0
 
 
@@ -69,7 +72,7 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
     """Implements AgentGateway on a control node.
 
     Args:
-        view: Who leads.
+        view: Tells which member is the leader.
         sessions: Serves the sessions.
         machine: Returns the replicated state.
         authority: Signs certificates of agents; None: this node cannot.
@@ -92,7 +95,7 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         self, request_iterator: AsyncIterator[agent_pb2.SessionRequest], context: Context
     ) -> None:
         """Serve an agent's session while this member leads."""
-        with self._counted(" ".join(caller.certified_nodes(context))):
+        with self._count_stream(" ".join(caller.certified_nodes(context))):
             await wait_for_leader(self._view, _ELECTION_WAIT_S)
             async with asyncio.timeout(_REGISTER_TIMEOUT_S):
                 register = await _read_register(request_iterator, self._check_leads)
@@ -102,8 +105,8 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
             await self._sessions.serve(register, request_iterator, context.write)
 
     @contextmanager
-    def _counted(self, node: str) -> Iterator[None]:
-        """Count a stream of the node that a certificate names. Each can hold a registration."""
+    def _count_stream(self, node: str) -> Iterator[None]:
+        """Count a stream of the node that a certificate names. Each stream can use much memory."""
         if node and self._streams[node] >= _STREAMS_MAX:
             text = f"node {node} has {_STREAMS_MAX} sessions already"
             raise TooManyCallsError(text, retry_after_s=1.0)
@@ -202,7 +205,8 @@ async def _read_register(
                 field="register.sandboxes",
             )
         if kind == "register_part":
-            check_leads()  # otherwise the agent would send all parts before it is refused
+            # Check early. Otherwise the agent would send all parts before it is refused.
+            check_leads()
             parts.append(request.register_part)
         elif kind == "register":
             for part in parts:
@@ -249,8 +253,11 @@ def _validate(register: agent_pb2.Register) -> None:
 def _validate_amounts(amounts: node_pb2.ResourceAmounts, field: str, maximum: float) -> None:
     for kind in amounts.devices:
         validate_device_kind(kind, f"{field}.devices")
-    usual = ("cpu_millicores", "memory_bytes", "disk_bytes", "slots")
-    for name, amount in (*((e, getattr(amounts, e)) for e in usual), *amounts.devices.items()):
+    standard_fields = ("cpu_millicores", "memory_bytes", "disk_bytes", "slots")
+    for name, amount in (
+        *((e, getattr(amounts, e)) for e in standard_fields),
+        *amounts.devices.items(),
+    ):
         if not 0 <= amount <= maximum:
             raise _invalid(field, f"no machine has {amount} {name}")
 

@@ -50,7 +50,8 @@ class ClusterView:
     Attributes:
         cluster: Returns the current status of the cluster.
         control_nodes: Returns the current status of each member.
-        members: Returns what changes the membership, or None if this node is in no cluster yet.
+        members: Returns the object that changes the membership, or None if this node is in no
+            cluster yet.
         forwarder: Serves a write here or on the leader.
         read_barrier: Returns when this node has applied all writes that were acknowledged before.
         backup: Returns the current state as records. Iterate over them in another thread, because
@@ -96,7 +97,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
 
         All watches share one status, so the leader is asked once a second, however many there are.
         """
-        watched, sent = self._watched, 0
+        watched, sent_changes = self._watched, 0
         while True:
             async with watched.lock:
                 if time.monotonic() >= watched.due_s:
@@ -105,8 +106,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                         await self._add_match_indexes(status, context)
                     await self._add_silent_regions(status, context)
                     watched.update(status)
-            if sent != watched.changes:
-                sent = watched.changes
+            if sent_changes != watched.changes:
+                sent_changes = watched.changes
                 yield watched.status
             await asyncio.sleep(watched.due_s - time.monotonic())
 
@@ -119,7 +120,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                 answer = await self._view.list_regions(region_pb2.ListRegionsRequest(), context)
         except (PrismError, TimeoutError):
             return
-        if isinstance(answer, bytes):  # from the leader
+        # A response that was forwarded from the leader is still encoded.
+        if isinstance(answer, bytes):
             answer = region_pb2.ListRegionsResponse.FromString(answer)
         status.warnings.extend(
             f"region {region.name} is silent, so its sandboxes cannot be used from here: see "
@@ -129,14 +131,15 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         )
 
     async def _add_match_indexes(self, status: cluster_pb2.Cluster, context: Context) -> None:
-        """Add what only the leader knows, if it answers in time."""
+        """Add the match indexes, which only the leader knows, if it answers in time."""
         request = cluster_pb2.ListControlNodesRequest(from_leader=True)
         try:
             async with asyncio.timeout(_LEADER_TIMEOUT_S):
                 answer: Any = await self.ListControlNodes(request, context)
         except (PrismError, TimeoutError):
             return
-        if isinstance(answer, bytes):  # from the leader
+        # A response that was forwarded from the leader is still encoded.
+        if isinstance(answer, bytes):
             answer = cluster_pb2.ListControlNodesResponse.FromString(answer)
         indexes = {node.id: node.match_index for node in answer.control_nodes}
         for node in status.control_nodes:
@@ -148,7 +151,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         """List the members, as this member or the leader sees them."""
         if not request.from_leader:
             control_nodes = self._view.control_nodes()
-            if not control_nodes:  # the client asks another control node
+            # After this error, the client asks another control node.
+            if not control_nodes:
                 raise NoLeaderError(
                     "this control node has not joined a cluster yet", retry_after_s=0.1
                 )
@@ -173,8 +177,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.ControlNode:
         await self._view.expect(request.raft_address)
         member = await self._members().add(request.raft_address)
-        added = f"{member.id:016x}"
-        return next(node for node in self._view.control_nodes() if node.id == added)
+        member_id = f"{member.id:016x}"
+        return next(node for node in self._view.control_nodes() if node.id == member_id)
 
     async def DeleteControlNode(
         self, request: cluster_pb2.DeleteControlNodeRequest, context: Context
@@ -260,7 +264,7 @@ class _WatchedStatus:
 
 
 def _without_times(status: cluster_pb2.Cluster) -> cluster_pb2.Cluster:
-    """Return a copy without the times that differ each time, although nothing has changed."""
+    """Return a copy without the timestamps, which differ even if nothing else has changed."""
     copy = cluster_pb2.Cluster()
     copy.CopyFrom(status)
     copy.ClearField("leader_time")

@@ -28,7 +28,7 @@ _BARRIER_TIMEOUT_S: Final = 6.0
 #: Number of recently deleted sandboxes that are searched for an unknown name. Tombstones have no
 #: index of names.
 _DELETED_MAX: Final = 1000
-#: What users call the default project. In the state its name is empty.
+#: The name of the default project for users. In the state its name is empty.
 DEFAULT_PROJECT: Final = "default"
 
 
@@ -37,8 +37,8 @@ class ApiContext:
     """The parts of a control node that its API services use.
 
     Attributes:
-        machine: Returns the replicated state as this member knows it. Rows read from it belong
-            together only if there is no `await` between the reads.
+        machine: Returns the replicated state as this member knows it. Rows read from it are
+            consistent with each other only if there is no `await` between the reads.
         changed: Notified after each change of the state.
         sandbox_changed: Notified with the sandbox id after each change of a sandbox.
         submit: Proposes a command with its approximate size in bytes, and returns its result. Works
@@ -53,7 +53,7 @@ class ApiContext:
         expect_image: Takes a node id and the reference of an image that the node has, but has not
             reported yet. The next sandboxes are placed accordingly. Works only on the leader.
         cipher: Encrypts secrets for the log.
-        region: Returns the name of this region; empty: this cluster is none.
+        region: Returns the name of this region; empty if this cluster is not a region.
         admission: Admission control, which makes creates wait when there are too many.
         copies_wanted: How many nodes should have a new snapshot or saved image.
         memory: The leader's in-memory state about images and snapshots.
@@ -149,7 +149,7 @@ def full_name(name: str) -> str:
 
 
 def image_owner(machine: Machine, project: str | None = None) -> str:
-    """Return the owner of the images of a project, by default of the one to which the call applies.
+    """Return the owner of the images of a project, by default the project of the current call.
 
     See `Machine.image_owner`.
     """
@@ -194,7 +194,7 @@ def last_with_name(machine: Machine, name: str, project: str) -> SandboxRow | No
 
 
 def with_cause(error: NotFoundError, deleted: SandboxRow | None) -> NotFoundError:
-    """Return the error for a missing sandbox; with the cause, unless a user has deleted it."""
+    """Return the error for a missing sandbox. Add the cause, unless a user has deleted it."""
     if deleted is None or not deleted.reason:
         return error
     error.message += f"; it was deleted: {deleted.message}"

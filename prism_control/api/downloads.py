@@ -33,10 +33,10 @@ from prism_daemon_base.objects import known_as, object_reference
 _ANSWERS_MAX: Final = 100_000
 #: Maximum nodes to remember for one response. Each node that reads it becomes a source too.
 _HOLDERS_MAX: Final = 8
-#: Length of a key or a ticket.
-_TEXT_MAX: Final = 64
+#: Maximum length of a key or a ticket.
+_KEY_LENGTH_MAX: Final = 64
 #: Time for a node to store a version. It may have to get the earlier one first.
-_EXTEND_S: Final = 600.0
+_EXTEND_TIMEOUT_S: Final = 600.0
 
 
 class _Holder(NamedTuple):
@@ -52,11 +52,11 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
     def __init__(self, api: ApiContext, quota: StoredQuota) -> None:
         self._api = api
         self._quota = quota
-        #: By the scope and the key.
+        #: The nodes that have each response, by scope and key.
         self._holders: dict[tuple[str, str], list[_Holder]] = {}
         #: By scope: a lock that is held while a node stores a version, so that each version builds
         #: on the last one.
-        self._saving = WeakValueDictionary[str, asyncio.Lock]()
+        self._save_locks = WeakValueDictionary[str, asyncio.Lock]()
 
     async def FindAnswer(
         self, request: pb.FindAnswerRequest, context: Context
@@ -71,10 +71,10 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
             response.is_incomplete = heads(versions) != usable_heads(machine, versions)
         if not request.key or downloads.mode is Mode.REPLAY:
             return response
-        key = downloads.scope, request.key[:_TEXT_MAX]
+        key = downloads.scope, request.key[:_KEY_LENGTH_MAX]
         holders = self._holders.pop(key, [])
-        # Forget all holders: they have read from the node that has failed, or it has read from
-        # them.
+        # Forget all holders: each of them may have read the response from the failed node, or may
+        # have been its source.
         if any(each.ticket == request.failed_ticket for each in holders):
             holders = []
         holders = [it for it in holders if it.node_id != node.id and _is_ready(machine, it.node_id)]
@@ -84,8 +84,8 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
             response.ticket = holder.ticket
             response.source.name, response.source.address = source.name, source.address
             response.source.is_certified = source.is_certified
-        own = _Holder(node.id, request.ticket[:_TEXT_MAX])
-        self._holders[key] = [*holders[1 - _HOLDERS_MAX :], own]
+        new_holder = _Holder(node.id, request.ticket[:_KEY_LENGTH_MAX])
+        self._holders[key] = [*holders[1 - _HOLDERS_MAX :], new_holder]
         if len(self._holders) > _ANSWERS_MAX:
             del self._holders[next(iter(self._holders))]
         return response
@@ -97,10 +97,10 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
         _, _, downloads, _ = await self._check(request, context)
         if downloads.mode is not Mode.RECORD:
             raise PermissionDeniedError("the sandbox does not record")
-        async with self._saving.setdefault(downloads.scope, asyncio.Lock()):
+        async with self._save_locks.setdefault(downloads.scope, asyncio.Lock()):
             await self._extend(*await self._check(request, context))
-            found = _heads(self._api.machine(), downloads)
-            return pb.SaveRecordingResponse(versions=_versions(found))
+            head_rows = _heads(self._api.machine(), downloads)
+            return pb.SaveRecordingResponse(versions=_versions(head_rows))
 
     async def _extend(
         self, machine: Machine, node: NodeRow, downloads: Downloads, project: str
@@ -122,7 +122,7 @@ class DownloadServicer(downloads_pb2_grpc.DownloadServiceServicer):
                 bases=_versions(bases),
                 size_bytes_max=room.bytes_max,
             )
-            call = stub.ExtendRecording(request, **call_options(_EXTEND_S))
+            call = stub.ExtendRecording(request, **call_options(_EXTEND_TIMEOUT_S))
             with known_as(name):
                 stored = await call_agent(call, node.name)
             if stored.HasField("image"):

@@ -30,15 +30,15 @@ from prism_daemon_base.notifier import Notifier
 
 Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 Request = TypeVar("Request", bound=Message)
-#: Never None, which stands for an attempt without an outcome.
+#: A response is never None, because None stands for an attempt without an outcome.
 Response = TypeVar("Response", bound=Message | bytes)
 
 #: Metadata key of a forwarded call. Such a call is never forwarded again.
 FORWARDED: Final = "prism-forwarded"
-#: Metadata key of the region that is to serve a call; missing: this one.
+#: Metadata key for the region that must serve a call. Without it, this region serves the call.
 REGION: Final = "prism-region"
 #: Metadata that a forwarded call keeps, so that the leader checks the caller again.
-_KEPT: Final = frozenset({"authorization", PROJECT, REGION, caller.FORWARDED_FOR})
+_FORWARDED_KEYS: Final = frozenset({"authorization", PROJECT, REGION, caller.FORWARDED_FOR})
 #: Deadline of a call that has none, so that each remote call is bounded.
 _CALL_TIMEOUT_S: Final = 60.0
 #: How long a call waits for a leader. An election takes 1 to 2 s, or 2 to 4 s after a split vote.
@@ -48,7 +48,7 @@ _RETRY_AFTER_S: Final = 1.0
 #: How long a former leader may take to answer a call after another member was elected.
 _OLD_LEADER_GRACE_S: Final = 0.5
 #: Pause before the next attempt if the leader does not change.
-_PAUSE_S: Final = 0.05
+_RETRY_PAUSE_S: Final = 0.05
 #: How long a forwarded call waits on a member that was just elected. It cannot lead before it has
 #: applied all entries of earlier leaders, but the other members know already that it was elected.
 _ELECTED_WAIT_S: Final = 1.0
@@ -60,12 +60,12 @@ NOT_PROPOSED: Final = frozenset({"QUEUE_FULL", "OVERLOADED", "DISK_FULL", "TOO_M
 #: Codes of errors without ErrorInfo: the connection failed, or the leader's server ended the call.
 _CONNECTION_LOST: Final = frozenset({"UNAVAILABLE", "CANCELLED"})
 #: A call is answered this long before its deadline, so that the client gets a reason. The margin is
-#: smaller than that of `SandboxWaiter`, whose error says more.
+#: smaller than that of `SandboxWaiter`, whose error has more details.
 _DEADLINE_MARGIN_S: Final = 0.02
 
 
 class LeaderView(Protocol):
-    """What this member knows about the leader."""
+    """This member's view of the current leader."""
 
     @property
     def leads(self) -> bool:
@@ -100,9 +100,9 @@ def forwarded_metadata(
     metadata: Iterable[tuple[str, str | bytes]] | None,
 ) -> tuple[tuple[str, str | bytes], ...]:
     """Return the metadata with which a client's call is sent on to another control node."""
-    kept = (pair for pair in metadata or () if pair[0] in _KEPT)
-    own = (FORWARDED, "1"), (ORIGIN, client.get()), (caller.REQUEST_ID, caller.request_id.get())
-    return (*own, *trace_context.metadata(), *kept)
+    copied = (pair for pair in metadata or () if pair[0] in _FORWARDED_KEYS)
+    added = (FORWARDED, "1"), (ORIGIN, client.get()), (caller.REQUEST_ID, caller.request_id.get())
+    return (*added, *trace_context.metadata(), *copied)
 
 
 def regional_metadata(region: str) -> tuple[tuple[str, str | bytes], ...]:
@@ -134,7 +134,7 @@ class Forwarder:
     """Serves writes here or on the leader, and tries again when the leader changes.
 
     Args:
-        view: Who leads.
+        view: Tells which member is the leader.
         pool: Channels to other control nodes.
     """
 
@@ -164,7 +164,7 @@ class Forwarder:
             context: The client's call; its deadline applies.
             local: Serves the request on this member if it leads, within the given seconds.
             resolve_retry: Takes the outcome of an attempt if an earlier attempt may have succeeded,
-                and returns or raises what the client gets.
+                and returns the response or raises the error for the client.
 
         Raises:
             NotLeaderError: The call was forwarded to this member, which does not lead.
@@ -233,8 +233,10 @@ class Forwarder:
     ) -> Any:
         channel = self._pool.get(address)
         send: Any = channel.unary_unary(_method_of(request.DESCRIPTOR))
-        data, kept = request.SerializeToString(), forwarded_metadata(metadata)
-        call = start_call(channel, request, lambda: send(data, timeout=timeout_s, metadata=kept))
+        data, call_metadata = request.SerializeToString(), forwarded_metadata(metadata)
+        call = start_call(
+            channel, request, lambda: send(data, timeout=timeout_s, metadata=call_metadata)
+        )
         failure: PrismError
         async with asyncio.TaskGroup() as tasks:
             watch = tasks.create_task(self._cancel_when_leader_changes(call, address))
@@ -268,7 +270,7 @@ class Forwarder:
         call.cancel()
 
     async def _wait_for_change(self, deadline_s: float) -> None:
-        pause_s = min(_PAUSE_S, max(deadline_s - time.monotonic(), 0))
+        pause_s = min(_RETRY_PAUSE_S, max(deadline_s - time.monotonic(), 0))
         try:
             async with asyncio.timeout(pause_s):
                 await self._view.changed.wait()
@@ -276,7 +278,7 @@ class Forwarder:
             return
 
 
-def not_leader(view: LeaderView, retry_after_s: float = _PAUSE_S) -> NotLeaderError:
+def not_leader(view: LeaderView, retry_after_s: float = _RETRY_PAUSE_S) -> NotLeaderError:
     """Return the error for a call that only the leader serves. It names the leader."""
     address = view.leader_api_address
     return NotLeaderError(
@@ -288,7 +290,7 @@ def not_leader(view: LeaderView, retry_after_s: float = _PAUSE_S) -> NotLeaderEr
 
 @functools.cache
 def _method_of(kind: Descriptor) -> str:
-    """Return the method "/package.Service/Method" that takes a type of requests. Only one does."""
+    """Return the method "/package.Service/Method" for a request type. Each type has one method."""
     (method,) = [
         f"/{service.full_name}/{method.name}"
         for service in kind.file.services_by_name.values()

@@ -30,11 +30,11 @@ from prism_control.state.joining import (
 from prism_control.state.tokens import MACHINE_PREFIX, OPERATOR, PutToken, TokenRow
 from prism_daemon_base import tokens
 
-_TTL_S: Final = 3600.0
+_TTL_DEFAULT_S: Final = 3600.0
 _TTL_S_MAX: Final = 366 * 86_400.0
 #: How long `prismctl control-node add` waits until the new control node has the certificate
 #: authority.
-_EXPECT_S: Final = 10.0
+_AUTHORITY_TIMEOUT_S: Final = 10.0
 _COMMAND_BYTES: Final = 200
 
 
@@ -67,7 +67,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
     ) -> pb.CreateJoinTokenResponse:
         """Create a join token."""
         ttl = request.ttl if request.HasField("ttl") else None
-        ttl_ms = parse_duration_ms(ttl, "ttl", _TTL_S, _TTL_S_MAX)
+        ttl_ms = parse_duration_ms(ttl, "ttl", _TTL_DEFAULT_S, _TTL_S_MAX)
         if not tls.is_enabled():
             return pb.CreateJoinTokenResponse()
 
@@ -145,11 +145,11 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
         """Permit the control node at an address to fetch the authority, and wait until it has."""
         if self._authority is None or not self._authority.is_own:
             return
-        expire_ms = time.time_ns() // 1_000_000 + int(_EXPECT_S * 1000)
+        expire_ms = time.time_ns() // 1_000_000 + int(_AUTHORITY_TIMEOUT_S * 1000)
         token = JoinToken(secrets.token_bytes(32), True, expire_ms, address=raft_address)
         await commit(self._api, PutJoinToken(token), _COMMAND_BYTES)
         try:
-            async with asyncio.timeout(_EXPECT_S):
+            async with asyncio.timeout(_AUTHORITY_TIMEOUT_S):
                 await _wait_for_authority(raft_address)
         except TimeoutError:
             raise WrongStateError(
@@ -175,7 +175,8 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
 
         async def store(request: pb.SetMachineTokensRequest, left_s: float) -> empty_pb2.Empty:
             await self._put_operator(MACHINE_PREFIX + request.control_node, request.operator_digest)
-            # The given token is the same on all control nodes. No user can choose this name.
+            # The token that the operator has configured is the same on all control nodes. No user
+            # can choose this name.
             await self._put_operator("@given", request.given_digest)
             if request.agent_digest:
                 token = JoinToken(

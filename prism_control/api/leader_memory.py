@@ -19,7 +19,8 @@ class LeaderMemory:
         #: References of the objects that were committed since the planner's last pass.
         self.new_rows: set[str] = set()
         self.has_new_rows = asyncio.Event()
-        #: By node id: the ids of the sandboxes whose histories are urgent, and of other due ones.
+        #: By node id: the ids of the sandboxes whose histories are urgent, and the ids of the other
+        #: sandboxes whose histories are due.
         self.due_histories: dict[str, tuple[Sequence[str], Sequence[str]]] = {}
         self.has_due_histories = asyncio.Event()
         #: Set when a call may have left garbage for the collector.

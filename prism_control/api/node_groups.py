@@ -20,16 +20,16 @@ from prism_control.state.only_copies import OnlyCopies
 from prism_control.state.specs import pairs
 
 NODES_MAX: Final = 1000
-#: The names of nodes have nine characters more.
+#: Maximum length of a group's name. The names of its nodes are nine characters longer.
 _NAME_MAX: Final = 40
 _OPTIONS_MAX: Final = 32
 _OPTION_MAX: Final = 1024
 _SCHEDULES_MAX: Final = 16
-_IDLE_S: Final = 60.0
+_IDLE_DEFAULT_S: Final = 60.0
 _IDLE_S_MAX: Final = 24 * 3600.0
-_START_S: Final = 600.0
-#: Minimum start timeout. No machine boots faster, so with less it would be replaced again and
-#: again.
+_START_DEFAULT_S: Final = 600.0
+#: Minimum start timeout. No machine boots faster, so with a shorter timeout each machine would be
+#: replaced again and again.
 _START_MS_MIN: Final = 10_000
 _START_S_MAX: Final = 7 * 24 * 3600.0
 
@@ -67,10 +67,12 @@ class NodeGroupServicer(node_group_pb2_grpc.NodeGroupServiceServicer):
         async def get(request: pb.GetNodeGroupRequest, left_s: float) -> pb.NodeGroup:
             machine = await latest_machine(self._api, context)
             group = _find(machine, request.name, with_notes=True)
-            found = self._api.memory.moves.progress(machine, [it.node_id for it in group.instances])
+            progress = self._api.memory.moves.progress(
+                machine, [it.node_id for it in group.instances]
+            )
             for each in group.instances:
-                each.moving += found[each.node_id].moving
-                each.staying.extend(found[each.node_id].staying)
+                each.moving += progress[each.node_id].moving
+                each.staying.extend(progress[each.node_id].staying)
             return group
 
         return await self._api.forwarder.call(request, context, get)
@@ -129,7 +131,7 @@ def _parse(group: pb.NodeGroup) -> NodeGroupRow:
         parse_schedule(text)
     idle = group.idle if group.HasField("idle") else None
     start = group.start_timeout if group.HasField("start_timeout") else None
-    start_ms = parse_duration_ms(start, "start_timeout", _START_S, _START_S_MAX)
+    start_ms = parse_duration_ms(start, "start_timeout", _START_DEFAULT_S, _START_S_MAX)
     if start_ms < _START_MS_MIN:
         raise InvalidArgumentError(
             f"start_timeout: use at least {_START_MS_MIN // 1000} s", field="start_timeout"
@@ -140,7 +142,7 @@ def _parse(group: pb.NodeGroup) -> NodeGroupRow:
         group.nodes_max,
         group.nodes_min,
         pairs(dict(group.options)),
-        parse_duration_ms(idle, "idle", _IDLE_S, _IDLE_S_MAX),
+        parse_duration_ms(idle, "idle", _IDLE_DEFAULT_S, _IDLE_S_MAX),
         group.price,
         start_ms=start_ms,
         schedules=tuple(group.schedules),

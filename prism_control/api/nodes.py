@@ -35,9 +35,10 @@ from prism_daemon_base import caller
 
 Response = TypeVar("Response")
 
-#: Events that a watch reads from the state at a time.
+#: Maximum number of events that a watch reads from the state at a time.
 _EVENTS_PER_READ_MAX: Final = 500
-#: How often a watch looks for changes of allocated resources, which a burst changes very often.
+#: How often a watch looks for changes of allocated resources. They change very often during a burst
+#: of creates.
 _COMPARE_INTERVAL_S: Final = 1.0
 #: Longest deadline of a drain: more than planned maintenance of a machine takes.
 _DRAIN_S_MAX: Final = 7 * 24 * 3600.0
@@ -48,7 +49,7 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
 
     Args:
         api: The replicated state and the leader.
-        add_reported: Sets the fields of a node that only the leader knows, from its agent.
+        add_reported: Sets the fields of a node that its agent reports only to the leader.
     """
 
     def __init__(self, api: ApiContext, add_reported: Callable[[node_pb2.Node], None]) -> None:
@@ -237,5 +238,5 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
 
 
 def _allocated(machine: Machine) -> dict[str, ResourceAmounts]:
-    """Return what is allocated on each node, by node id."""
+    """Return the allocated resources of each node, by node id."""
     return {row.id: machine.allocated(row.id) for row in machine.nodes()}

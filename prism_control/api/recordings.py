@@ -30,7 +30,7 @@ from prism_control.state.recordings import by_recording, heads, not_recorded
 
 _ENDING: Final = STOPPING_STATES | {SandboxState.DELETING}
 #: Timeout for sandboxes that are ending. Their nodes may be unreachable.
-_SETTLE_S: Final = 20.0
+_SETTLE_TIMEOUT_S: Final = 20.0
 
 
 class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
@@ -100,7 +100,7 @@ async def settle(api: ApiContext, downloads: Downloads) -> Machine:
     """
     ending = [row.id for row in users_of(api.machine(), downloads) if row.state in _ENDING]
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(_SETTLE_S):
+        async with asyncio.timeout(_SETTLE_TIMEOUT_S):
             for sandbox_id in ending:
                 while (row := api.machine().sandbox_by_id(sandbox_id)) and row.state in _ENDING:
                     await api.changed.wait_batched()
@@ -113,7 +113,7 @@ def versions_of(machine: Machine, owner: str, name: str) -> list[SavedRow]:
 
 
 def find_recording(machine: Machine, owner: str, name: str, field: str) -> list[SavedRow]:
-    """Do the same as `versions_of`, but raise a NotFoundError if there are none."""
+    """Return all versions of a recording, or raise a NotFoundError if there are none."""
     if rows := versions_of(machine, owner, name):
         return rows
     raise NotFoundError(
@@ -126,13 +126,13 @@ def find_recording(machine: Machine, owner: str, name: str, field: str) -> list[
 def usable_heads(machine: Machine, versions: list[SavedRow]) -> list[SavedRow]:
     """Return the heads among the versions that were not lost with their nodes."""
 
-    def is_there(row: SavedRow) -> bool:
+    def is_available(row: SavedRow) -> bool:
         # For a moment after the commit, no node has reported the version.
         nodes = map(machine.node, machine.catalogue.holders(row) or [row.node_id])
         is_on_node = any(node is not None and node.state is not NodeState.LOST for node in nodes)
         return is_on_node or bool(machine.catalogue.store_of(row))
 
-    return heads([row for row in versions if is_there(row)])
+    return heads([row for row in versions if is_available(row)])
 
 
 def _describe(machine: Machine, name: str, versions: list[SavedRow]) -> pb.Recording:

@@ -39,11 +39,11 @@ from prism_control.state.results import Leased
 from prism_daemon_base.objects import object_reference
 from prism_daemon_base.recording_gaps import describe_gaps, read_gaps
 
-#: Reasons of an agent that does not have an image or a snapshot.
+#: The error reasons of an agent that does not have an image or a snapshot.
 NOT_THERE: Final = frozenset({"IMAGE_NOT_FOUND", "SNAPSHOT_NOT_FOUND"})
 #: How long to wait until the report of a node is committed.
 _REPORT_TIMEOUT_S: Final = 2.0
-#: Timeout for the removal of an object. It may be large.
+#: Timeout for the removal of an object. The object may be large.
 _REMOVE_TIMEOUT_S: Final = 60.0
 #: Digests and ids from agents. They are replicated and shown to users.
 _ID: Final = re.compile(r"[-:a-z0-9]{0,140}")
@@ -72,7 +72,7 @@ async def leased(api: ApiContext, sandbox_id: str = "") -> AsyncIterator[str]:
 def image_row(
     api: ApiContext, lease: str, name: str, image: image_pb2.Image, node: NodeRow, part: int = 0
 ) -> SavedRow:
-    """Return the row for an image that a node has stored. The name has its owner.
+    """Return the row for an image that a node has stored. `name` includes the owner.
 
     Raises:
         WrongAnswerError: Its digests are invalid.
@@ -149,19 +149,22 @@ async def announce(api: ApiContext, rows: Sequence[SavedRow]) -> None:
     catalogue = api.machine().catalogue
     for row in filter(None, (catalogue.rows.get(each.reference) for each in rows)):
         api.memory.new_rows.update((row.reference, row.parent))
-    api.memory.has_garbage.set()  # older images may have lost their names
+    # The new objects may have replaced older images, which are now garbage.
+    api.memory.has_garbage.set()
     await drop_tags(api, rows)
 
     def is_reported(machine: Machine) -> bool:
         # A copy from another region is recorded before it arrives.
-        made = (row for row in rows if not row.origin and row.reference in machine.catalogue.rows)
-        return all(row.node_id in machine.catalogue.holders(row) for row in made)
+        local_rows = (
+            row for row in rows if not row.origin and row.reference in machine.catalogue.rows
+        )
+        return all(row.node_id in machine.catalogue.holders(row) for row in local_rows)
 
     await wait_for_report(api, is_reported)
 
 
 async def drop_tags(api: ApiContext, rows: Sequence[SavedRow]) -> None:
-    """Remove pulled images from nodes if new objects have taken their names, and so hide them."""
+    """Remove pulled images from nodes if new objects with the same names now hide them."""
     labels = {(IMAGE_LABEL + row.name, "") for row in rows if not row.is_snapshot}
 
     async def drop(node: NodeRow) -> None:
@@ -181,11 +184,13 @@ async def remove_names(api: ApiContext, rows: Sequence[SavedRow]) -> None:
     await commit(api, RemoveNames(tuple(row.reference for row in rows)), 128 * len(rows))
     api.memory.has_garbage.set()
     catalogue = api.machine().catalogue
-    gone = [row.reference for row in rows if row.reference not in catalogue.rows]
+    removed = [row.reference for row in rows if row.reference not in catalogue.rows]
 
     def is_free(machine: Machine) -> bool:
-        having = {each for reference in gone for each in machine.catalogue.reporters(reference)}
-        return all(machine.find_node(each).state is not NodeState.READY for each in having)
+        reporter_ids = {
+            each for reference in removed for each in machine.catalogue.reporters(reference)
+        }
+        return all(machine.find_node(each).state is not NodeState.READY for each in reporter_ids)
 
     await wait_for_report(api, is_free)
 
@@ -253,19 +258,22 @@ async def ask_for_copy(
         machine: The replicated state.
         row: The image or the snapshot.
         ask: Asks one node. Raises a PrismError if it does not have what the row describes.
-        is_enough: If it accepts none of the responses, all other nodes are asked too.
+        is_enough: If this function accepts none of the responses, all other nodes are asked too.
     """
-    likely = {row.node_id, *machine.catalogue.holders(row)}
+    likely_holders = {row.node_id, *machine.catalogue.holders(row)}
     nodes = ready_nodes(machine)
 
     async def ask_one(node: NodeRow) -> tuple[bool, Answer]:
         return node.id != row.node_id, await ask(node)
 
-    found, _ = await ask_some((node for node in nodes if node.id in likely), ask_one)
-    # A node may have got a copy a moment ago, have pulled the same, or have more than it reports.
-    if not any(is_enough(answer) for _, answer in found):
-        found += (await ask_some((node for node in nodes if node.id not in likely), ask_one))[0]
-    return [answer for _, answer in sorted(found, key=lambda each: each[0])]
+    answers, _ = await ask_some((node for node in nodes if node.id in likely_holders), ask_one)
+    # Another node may have just received a replica, may have pulled the same image, or may have
+    # more data than it has reported.
+    if not any(is_enough(answer) for _, answer in answers):
+        answers += (
+            await ask_some((node for node in nodes if node.id not in likely_holders), ask_one)
+        )[0]
+    return [answer for _, answer in sorted(answers, key=lambda each: each[0])]
 
 
 def why_unreachable(machine: Machine, row: SavedRow) -> str:

@@ -40,7 +40,7 @@ from prism_control.state.results import Refused
 from prism_control.state.secrets import PutSecret, RemoveSecret, SecretRow
 from prism_control.state.specs import SecretUse, Spec, plain_name
 
-#: A header with a place for the value. The characters of the name are those of RFC 9110.
+#: A header with a placeholder for the value. The characters of the name are those of RFC 9110.
 _HEADER: Final = re.compile(r"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}): ?([ -~]{0,256})")
 #: Headers that say where a request ends or where it goes.
 _FORBIDDEN_HEADERS: Final = frozenset(
@@ -73,7 +73,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                 "character",
                 field="value",
             )
-        row = parse_hosts(
+        row = normalize_secret(
             SecretRow(
                 full_name(request.name),
                 request.value,
@@ -86,7 +86,8 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
             unreadable = self._api.cipher.explain_unreadable()
             if unreadable and not request.replace:
                 raise WrongStateError(
-                    f"{unreadable}. Only if this key is lost, use --replace, also for a new secret",
+                    f"{unreadable}. If the key is permanently lost, use --replace, even to create "
+                    "a new secret",
                     reason="SECRETS_KEY_MISSING",
                 )
             size, replaces = request.ByteSize(), request.replace
@@ -99,12 +100,13 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
         return await self._api.forwarder.call(request, context, create)
 
     def _encrypt(self, row: SecretRow) -> SecretRow:
-        """Return a row for the log. If the text is the stored one, its encrypted form stays."""
-        known = self._api.machine().secret(row.name)
-        if known is not None:
-            with contextlib.suppress(WrongStateError):  # it cannot be decrypted any more
-                if self._api.cipher.decrypt(row.name, known.value) == row.value:
-                    return replace(row, value=known.value)
+        """Return a row for the log. If the value is unchanged, reuse the stored ciphertext."""
+        stored = self._api.machine().secret(row.name)
+        if stored is not None:
+            # If the stored value cannot be decrypted any more, it is replaced.
+            with contextlib.suppress(WrongStateError):
+                if self._api.cipher.decrypt(row.name, stored.value) == row.value:
+                    return replace(row, value=stored.value)
         return replace(row, value=self._api.cipher.encrypt(row.name, row.value))
 
     async def ListSecrets(
@@ -156,11 +158,11 @@ def _proto(row: SecretRow) -> pb.Secret:
     )
 
 
-def parse_hosts(secret: SecretRow) -> SecretRow:
-    """Check and normalize the hosts and the header of a secret.
+def normalize_secret(secret: SecretRow) -> SecretRow:
+    """Normalize the hosts and the header of a secret, and check them and the value.
 
     Raises:
-        InvalidArgumentError: One is invalid, or the value cannot be in a header.
+        InvalidArgumentError: A host or the header is invalid, or the value cannot be in a header.
     """
     if not secret.hosts:
         if secret.header:
@@ -251,7 +253,7 @@ def parse_secrets(
             f"{field}: {len(uses)} secrets; use at most {limits.SECRETS_PER_SANDBOX_MAX}",
             field=field,
         )
-    found = []
+    parsed = []
     targets = set(variables)
     for use in uses:
         name = validate_secret_name(use.name, field)
@@ -271,5 +273,5 @@ def parse_secrets(
                 f"{field}: {shorten(target)} has another value already", field=field
             )
         targets.add(target)
-        found.append(SecretUse(name, variable, use.path))
-    return tuple(found)
+        parsed.append(SecretUse(name, variable, use.path))
+    return tuple(parsed)

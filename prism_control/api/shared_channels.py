@@ -16,7 +16,7 @@ from prism_contract import limits
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 
-#: Calls in progress on one connection, which carries twice the calls of one client. The rest is for
+#: Limit for forwarded calls on one connection: 80% of its streams. The other 20% are for
 #: the control node's own calls, such as the one that learns of revoked tokens.
 _CALLS_MAX: Final = limits.CALLS_PER_CLIENT_MAX * 8 // 5
 #: Half of the total limit, so that a slow server leaves room for the calls to other servers.

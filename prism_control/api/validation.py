@@ -17,16 +17,16 @@ from prism_contract.errors import InvalidArgumentError
 
 Item = TypeVar("Item", bound=Message)
 
-#: Length of a sandbox or node reference: an id, a name, or a prefix of one.
+#: Maximum length of a sandbox or node reference: an id, a name, or a prefix of one.
 _REFERENCE_LENGTH_MAX: Final = 128
 #: A page ends with the message that exceeds this size. The limit for messages is twice as high.
 _PAGE_BYTES: Final = 2 * limits.MIB
-_UNITS: Final = tuple(
+_SIZE_UNITS: Final = tuple(
     (base**power, f"{letter}{suffix}")
     for power, letter in ((4, "T"), (3, "G"), (2, "M"), (1, "K"))
     for base, suffix in ((1024, "iB"), (1000, "B"))
 )
-_TIMES: Final = ((86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))
+_TIME_UNITS: Final = ((86400, "day"), (3600, "hour"), (60, "minute"), (1, "second"))
 
 
 def fingerprint(request: Message, *ignored: str) -> bytes:
@@ -34,7 +34,8 @@ def fingerprint(request: Message, *ignored: str) -> bytes:
 
     Two requests with the same id and the same fingerprint are the same request, sent twice.
     """
-    # The fields are removed and restored, because copying the request costs more than all the rest.
+    # The fields are removed and restored, because copying the request would take longer than the
+    # rest of this function.
     removed = [(field, getattr(request, field)) for field in ("request_id", *ignored)]
     for field, _ in removed:
         request.ClearField(field)
@@ -140,10 +141,10 @@ def parse_duration_ms(
 
 def format_size(size: int) -> str:
     """Return a size, exactly if it is a multiple of a unit: `16 MiB`, `1 MB`, `1.5 GiB`."""
-    for unit, name in _UNITS:
+    for unit, name in _SIZE_UNITS:
         if size and size % unit == 0:
             return f"{size // unit} {name}"
-    for unit, name in _UNITS[::2]:
+    for unit, name in _SIZE_UNITS[::2]:
         if size >= unit:
             return f"{size / unit:.1f} {name}"
     return f"{size} bytes"
@@ -151,6 +152,6 @@ def format_size(size: int) -> str:
 
 def format_time(seconds: float) -> str:
     """Return a duration in its largest unit: `366 days`, `1.5 hours`, `0.2 seconds`."""
-    length, name = next((each for each in _TIMES if seconds >= each[0]), _TIMES[-1])
+    length, name = next((each for each in _TIME_UNITS if seconds >= each[0]), _TIME_UNITS[-1])
     count = f"{seconds / length:.1f}".removesuffix(".0")
     return f"{count} {name}" if count == "1" else f"{count} {name}s"

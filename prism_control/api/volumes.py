@@ -30,7 +30,7 @@ from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, NodeRow, NodeState
 from prism_control.state.specs import plain_name
 from prism_control.state.volumes import CreateVolume, RemoveVolume, VolumeRow
 
-#: Time after which a list of volumes does not wait for the sizes on a node.
+#: Timeout for asking a node for the sizes of its volumes.
 _USAGE_TIMEOUT_S: Final = 2.0
 #: Maximum number of sandboxes that the description of a volume names.
 _SANDBOXES_MAX: Final = 100
@@ -88,15 +88,17 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
         return pb.ListVolumesResponse(volumes=page, next_page_token=token)
 
     async def _add_usage(self, machine: Machine, volumes: Sequence[pb.Volume]) -> None:
-        """Add the disk space that volumes take, as far as their nodes answer in time."""
+        """Add the disk space that volumes take, if their nodes answer in time."""
 
         async def ask(node: NodeRow) -> Sequence[pb.Volume]:
             stub = volume_pb2_grpc.VolumeServiceStub(self._api.channel_to(node))
             call = stub.ListVolumes(pb.ListVolumesRequest(), **call_options(_USAGE_TIMEOUT_S))
             return (await call_agent(call, node.name)).volumes
 
-        having = {each.node_id for each in volumes}
-        answers, _ = await ask_some([row for row in ready_nodes(machine) if row.id in having], ask)
+        node_ids = {each.node_id for each in volumes}
+        answers, _ = await ask_some(
+            [row for row in ready_nodes(machine) if row.id in node_ids], ask
+        )
         used_bytes = {each.id: each.used_bytes for answer in answers for each in answer}
         for volume in volumes:
             if volume.node_id and volume.id in used_bytes:
@@ -155,7 +157,7 @@ def _find(machine: Machine, name: str) -> pb.Volume:
 
 
 def _proto(machine: Machine, row: VolumeRow) -> pb.Volume:
-    using = machine.sandboxes_with(row.name)
+    users = machine.sandboxes_with(row.name)
     node, redundancy = machine.node(row.node_id), None
     if row.node_id and not row.directory:
         is_ready = node is not None and node.state is NodeState.READY
@@ -169,6 +171,6 @@ def _proto(machine: Machine, row: VolumeRow) -> pb.Volume:
         node_name=row.node_name,
         create_time=timestamp(row.create_ms),
         network_storage=bool(row.directory),
-        sandboxes=[each.name for each in using[:_SANDBOXES_MAX]],
-        sandbox_count=len(using),
+        sandboxes=[each.name for each in users[:_SANDBOXES_MAX]],
+        sandbox_count=len(users),
     )

@@ -106,7 +106,7 @@ class SandboxWaiter:
         return await self.wait_ready(row.id, asyncio.get_running_loop().time() + left_s)
 
     async def wait_restored(self, asked: SandboxRow, deadline_s: float) -> SandboxRow:
-        """Return a sandbox when the restore that it had in `asked` has taken effect or failed.
+        """Return a sandbox when the restore in the row `asked` has succeeded or failed.
 
         Raises:
             SandboxGoneError: The sandbox was deleted, or is LOST.
@@ -146,7 +146,7 @@ class SandboxWaiter:
     async def find_cause(
         self, before: SandboxRow, error: PrismError, *, is_resumed: bool = False
     ) -> PrismError:
-        """Return the error for a call that an agent has failed, with the cause if there is one.
+        """Return the error for a call that has failed on an agent, with its cause if known.
 
         An agent only knows that the sandbox has ended. The replicated state says why, and whether
         the sandbox comes back.
@@ -179,8 +179,10 @@ class SandboxWaiter:
             if error.reason != SandboxGoneError.reason:
                 return gone_error(row) or state_error(row)
             if before.state in _STOPPED and row.state is SandboxState.STARTING:
-                return error  # the start has ended a call for the files of a stopped sandbox
-            text = f"sandbox {row.name} ended during the call: {_why(row) or _requested(row)}"
+                # The call was reading the files of a stopped sandbox, and a start has interrupted
+                # it.
+                return error
+            text = f"sandbox {row.name} ended during the call: {_why(row) or _describe_end(row)}"
             return condition_of(row).explain(SandboxGoneError(text))
         if row is not None and row.interrupted_by and is_resumed and error.reason == "NOT_FOUND":
             if row.recovery is not None:
@@ -229,7 +231,9 @@ class SandboxWaiter:
         """Return a sandbox when `done` accepts it. `done` gets None if the sandbox is gone."""
         row = self._api.machine().sandbox_by_id(sandbox_id)
         if done(row):
-            return row  # without a timer, because a batch waits for up to a thousand sandboxes
+            # Return before a timer is created, because a batch waits for up to a thousand
+            # sandboxes.
+            return row
         if asyncio.get_running_loop().time() >= deadline_s - DEADLINE_MARGIN_S:
             raise _deadline_error(sandbox_id, row)
         try:
@@ -286,7 +290,7 @@ def _why(row: SandboxRow) -> str:
     return row.preemption if row.reason == PREEMPTED and row.preemption else row.message
 
 
-def _requested(row: SandboxRow) -> str:
+def _describe_end(row: SandboxRow) -> str:
     if condition_of(row).cause != REQUESTED:
         return "it had to leave its node"
     return "it was deleted" if row.state in _GONE else "it was stopped"
@@ -305,9 +309,15 @@ def gone_error(row: SandboxRow) -> SandboxGoneError | None:
 
 def recovery_error(row: SandboxRow) -> WrongStateError:
     """Return the error that tells the client from which step a sandbox has recovered."""
-    back = row.recovery or Recovery()
+    recovery = row.recovery or Recovery()
     return restored(
-        row.id, row.name, back.step, back.cause, back.message, back.count, back.earlier_steps
+        row.id,
+        row.name,
+        recovery.step,
+        recovery.cause,
+        recovery.message,
+        recovery.count,
+        recovery.earlier_steps,
     )
 
 

@@ -22,12 +22,12 @@ Purpose = Literal["envd", "traffic", "upload", "volume"]
 
 @dataclass(frozen=True, slots=True)
 class SignedUrl:
-    """What the URL of a file contains.
+    """The parameters of a signed file URL.
 
     Attributes:
-        path: The path, as the URL has it.
+        path: The path, exactly as it appears in the URL.
         operation: "read" or "write".
-        user: The user, as the URL has it.
+        user: The user, exactly as it appears in the URL.
         signature: The signature.
         expiration: Seconds since 1970 until which the URL is valid; empty: always.
     """
@@ -56,7 +56,7 @@ class Access:
 
         Args:
             sandbox_id: The sandbox.
-            key: The client's API key, as `Keys` names it.
+            key: The id of the client's API key; see `Keys`.
             purpose: What the token is for.
         """
         text = f"{purpose}:{sandbox_id}:{key}".encode()

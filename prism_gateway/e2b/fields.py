@@ -24,17 +24,17 @@ _PAGE_MAX: Final = 1000
 #: Enough for a time in milliseconds.
 _DIGITS_MAX: Final = 15
 #: Key of the ASGI scope, for the fields that the body of the request may have.
-_KNOWN: Final = "prism.e2b.fields"
+_BODY_SCHEMA_KEY: Final = "prism.e2b.fields"
 
 
 def route(call: str, handler: Callable[[Request], Awaitable[Response]]) -> Route:
-    """Return the route for a method and a path. It refuses what the schema does not list."""
+    """Return the route for a method and a path. It refuses fields not in the schema."""
     method, path = call.split()
-    known = CALLS.get(call.replace(":path", ""), Call())
+    schema = CALLS.get(call.replace(":path", ""), Call())
 
     async def answer(request: Request) -> Response:
-        check_fields(request.query_params, known.query)
-        request.scope[_KNOWN] = known.body
+        check_fields(request.query_params, schema.query)
+        request.scope[_BODY_SCHEMA_KEY] = schema.body
         return await handler(request)
 
     return Route(path, answer, methods=[method])
@@ -47,7 +47,7 @@ async def read_fields(request: Request) -> dict[str, Any]:
         InvalidArgumentError: It has a field that the schema of the call refuses.
     """
     fields = parse_object(await read_body(request.receive, _BODY_BYTES_MAX))
-    check_fields(fields, request.scope[_KNOWN])
+    check_fields(fields, request.scope[_BODY_SCHEMA_KEY])
     return fields
 
 
@@ -79,7 +79,7 @@ def get_text(fields: Mapping[str, Any], name: str, default: str = "") -> str:
     """Return a field that is text.
 
     Raises:
-        InvalidArgumentError: It is something else.
+        InvalidArgumentError: The value has another type, or is not valid.
     """
     value = fields.get(name)
     if value is None:
@@ -93,7 +93,7 @@ def get_flag(fields: Mapping[str, Any], name: str) -> bool | None:
     """Return a field that is true or false; None if it is missing.
 
     Raises:
-        InvalidArgumentError: It is something else.
+        InvalidArgumentError: The value has another type, or is not valid.
     """
     value = fields.get(name)
     if value is not None and not isinstance(value, bool):
@@ -105,7 +105,7 @@ def get_number(fields: Mapping[str, Any], name: str, least: int, most: int) -> i
     """Return a field that is an integer in a range; None if it is missing.
 
     Raises:
-        InvalidArgumentError: It is something else.
+        InvalidArgumentError: The value has another type, or is not valid.
     """
     value = fields.get(name)
     if value is None:
@@ -121,7 +121,7 @@ def get_texts(fields: Mapping[str, Any], name: str) -> dict[str, str]:
     """Return a field that is an object whose values are text.
 
     Raises:
-        InvalidArgumentError: It is something else.
+        InvalidArgumentError: The value has another type, or is not valid.
     """
     value = fields.get(name)
     if value is None:
@@ -135,7 +135,7 @@ def get_list(fields: Mapping[str, Any], name: str) -> list[str]:
     """Return a field that is a list of texts; an empty one if it is missing.
 
     Raises:
-        InvalidArgumentError: It is something else.
+        InvalidArgumentError: The value has another type, or is not valid.
     """
     value = fields.get(name) or []
     if not isinstance(value, list) or not all(isinstance(each, str) for each in value):
@@ -147,7 +147,7 @@ def get_object(fields: Mapping[str, Any], name: str) -> dict[str, Any]:
     """Return a field that is an object; an empty one if it is missing.
 
     Raises:
-        InvalidArgumentError: It is something else.
+        InvalidArgumentError: The value has another type, or is not valid.
     """
     value = fields.get(name)
     if value is None:
@@ -161,7 +161,7 @@ def parse_count(parameters: Mapping[str, str], name: str) -> int | None:
     """Return a parameter of a URL that is a number; None if it is missing.
 
     Raises:
-        InvalidArgumentError: It is something else.
+        InvalidArgumentError: The value has another type, or is not valid.
     """
     text = parameters.get(name)
     if text is not None and (not text.isdecimal() or len(text) > _DIGITS_MAX):

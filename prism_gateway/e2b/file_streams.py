@@ -49,7 +49,7 @@ async def send_file(
 ) -> None:
     """Serve a request with the contents of a file."""
     parts = read_file(connection, request)
-    # An error of the first part still has its own HTTP status.
+    # Read the first part before the response begins, so that an error gets its own HTTP status.
     first = await anext(parts, b"")
 
     async def contents() -> AsyncIterator[bytes]:

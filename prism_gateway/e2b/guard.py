@@ -19,8 +19,8 @@ from prism_gateway.responses import RefusedError, Scope
 
 #: Size of the cache of records, and the lifetime of an entry. Users can change the labels.
 _RECORDS_MAX: Final = 10_000
-_RECORD_S: Final = 0.5
-#: The record of a sandbox that needs a token foreverything.
+_RECORD_TTL_S: Final = 0.5
+#: The record of a sandbox that needs a token for everything.
 _CLOSED: Final = Record(is_e2b=False)
 
 
@@ -36,7 +36,7 @@ class Guard:
         self._access = access
         self._keys = keys
         #: The records, with the monotonic time at which they were read. A request that names the
-        #: wrong project must not affect others, so the connection to the project counts too.
+        #: wrong project must not affect others, so the cache key includes the project's connection.
         self._records: OrderedDict[tuple[Connection, str], tuple[float, Record]] = OrderedDict()
         self._reading: SharedCalls[tuple[float, Record]] = SharedCalls()
 
@@ -51,7 +51,7 @@ class Guard:
         """
         key = connection, sandbox_id
         read_s, record = self._records.pop(key, (float("-inf"), _CLOSED))
-        if time.monotonic() - read_s > _RECORD_S:
+        if time.monotonic() - read_s > _RECORD_TTL_S:
             read_s, record = await self._reading.run(key, lambda: self._read(*key))
         self._records[key] = read_s, record
         if len(self._records) > _RECORDS_MAX:
@@ -76,10 +76,10 @@ class Guard:
     ) -> PortAccess:
         """Return the access rules for a request to a port of a sandbox.
 
-        The request needs no token of the cluster if the cluster has none, if the port is public, or
-        if the sandbox was created through E2B's API, whose clients expect it. The port of the code
-        interpreter is different: the id of a sandbox is in the URLs of its ports, so it must not be
-        enough to run code.
+        No cluster token is needed if authentication is off, if the port is public, or if E2B's API
+        has created the sandbox (E2B's clients expect open ports). The port of the code interpreter
+        is different: the id of a sandbox is in the URLs of its ports, so it must not be enough to
+        run code.
 
         Raises:
             NotFoundError: There is no such sandbox, and the cluster needs no tokens.

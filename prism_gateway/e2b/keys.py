@@ -20,15 +20,15 @@ from prism_gateway.cluster import Cluster, get_caller
 from prism_gateway.responses import RefusedError
 
 #: Maximum age of the cached list of keys. So a revoked key is refused within a second.
-_AGE_S: Final = 0.5
+_CACHE_TTL_S: Final = 0.5
 #: Stands for all clients of a cluster that needs no tokens.
 ANYBODY: Final = frozenset({""})
-#: Ends the request that is being served.
-_end: Final[ContextVar[asyncio.Timeout]] = ContextVar("end")
+#: The timeout with which the current request can be aborted.
+_request_timeout: Final[ContextVar[asyncio.Timeout]] = ContextVar("end")
 
 
 class Keys:
-    """Knows the tokens of all regions by their ids and the times of their last rotation.
+    """Caches the valid tokens of all regions. A key is a token's id plus its last rotation time.
 
     Args:
         cluster: Access to the cluster, with the permissions of an operator.
@@ -51,17 +51,17 @@ class Keys:
         Raises:
             RefusedError: The key with which it was admitted is not valid any more.
         """
-        end = asyncio.timeout(None)
-        _end.set(end)
+        timeout = asyncio.timeout(None)
+        _request_timeout.set(timeout)
         try:
-            async with end:
+            async with timeout:
                 yield
         except TimeoutError:
-            if not end.expired():
+            if not timeout.expired():
                 raise
             raise RefusedError(401, "the API key was revoked or has expired") from None
         finally:
-            self._admitted.pop(end, None)
+            self._admitted.pop(timeout, None)
 
     async def admit(self, key: str) -> bool:
         """Return whether a key is valid. If so, revoking it aborts the current request.
@@ -71,23 +71,25 @@ class Keys:
         """
         is_valid = key in await self.valid()
         if is_valid:
-            end = _end.get()
-            self._admitted[end] = self._admitted.get(end, frozenset()) | {key}
+            timeout = _request_timeout.get()
+            self._admitted[timeout] = self._admitted.get(timeout, frozenset()) | {key}
         return is_valid
 
     async def run(self) -> None:
         """Abort the requests whose keys are no longer valid. Runs until it is cancelled."""
         while True:
-            await asyncio.sleep(_AGE_S / 2)
-            # The keys of later requests can be younger than the list.
+            await asyncio.sleep(_CACHE_TTL_S / 2)
+            # Copy first: a request that is admitted later may use a key that is not in the cached
+            # list yet.
             admitted = dict(self._admitted)
             try:
                 valid = await self.valid() if admitted else ANYBODY
             except PrismError:
-                continue  # requests go on without a leader, as calls to control nodes do
-            for end, keys in admitted.items():
-                if not keys <= valid and end in self._admitted and not end.expired():
-                    end.reschedule(0)
+                # Requests continue while there is no leader, as calls to control nodes do.
+                continue
+            for timeout, keys in admitted.items():
+                if not keys <= valid and timeout in self._admitted and not timeout.expired():
+                    timeout.reschedule(0)
 
     async def valid(self) -> frozenset[str]:
         """Return all keys that may use sandboxes.
@@ -125,7 +127,8 @@ class Keys:
         me = await get_caller(connection)
         if not me.tokens_required:
             return ""
-        for _ in range(2):  # the token can be younger than the list
+        # Try twice, because the token can be newer than the cached list.
+        for _ in range(2):
             for key, (_, token_id) in (await self._read()).items():
                 if token_id == me.token_id:
                     return key
@@ -135,7 +138,7 @@ class Keys:
     async def _read(self) -> dict[str, tuple[str, str]]:
         async with self._reading:
             now_s = time.monotonic()
-            if now_s - self._read_s > _AGE_S:
+            if now_s - self._read_s > _CACHE_TTL_S:
                 request = pb.ListTokensRequest(local_use_only=True)
                 answer = await self._cluster.own.call(
                     lambda stubs: stubs.access.ListTokens, request

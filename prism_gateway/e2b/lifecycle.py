@@ -1,8 +1,8 @@
 """Pauses sandboxes at their timeout, for clients that continue them later.
 
 The cluster itself can only delete a sandbox when its TTL ends. So such a sandbox gets a longer TTL,
-and its timeout is stored in a label. Each gateway watches these labels, and the first one pauses
-the sandbox. While no gateway runs, sandboxes run longer.
+and its timeout is stored in a label. Each gateway watches these labels, and the first gateway that
+sees the timeout pauses the sandbox. While no gateway runs, sandboxes run longer.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ TIMEOUT_DEFAULT_S: Final = 300
 _RETENTION_MIN_S, _RETENTION_MAX_S = 3600, 365 * 24 * 3600
 #: The TTL is not extended if the deletion is at most this much too early, because clocks differ.
 _EARLY_MAX: Final = timedelta(minutes=5)
-#: Sandboxes that are paused at the same time.
+#: Maximum number of concurrent pauses.
 _PAUSES_MAX: Final = 50
 #: Time until the next attempt if the cluster does not answer, or a sandbox cannot be paused.
 _RETRY_S: Final = 5.0
@@ -76,24 +76,25 @@ async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s
     if sandbox.state == pb.SANDBOX_STATE_READY or not sandbox.HasField("expire_time"):
         await AsyncSandbox(connection, sandbox).update(labels=label)
         return
-    paused = to_datetime(sandbox.expire_time) - _retention_of(sandbox)
-    await _set_expiration(connection, sandbox, paused + timedelta(seconds=retention_s), label)
+    pause_time = to_datetime(sandbox.expire_time) - _retention_of(sandbox)
+    await _set_expiration(connection, sandbox, pause_time + timedelta(seconds=retention_s), label)
 
 
 async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bool) -> None:
     """Pause a sandbox. It is deleted when its retention period has passed."""
     handle, end = AsyncSandbox(connection, sandbox), datetime.now(UTC) + _retention_of(sandbox)
-    # Other sandboxes may be close to their deletion. Sandboxes that pause at their timeout are not,
-    # and `Pauser` would undo the change.
-    is_watched = bool(read_record(sandbox.spec.labels).pause_s)
-    if not is_watched:
+    # Extend the TTL before the pause, because it may be about to end. A sandbox that pauses at its
+    # timeout has enough TTL, and `Pauser` would undo the change, so its TTL is set afterwards.
+    pauses_at_timeout = bool(read_record(sandbox.spec.labels).pause_s)
+    if not pauses_at_timeout:
         await _set_expiration(connection, sandbox, end)
     to_disk = keeps_memory and sandbox.can_save_memory
     if to_disk and not read_record(sandbox.spec.labels).wakes:
-        await handle.update(labels=dict([NO_WAKE]))  # at E2B, only `connect` continues it
+        # As in E2B, only `connect` may resume the sandbox.
+        await handle.update(labels=dict([NO_WAKE]))
     # Without its memory, a paused sandbox is a stopped one: only its files remain.
     await (handle.pause(to_disk=to_disk) if keeps_memory else handle.stop())
-    if is_watched:
+    if pauses_at_timeout:
         await _set_expiration(connection, sandbox, end)
 
 
@@ -127,7 +128,7 @@ async def _set_expiration(
     await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
 
 
-def _lacks_time(sandbox: pb.Sandbox, end: datetime) -> bool:
+def _expires_too_early(sandbox: pb.Sandbox, end: datetime) -> bool:
     """Return whether a sandbox that is paused at `end` would be deleted too early.
 
     A sandbox that a request has woken has only the rest of its retention period.
@@ -162,7 +163,7 @@ class Pauser:
                 for sandbox_id, (end_s, sandbox) in list(self._running.items()):
                     if end_s <= now_s:
                         del self._running[sandbox_id]
-                        tasks.create_task(self._act(sandbox))
+                        tasks.create_task(self._pause_or_extend(sandbox))
                 next_s = min((end_s for end_s, _ in self._running.values()), default=math.inf)
                 self._changed.clear()
                 with suppress(TimeoutError):
@@ -183,7 +184,7 @@ class Pauser:
                     sandboxes = [found] if isinstance(found, pb.Sandbox) else found or []
                     set_region(sandboxes, region)
                     for sandbox in sandboxes:
-                        self._note(sandbox)
+                        self._schedule(sandbox)
             except PrismError:
                 pass
             except Exception:
@@ -196,15 +197,15 @@ class Pauser:
             if sandbox.region == region:
                 del self._running[sandbox_id]
 
-    def _note(self, sandbox: pb.Sandbox) -> None:
+    def _schedule(self, sandbox: pb.Sandbox) -> None:
         """Record when to pause a sandbox, or when to postpone its deletion."""
         self._running.pop(sandbox.id, None)
         if sandbox.state == pb.SANDBOX_STATE_READY and (end := end_of(sandbox)):
-            time_s = 0.0 if _lacks_time(sandbox, end) else end.timestamp()
+            time_s = 0.0 if _expires_too_early(sandbox, end) else end.timestamp()
             self._running[sandbox.id] = time_s, sandbox
         self._changed.set()
 
-    async def _act(self, sandbox: pb.Sandbox) -> None:
+    async def _pause_or_extend(self, sandbox: pb.Sandbox) -> None:
         connection, _ = self._cluster.find(public_id(sandbox))
         end = end_of(sandbox)
         try:
@@ -217,7 +218,8 @@ class Pauser:
                     keeps_memory = read_record(sandbox.spec.labels).keeps_memory
                     await pause(connection, sandbox, keeps_memory=keeps_memory)
         except PrismError as error:
-            if error.reason in ("WRONG_STATE", "NOT_FOUND"):  # paused by another gateway, or gone
+            # Another gateway has paused the sandbox, or it was deleted.
+            if error.reason in ("WRONG_STATE", "NOT_FOUND"):
                 return
             logger.warning("cannot pause sandbox %s at its timeout: %s", sandbox.id, error.message)
             self._running.setdefault(sandbox.id, (time.time() + _RETRY_S, sandbox))

@@ -18,13 +18,13 @@ CREATED_BY_E2B: Final = {"e2b/created": "true"}
 #: Metadata that are valid labels are stored as plain labels, so `prismctl ls --label` can select by
 #: `metadata.e2b/KEY=VALUE`.
 _METADATA: Final = "metadata.e2b/"
-#: All other metadata are here, encoded, in several parts.
+#: All other metadata are encoded, and split over several labels with this prefix.
 _ENCODED: Final = "encoded.e2b/"
 _HOST: Final = "host.e2b/"
 _VALID_HOST: Final = re.compile(
     r"(?=.{1,253}$)([A-Za-z0-9.-]|\$\{PORT\})+(:([0-9]{1,5}|\$\{PORT\}))?"
 )
-_PART: Final = 60
+_PART_LENGTH: Final = 60
 _NAME: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 _USER: Final = "e2b/user"
 #: The name of the template, and its working directory, encoded like the metadata.
@@ -41,11 +41,11 @@ _TIMEOUT: Final = "e2b/timeout"
 _END: Final = "e2b/end"
 #: For how many seconds a paused sandbox is kept, if a client has chosen it.
 _RETENTION: Final = "e2b/retention"
-#: The time if no client has chosen one. Prism keeps no sandbox of this API forever.
+#: The retention period if no client has chosen one. Prism keeps no sandbox of this API forever.
 RETENTION_DEFAULT_S: Final = 30 * 24 * 3600
 _DROPS_MEMORY: Final = "e2b/drops-memory"
 _SECONDS: Final = re.compile(r"[0-9]{1,11}")
-_OWN: Final = re.compile(r"([a-z]+\.)?e2b/")
+_RECORD_LABEL: Final = re.compile(r"([a-z]+\.)?e2b/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,8 +54,8 @@ class Record:
 
     Attributes:
         metadata: Key-value pairs that the client has chosen.
-        template: Name of the template; empty: that of the image.
-        user: User of commands and files if a request names none; empty: that of the image.
+        template: Name of the template; empty: the default of the image.
+        user: User of commands and files if a request names none; empty: the default of the image.
         directory: Where commands begin if a request names no directory; empty: at the user's home.
         is_open: Whether commands and files need no access token.
         has_open_interpreter: Whether the code interpreter needs no access token.
@@ -67,7 +67,7 @@ class Record:
         retention_s: Time in seconds after which a paused sandbox is deleted.
         keeps_memory: Whether its programs continue after the pause.
         wakes: Whether requests wake the sandbox.
-        host: The header `Host` that programs get, with ${PORT}; empty: that of the request.
+        host: The header `Host` that programs get, with ${PORT}; empty: the request's header.
     """
 
     metadata: Mapping[str, str] = field(default_factory=dict)
@@ -138,11 +138,11 @@ def read_record(labels: Mapping[str, str]) -> Record:
         for key, value in labels.items()
         if key.startswith(_METADATA)
     }
-    # Anybody can set labels, also some that look like these.
+    # Anybody can set labels with this prefix, so their content may be invalid.
     with suppress(ValueError, RecursionError):
         if isinstance(found := json.loads(_decode(_ENCODED, labels) or b"{}"), dict):
             metadata.update({_to_text(key): _to_text(value) for key, value in found.items()})
-    is_paused = PAUSED_AT_TIMEOUT.items() <= labels.items()
+    pauses_at_timeout = PAUSED_AT_TIMEOUT.items() <= labels.items()
     return Record(
         metadata,
         _read_text(_TEMPLATE, labels),
@@ -153,7 +153,7 @@ def read_record(labels: Mapping[str, str]) -> Record:
         is_private=_PRIVATE in labels,
         is_e2b=CREATED_BY_E2B.items() <= labels.items(),
         public_ports=public_ports(labels),
-        pause_s=_to_seconds(labels.get(_TIMEOUT)) if is_paused else 0,
+        pause_s=_to_seconds(labels.get(_TIMEOUT)) if pauses_at_timeout else 0,
         end_s=_to_seconds(labels.get(_END)),
         retention_s=_to_seconds(labels.get(_RETENTION)) or RETENTION_DEFAULT_S,
         keeps_memory=_DROPS_MEMORY not in labels,
@@ -165,7 +165,9 @@ def read_record(labels: Mapping[str, str]) -> Record:
 def _encode(prefix: str, data: bytes) -> dict[str, str]:
     """Encode data as several labels, because the length of one label is limited."""
     encoded = base64.urlsafe_b64encode(data).decode().rstrip("=")
-    parts = (encoded[begin : begin + _PART] for begin in range(0, len(encoded), _PART))
+    parts = (
+        encoded[begin : begin + _PART_LENGTH] for begin in range(0, len(encoded), _PART_LENGTH)
+    )
     # A label's value begins and ends with a letter or digit; base64 may have "-" there.
     return {f"{prefix}{number}": f"x{part}x" for number, part in enumerate(parts)}
 
@@ -220,7 +222,11 @@ def retention_label(retention_s: int) -> dict[str, str]:
 
 def without_record(labels: Mapping[str, str]) -> dict[str, str]:
     """Return the labels that this module has not made."""
-    return {key: value for key, value in labels.items() if not _OWN.match(key) and key not in WAKE}
+    return {
+        key: value
+        for key, value in labels.items()
+        if not _RECORD_LABEL.match(key) and key not in WAKE
+    }
 
 
 def metadata_labels(metadata: Mapping[str, str]) -> dict[str, str]:

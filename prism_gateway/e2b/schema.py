@@ -13,7 +13,7 @@ from prism_contract.names import shorten
 
 
 @dataclass(frozen=True, slots=True)
-class Refused:
+class UnreadField:
     """A field that no handler reads.
 
     Attributes:
@@ -25,9 +25,9 @@ class Refused:
     unless: tuple[object, ...] = ()
 
 
-#: The fields of an object by name. None: a handler reads it. A table: it is an object, or a list of
-#: objects, with these fields.
-Fields = Mapping[str, "Refused | Fields | None"]
+#: The fields of an object by name. None means that a handler reads the field. A mapping means that
+#: the field is an object, or a list of objects, with these fields.
+Fields = Mapping[str, "UnreadField | Fields | None"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ def check_fields(given: Mapping[str, Any], known: Fields, prefix: str = "") -> N
         rule, path = known.get(name, _UNKNOWN), prefix + (name if name in known else shorten(name))
         if value is None or rule is None:
             continue
-        if isinstance(rule, Refused):
+        if isinstance(rule, UnreadField):
             if value not in rule.unless:
                 raise InvalidArgumentError(f"{path}: {rule.reason}", field=path)
             continue
@@ -57,50 +57,54 @@ def check_fields(given: Mapping[str, Any], known: Fields, prefix: str = "") -> N
                 check_fields(each, rule, f"{path}.")
 
 
-def _read(*names: str) -> Fields:
+def _handled(*names: str) -> Fields:
     return dict.fromkeys(names)
 
 
-_UNKNOWN: Final = Refused("Prism does not know this field; leave it out, or upgrade Prism")
+_UNKNOWN: Final = UnreadField("Prism does not know this field; leave it out, or upgrade Prism")
 #: Prism supports both values of this field, true and false.
-_EITHER: Final = Refused("must be true or false", (True, False))
-_TEAM: Final = {"teamID": Refused("the API key chooses the project; leave it out", ("",))}
-_PAGE: Final = _read("limit", "nextToken")
-_SIZES: Final = _read("cpuCount", "memoryMB")
+_EITHER: Final = UnreadField("must be true or false", (True, False))
+_TEAM: Final = {"teamID": UnreadField("the API key chooses the project; leave it out", ("",))}
+_PAGE: Final = _handled("limit", "nextToken")
+_SIZES: Final = _handled("cpuCount", "memoryMB")
 
 # ── The REST API ─────────────────────────────────────────────────────────────────────────────────
 
 _EGRESS: Final[Fields] = {
-    **_read("allowOut", "denyOut"),
-    "dnsServers": Refused("the node resolves the names of allowOut; leave it out", ([],)),
-    "egressProxy": Refused("Prism has no SOCKS proxy; set the proxy in the sandbox's variables"),
-    "rules": Refused("only secrets of Prism change requests; see `prismctl secret`", ({},)),
+    **_handled("allowOut", "denyOut"),
+    "dnsServers": UnreadField("the node resolves the names of allowOut; leave it out", ([],)),
+    "egressProxy": UnreadField(
+        "Prism has no SOCKS proxy; set the proxy in the sandbox's variables"
+    ),
+    "rules": UnreadField("Prism modifies requests only for secrets; see `prismctl secret`", ({},)),
 }
 _CREATE: Final = Call(
     body={
-        **_read("templateID", "timeout", "secure", "metadata", "envVars", "allow_internet_access"),
-        **_read("autoPause", "autoPauseMemory", "pausedRetentionSeconds"),
+        **_handled(
+            "templateID", "timeout", "secure", "metadata", "envVars", "allow_internet_access"
+        ),
+        **_handled("autoPause", "autoPauseMemory", "pausedRetentionSeconds"),
         **_SIZES,
-        "autoResume": _read("enabled"),
-        "volumeMounts": _read("name", "path"),
+        "autoResume": _handled("enabled"),
+        "volumeMounts": _handled("name", "path"),
         "network": {
             **_EGRESS,
-            **_read("allowPublicTraffic", "maskRequestHost"),
-            "exposeLocalhostPorts": Refused(
+            **_handled("allowPublicTraffic", "maskRequestHost"),
+            "exposeLocalhostPorts": UnreadField(
                 "the gateway reaches all ports; set allowPublicTraffic to false", (True,)
             ),
-            "httpsPorts": Refused("the gateway speaks plain HTTP to ports; serve that", ([],)),
+            "httpsPorts": UnreadField("the gateway uses no TLS for ports; serve plain HTTP", ([],)),
         },
-        "mcp": Refused("Prism does not have E2B's MCP servers; start yours with a command"),
-        "iam": Refused("sandboxes have no identity for other services; leave it out", ({},)),
+        "mcp": UnreadField("Prism does not have E2B's MCP servers; start yours with a command"),
+        "iam": UnreadField("sandboxes have no identity for other services; leave it out", ({},)),
     }
 )
 _LIST: Final = Call(
-    query={**_PAGE, **_read("metadata", "state", "order", "startedAfter", "template")}
+    query={**_PAGE, **_handled("metadata", "state", "order", "startedAfter", "template")}
 )
-_RESUME: Final = Call(body={**_SIZES, **_read("timeout", "memory", "autoPause")})
-_NEW_FILE: Final = Call(query=_read("path", "uid", "gid", "mode", "force"))
-_FILE: Final = Call(query=_read("path"))
+_RESUME: Final = Call(body={**_SIZES, **_handled("timeout", "memory", "autoPause")})
+_NEW_FILE: Final = Call(query=_handled("path", "uid", "gid", "mode", "force"))
+_FILE: Final = Call(query=_handled("path"))
 _TEMPLATES: Final = Call(query={**_PAGE, **_TEAM})
 
 #: The calls with parameters or fields, by method and path.
@@ -112,56 +116,56 @@ CALLS: Final[Mapping[str, Call]] = {
     "POST /sandboxes/{id}/connect": _RESUME,
     "POST /v2/sandboxes/{id}/connect": _RESUME,
     "POST /sandboxes/{id}/resume": _RESUME,
-    "POST /sandboxes/{id}/timeout": Call(body=_read("timeout")),
-    "POST /sandboxes/{id}/refreshes": Call(body=_read("duration")),
-    # No program in the sandbox answers the gateway, so there is none that could hang.
+    "POST /sandboxes/{id}/timeout": Call(body=_handled("timeout")),
+    "POST /sandboxes/{id}/refreshes": Call(body=_handled("duration")),
+    # The gateway needs no guest daemon, so the guest's health does not matter.
     "POST /sandboxes/{id}/pause": Call(body={"memory": None, "requireHealthyGuest": _EITHER}),
-    "PUT /sandboxes/{id}/paused-retention": Call(body=_read("pausedRetentionSeconds")),
+    "PUT /sandboxes/{id}/paused-retention": Call(body=_handled("pausedRetentionSeconds")),
     "PUT /sandboxes/{id}/network": Call(body={**_EGRESS, "allow_internet_access": None}),
-    "POST /sandboxes/{id}/fork": Call(body=_read("count", "timeout")),
-    "GET /sandboxes/{id}/metrics": Call(query=_read("start", "end")),
-    "POST /sandboxes/{id}/snapshots": Call(body=_read("name", "memory")),
-    "GET /snapshots": Call(query={**_PAGE, **_read("sandboxID", "name")}),
+    "POST /sandboxes/{id}/fork": Call(body=_handled("count", "timeout")),
+    "GET /sandboxes/{id}/metrics": Call(query=_handled("start", "end")),
+    "POST /sandboxes/{id}/snapshots": Call(body=_handled("name", "memory")),
+    "GET /snapshots": Call(query={**_PAGE, **_handled("sandboxID", "name")}),
     "POST /v3/templates": Call(
         body={
-            **_read("name", "alias", "tags", "maxCpuCount", "maxMemoryMB", "minFreeDiskMb"),
+            **_handled("name", "alias", "tags", "maxCpuCount", "maxMemoryMB", "minFreeDiskMb"),
             **_SIZES,
             **_TEAM,
         }
     ),
     "POST /v2/templates/{name}/builds/{build}": Call(
         body={
-            **_read("fromImage", "fromTemplate", "force", "startCmd", "readyCmd"),
-            "fromImageRegistry": Refused(
+            **_handled("fromImage", "fromTemplate", "force", "startCmd", "readyCmd"),
+            "fromImageRegistry": UnreadField(
                 "store the credentials with `prismctl image login`, and use from_image"
             ),
             "steps": {
-                **_read("type", "args", "filesHash", "force"),
-                # These tell E2B's packages how to upload files, which the gateway always wants.
+                **_handled("type", "args", "filesHash", "force"),
+                # These are upload options of E2B's SDKs. The gateway always requests the upload.
                 **dict.fromkeys(("forceUpload", "resolveSymlinks", "gzip"), _EITHER),
             },
         }
     ),
     "GET /templates/{name}/builds/{build}/status": Call(
-        query=_read("logsOffset", "limit", "level")
+        query=_handled("logsOffset", "limit", "level")
     ),
     "GET /templates/{name}/builds": Call(
         query={
             **_PAGE,
             "tags": None,
-            "statuses": Refused("only builds that are ready are listed", ("ready",)),
+            "statuses": UnreadField("only builds that are ready are listed", ("ready",)),
         }
     ),
     "GET /templates/{name}": Call(query=_PAGE),
     "GET /templates": _TEMPLATES,
     "GET /v2/templates": _TEMPLATES,
-    "POST /templates/tags": Call(body=_read("target", "tags")),
-    "DELETE /templates/tags": Call(body=_read("name", "tags")),
-    "POST /volumes": Call(body=_read("name")),
+    "POST /templates/tags": Call(body=_handled("target", "tags")),
+    "DELETE /templates/tags": Call(body=_handled("name", "tags")),
+    "POST /volumes": Call(body=_handled("name")),
     "GET /volumecontent/{id}/path": _FILE,
-    "PATCH /volumecontent/{id}/path": Call(_FILE.query, _read("uid", "gid", "mode")),
+    "PATCH /volumecontent/{id}/path": Call(_FILE.query, _handled("uid", "gid", "mode")),
     "DELETE /volumecontent/{id}/path": _FILE,
-    "GET /volumecontent/{id}/dir": Call(query=_read("path", "depth")),
+    "GET /volumecontent/{id}/dir": Call(query=_handled("path", "depth")),
     "POST /volumecontent/{id}/dir": _NEW_FILE,
     "GET /volumecontent/{id}/file": _FILE,
     "PUT /volumecontent/{id}/file": _NEW_FILE,
@@ -186,7 +190,7 @@ NOT_OFFERED: Final[Mapping[str, tuple[str, ...]]] = {
         "GET /templates/{name:path}/tags/{tag}/assignments",
     ),
     "the status of the build has its output": ("GET /templates/{name:path}/builds/{build}/logs",),
-    "use the template base": ("GET /default-templates",),
+    "use the template `base`": ("GET /default-templates",),
     "only an operator can share images between projects": (
         "PATCH /templates/{name:path}",
         "PATCH /v2/templates/{name:path}",
@@ -195,13 +199,13 @@ NOT_OFFERED: Final[Mapping[str, tuple[str, ...]]] = {
 
 # ── envd ─────────────────────────────────────────────────────────────────────────────────────────
 
-_TAG: Final = Refused("commands have no tags here; use the pid", ("",))
+_TAG: Final = UnreadField("commands have no tags here; use the pid", ("",))
 _COMMAND: Final[Fields] = {"process": {"pid": None, "tag": _TAG}}
-_TERMINAL: Final[Fields] = {"pty": {"size": _read("rows", "cols")}}
-_INPUT: Final[Fields] = {"input": _read("stdin", "pty")}
+_TERMINAL: Final[Fields] = {"pty": {"size": _handled("rows", "cols")}}
+_INPUT: Final[Fields] = {"input": _handled("stdin", "pty")}
 #: All volumes are local, so each directory can be watched.
 _WATCH: Final[Fields] = {
-    **_read("path", "recursive", "includeEntry"),
+    **_handled("path", "recursive", "includeEntry"),
     "allowNetworkMounts": _EITHER,
 }
 
@@ -209,7 +213,7 @@ _WATCH: Final[Fields] = {
 MESSAGES: Final[Mapping[str, Fields]] = {
     "/process.Process/Start": {
         **_TERMINAL,
-        "process": _read("cmd", "args", "envs", "cwd"),
+        "process": _handled("cmd", "args", "envs", "cwd"),
         "stdin": None,
         "tag": _TAG,
     },
@@ -220,13 +224,13 @@ MESSAGES: Final[Mapping[str, Fields]] = {
     "/process.Process/StreamInput": {"start": _COMMAND, "data": _INPUT, "keepalive": {}},
     "/process.Process/SendSignal": {**_COMMAND, "signal": None},
     "/process.Process/CloseStdin": _COMMAND,
-    "/filesystem.Filesystem/Stat": _read("path"),
-    "/filesystem.Filesystem/ListDir": _read("path", "depth"),
-    "/filesystem.Filesystem/MakeDir": _read("path"),
-    "/filesystem.Filesystem/Move": _read("source", "destination"),
-    "/filesystem.Filesystem/Remove": _read("path"),
+    "/filesystem.Filesystem/Stat": _handled("path"),
+    "/filesystem.Filesystem/ListDir": _handled("path", "depth"),
+    "/filesystem.Filesystem/MakeDir": _handled("path"),
+    "/filesystem.Filesystem/Move": _handled("source", "destination"),
+    "/filesystem.Filesystem/Remove": _handled("path"),
     "/filesystem.Filesystem/WatchDir": _WATCH,
     "/filesystem.Filesystem/CreateWatcher": _WATCH,
-    "/filesystem.Filesystem/GetWatcherEvents": _read("watcherId"),
-    "/filesystem.Filesystem/RemoveWatcher": _read("watcherId"),
+    "/filesystem.Filesystem/GetWatcherEvents": _handled("watcherId"),
+    "/filesystem.Filesystem/RemoveWatcher": _handled("watcherId"),
 }

@@ -8,7 +8,7 @@ from prism_gateway.e2b.keys import Keys
 
 #: The template that the package `e2b-code-interpreter` uses if the client names none.
 INTERPRETER_TEMPLATE: Final = "code-interpreter-v1"
-#: Templates of E2B itself, which are the operator's image here.
+#: Templates of E2B itself, which the gateway maps to the image of `--e2b-image`.
 OWN_TEMPLATES: Final = frozenset({"base", INTERPRETER_TEMPLATE})
 #: The version of `envd` whose protocol the gateway speaks.
 ENVD_VERSION: Final = "0.6.4"
@@ -24,7 +24,7 @@ class Settings:
         access: Issues the tokens for single sandboxes.
         keys: The API keys that are valid.
         image: Image of the template `base`, and of all other templates of E2B itself.
-        domain: What clients append to `PORT-SANDBOX.`, with the port if it is not that of HTTPS.
+        domain: The domain that clients append to `PORT-SANDBOX.`, with the port unless it is 443.
         has_internet: Whether sandboxes can connect to the internet, unless the client forbids it.
         image_key: Key of the metadata whose value is the image of a new sandbox; empty: none.
         history_s: The option `history` of new sandboxes; None: its default.

@@ -1,4 +1,4 @@
-"""The user `user`, as which E2B runs commands. Images of Prism need not have it."""
+"""Adds the user `user`, under which E2B runs commands, to sandboxes whose image lacks it."""
 
 import io
 import tarfile

@@ -2,7 +2,7 @@
 
 A browser that opens a signed URL gets a cookie for this port's own host name, so that the links of
 the page work. Other sites, and the pages of other sandboxes, cannot use this cookie: the gateway
-refuses what they send, except links to the page.
+refuses their requests, except navigations to the page.
 """
 
 import re
@@ -40,7 +40,7 @@ class Access:
 
     Attributes:
         is_open: Whether it needs no token of the cluster.
-        new_host: The header `Host` for the program; empty: that of the request.
+        new_host: The header `Host` for the program; empty: the request's header.
         refusal: The response if the request needs a token and shows none; None: the usual one.
     """
 
@@ -55,7 +55,7 @@ class Credentials:
 
     Attributes:
         secret: A token or a ticket; empty: nothing.
-        wants_cookie: Whether a browser opens a signed URL, and needs a cookie for the next ones.
+        wants_cookie: Whether a browser opens a signed URL, and needs a cookie for later requests.
         is_link: Whether the secret comes from a signed URL or its cookie, and not from a program.
     """
 
@@ -68,8 +68,8 @@ async def replace_name(cluster: Cluster, scope: Scope, target: SandboxPort) -> S
     """Return the port that a request names, always with the id of its sandbox.
 
     Names are unique only in a project, and can be guessed. So they need a token, whose project has
-    the sandbox. A cluster that needs no tokens accepts every text that looks like one, also from a
-    hostile web page. In such a cluster, only ids work.
+    the sandbox. A cluster that needs no tokens accepts every text that looks like a token, also
+    from a hostile web page. In such a cluster, only ids work.
 
     Raises:
         RefusedError: The request has a name, and no verified token, or the project of the token has

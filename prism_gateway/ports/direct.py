@@ -25,15 +25,15 @@ from prism_gateway.responses import RefusedError
 
 logger = logging.getLogger(__name__)
 
-#: Time to connect to an agent. A firewall that drops packets costs this once.
-_CONNECT_S: Final = 2.0
+#: Time to connect to an agent. A firewall that drops packets causes this delay once.
+_CONNECT_TIMEOUT_S: Final = 2.0
 #: Time for an agent to connect to the program.
-_OPEN_S: Final = 10.0
+_OPEN_TIMEOUT_S: Final = 10.0
 #: How long the gateway does not try again to reach an agent that it could not reach.
 _UNREACHABLE_S: Final = 60.0
 _UNREACHABLE_MAX: Final = 10_000
 #: How long the call stays open after the last connection, for the next one.
-_UNUSED_S: Final = 1.0
+_IDLE_TIMEOUT_S: Final = 1.0
 #: Data that the gateway buffers before the reader takes it.
 _BUFFER_BYTES: Final = 512 * KIB
 
@@ -99,7 +99,7 @@ class DirectStream(asyncio.Protocol):
         if self.transport is not None:
             self.transport.abort()
 
-    # ── What the event loop calls ────────────────────────────────────────────────────────────
+    # ── Callbacks of the event loop ──────────────────────────────────────────────────────────
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Send the handshake to the agent."""
@@ -128,11 +128,12 @@ class DirectStream(asyncio.Protocol):
 
     def eof_received(self) -> None:
         """Note that the program has ended the connection."""
-        if not is_cut_off(self.transport):  # otherwise `connection_lost` follows
+        # If the connection was cut off, `connection_lost` follows, and reports the error.
+        if not is_cut_off(self.transport):
             self._finish()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Note the end."""
+        """Record that the connection has ended, and wake readers and writers."""
         if not self._has_ended:
             self._is_broken = True
             self._finish()
@@ -161,7 +162,7 @@ class Permission:
     Attributes:
         call: The call of `ForwardPort`.
         port: Where to connect, and the secret.
-        context: For TLS; None: the gateway does not use it.
+        context: The TLS context; None if the gateway does not use TLS.
     """
 
     call: RequestStream
@@ -202,7 +203,7 @@ class Permission:
     async def _open(self, stream: DirectStream) -> bool:
         """Connect a stream; return whether the agent has connected it to the program."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(_OPEN_S):
+            async with asyncio.timeout(_OPEN_TIMEOUT_S):
                 await self._connect_to_agent(stream)
                 return await stream.wait_open()
         return False  # the program has not accepted the connection
@@ -214,7 +215,7 @@ class Permission:
         if name and not is_agent_name(name):
             raise ConnectionError("the node's certificate is not one of prism-agent")
         try:
-            async with asyncio.timeout(_CONNECT_S):
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 await asyncio.get_running_loop().create_connection(
                     lambda: stream,
                     address.host,
@@ -228,7 +229,7 @@ class Permission:
     def _remove(self, stream: DirectStream) -> None:
         self.streams.discard(stream)
         if not self.streams:
-            asyncio.get_running_loop().call_later(_UNUSED_S, self._end_if_unused)
+            asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self._end_if_unused)
 
     def _end_if_unused(self) -> None:
         if not self.streams:
@@ -245,7 +246,7 @@ class Permissions:
 
     def __init__(self, ways: Counter) -> None:
         self.ways = ways
-        self._known: dict[Hashable, Permission] = {}
+        self._cache: dict[Hashable, Permission] = {}
         self._watching: set[asyncio.Task[None]] = set()
         #: Clients and ports for which a first call is in progress.
         self._asking: dict[Hashable, asyncio.Event] = {}
@@ -259,7 +260,7 @@ class Permissions:
 
     async def connect(self, key: Hashable) -> DirectStream | None:
         """Return a new connection if an earlier call allows it; otherwise None."""
-        permission = self._known.get(key)
+        permission = self._cache.get(key)
         if permission is None or permission.has_ended:
             return None
         return await self._connect(permission)
@@ -273,14 +274,14 @@ class Permissions:
             self._mark_unreachable(sandbox_id)
             permission.call.cancel()
             return None
-        self._known[key] = permission
+        self._cache[key] = permission
         task = asyncio.get_running_loop().create_task(permission.watch())
         self._watching.add(task)
 
         def forget(task: asyncio.Task[None]) -> None:
             self._watching.discard(task)
-            if self._known.get(key) is permission:
-                del self._known[key]
+            if self._cache.get(key) is permission:
+                del self._cache[key]
 
         task.add_done_callback(forget)
         stream = await self._connect(permission)

@@ -36,7 +36,7 @@ _SECRET: Final = frozenset(
 _FORWARDED: Final = frozenset({b"x-forwarded-host", b"x-forwarded-proto"})
 #: These headers are removed from responses, because they act on more than the host of one port. A
 #: request can also name a port in `E2b-Sandbox-Id`; then the host is that of the gateway.
-_BEYOND_PORT: Final = frozenset(
+_HOST_WIDE: Final = frozenset(
     {
         # Deletes the cookies of the registrable domain, with those of all other sandboxes.
         b"clear-site-data",
@@ -55,7 +55,7 @@ _BEYOND_PORT: Final = frozenset(
     }
 )
 #: The gateway's server adds a date of its own.
-_NOT_FOR_CLIENT: Final = _BEYOND_PORT | {b"date"}
+_NOT_FOR_CLIENT: Final = _HOST_WIDE | {b"date"}
 #: A cookie for the whole domain would also reach other sandboxes and the gateway.
 _DOMAIN: Final = re.compile(rb";\s*domain\s*=[^;]*", re.IGNORECASE)
 
@@ -66,13 +66,13 @@ def to_program(headers: Iterable[tuple[bytes, bytes]], scheme: str, new_host: st
     Args:
         headers: The headers of the client.
         scheme: The scheme of the URL.
-        new_host: What `Host` shall be; empty: what the client has sent.
+        new_host: The new value of `Host`; empty: keep the client's value.
     """
-    kept = _without_connection(headers)
-    host = next((value for name, value in kept if name == b"host"), b"")
-    if (b"x-forwarded-proto", b"https") in kept:  # there is a proxy with TLS
+    end_to_end = _without_hop_by_hop(headers)
+    host = next((value for name, value in end_to_end if name == b"host"), b"")
+    if (b"x-forwarded-proto", b"https") in end_to_end:  # there is a proxy with TLS
         scheme = {"http": "https", "ws": "wss"}.get(scheme, scheme)
-    for_program = list(_for_program(kept))
+    for_program = list(_for_program(end_to_end))
     if new_host:
         for_program = [(b"host", new_host.encode()), *remove_pairs(for_program, {b"host"})]
     return [
@@ -94,7 +94,7 @@ def to_client(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
     """Return the headers of a response as the client gets them."""
     return [
         (name, _DOMAIN.sub(b"", value) if name == b"set-cookie" else value)
-        for name, value in _without_connection(headers)
+        for name, value in _without_hop_by_hop(headers)
         if name not in _NOT_FOR_CLIENT
     ]
 
@@ -108,7 +108,7 @@ def _for_program(headers: Pairs) -> Iterator[tuple[bytes, bytes]]:
             yield name, value
 
 
-def _without_connection(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
+def _without_hop_by_hop(headers: Iterable[tuple[bytes, bytes]]) -> Pairs:
     pairs = [(name.lower(), value) for name, value in headers]
     named = {
         part.strip().lower()

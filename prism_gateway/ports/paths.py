@@ -23,8 +23,8 @@ _PATH: Final = re.compile(rb"/ports/([a-z0-9][a-z0-9-]{0,99})/([0-9]{1,5})(?:/~(
 _POLICY: Final = b"sandbox allow-scripts allow-forms allow-popups allow-downloads"
 #: Value of Sec-Fetch-Dest when a browser opens a page in a tab.
 _PAGE: Final = "document"
-#: Headers of a response that would affect the other pages of the gateway, besides those that no
-#: port can send.
+#: Headers of a response that would affect the other pages of the gateway, in addition to the
+#: headers that are removed for all ports.
 _FOR_ALL_PAGES: Final = frozenset(
     {
         # Otherwise a page of a sandbox could make a request with `E2b-Sandbox-Id` here, whose
@@ -68,15 +68,15 @@ class PortPath:
         return send_safely
 
     def _make_safe(self, headers: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        kept = [
+        safe_headers = [
             (name, self.prefix + value)
             if name == b"location" and value.startswith(b"/") and value[1:2] not in (b"/", b"\\")
             else (name, value)
             for name, value in remove_pairs(headers, _FOR_ALL_PAGES)
         ]
-        if all(name != _ALLOW_READING[0] for name, _ in kept):
-            kept.append(_ALLOW_READING)
-        return [*kept, (b"content-security-policy", _POLICY)]
+        if all(name != _ALLOW_READING[0] for name, _ in safe_headers):
+            safe_headers.append(_ALLOW_READING)
+        return [*safe_headers, (b"content-security-policy", _POLICY)]
 
 
 def enter_path(scope: Scope) -> PortPath | None:

@@ -13,14 +13,14 @@ from prism_gateway.ports.tunnel import Tunnel
 from prism_gateway.responses import RefusedError
 
 #: A connection without requests is closed after this time. Some web servers close them after 2 s.
-_IDLE_S: Final = 1.5
-_CHECK_S: Final = 0.5
-#: Idle connections for one port and one client.
+_IDLE_TIMEOUT_S: Final = 1.5
+_CHECK_INTERVAL_S: Final = 0.5
+#: Maximum number of idle connections for one port and one client.
 _IDLE_MAX: Final = 64
-#: Size of the headers of a response.
+#: Maximum size of the headers of a response.
 _HEAD_BYTES_MAX: Final = 64 * KIB
 #: These say where the body of a response ends. Without them, it ends with the connection.
-_LENGTHS: Final = frozenset({b"content-length", b"transfer-encoding"})
+_LENGTH_HEADERS: Final = frozenset({b"content-length", b"transfer-encoding"})
 #: Informational responses (1xx) are followed by the final response.
 _INFORMATIONAL: Final = range(100, 200)
 _FINAL: Final = range(200, 600)
@@ -85,7 +85,7 @@ class ProgramConnection:
     async def _receive(self) -> None:
         data = await self.tunnel.read()
         if not data:
-            has_length = any(name in _LENGTHS for name, _ in self._fields)
+            has_length = any(name in _LENGTH_HEADERS for name, _ in self._fields)
             if not self._has_head or has_length:
                 raise RefusedError(502, "the program in the sandbox has closed the connection")
             self.is_complete = True
@@ -95,10 +95,12 @@ class ProgramConnection:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
             self.can_repeat = False
-            if not self.is_complete:  # otherwise nobody has asked for the rest
+            # Invalid data after a complete response are ignored.
+            if not self.is_complete:
                 text = f"the program in the sandbox has not answered: {error}"
                 raise RefusedError(502, text) from None
-        if not self._has_head:  # so the data belong to the headers
+        # The headers are still incomplete, so all these data count towards their limit.
+        if not self._has_head:
             self._head_bytes += len(data)
             if self._head_bytes > _HEAD_BYTES_MAX:
                 raise RefusedError(502, "the program in the sandbox sends too large headers")
@@ -175,9 +177,9 @@ class Pool:
     async def run(self) -> None:
         """Close idle connections until cancelled."""
         while True:
-            await asyncio.sleep(_CHECK_S)
+            await asyncio.sleep(_CHECK_INTERVAL_S)
             for key, idle in list(self._idle.items()):
-                while idle and time.monotonic() - idle[0][1] >= _IDLE_S:
+                while idle and time.monotonic() - idle[0][1] >= _IDLE_TIMEOUT_S:
                     idle.pop(0)[0].tunnel.close()
                 if not idle:
                     del self._idle[key]

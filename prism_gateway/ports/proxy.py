@@ -36,7 +36,7 @@ from prism_gateway.responses import (
     send_problem_page,
 )
 
-#: Returns how a request may reach a port.
+#: Returns the access rules for a request to a port.
 Check = Callable[[Connection, SandboxPort, Scope], Awaitable[Access]]
 Starter = Callable[[Connection, str], Awaitable[None]]
 
@@ -48,8 +48,8 @@ _REASONS: Final = {
     "SANDBOX_GONE": "The sandbox was not found",
     "SANDBOX_LOST": "The sandbox was not found",
 }
-#: What a person sees if a port cannot be opened. It needs no other file, because the page can
-#: belong to the host of a port.
+#: The page that a person sees if a port cannot be opened. It needs no other file, because the page
+#: can belong to the host of a port.
 _PROBLEM_PAGE: Final = """<!doctype html>
 <html lang="en">
   <head>
@@ -77,7 +77,7 @@ class PortProxy:
     Args:
         cluster: Access to the cluster.
         metrics: Count the requests and the connections.
-        check: Returns how a request may reach a port.
+        check: Returns the access rules for a request to a port.
         starters: Functions that start a program in a sandbox when its port is closed, by port.
         idle_timeout_s: Time without data after which a connection is closed.
     """
@@ -101,17 +101,19 @@ class PortProxy:
         """Close idle connections until cancelled."""
         await self._pool.run()
 
-    def to(self, target: SandboxPort) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
+    def app_for(self, target: SandboxPort) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
         """Return the proxy for one port, as an ASGI application."""
         return partial(self._forward, target)
 
     async def at_path(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Forward a request to the port that its path names."""
-        place = paths.enter_path(scope)
-        if place is None:
+        port_path = paths.enter_path(scope)
+        if port_path is None:
             await paths.send_with_slash(scope, send)
         elif not await paths.answer_preflight(scope, send):
-            await self._forward(place.target, scope, receive, place.wrap(send), place.ticket)
+            await self._forward(
+                port_path.target, scope, receive, port_path.wrap(send), port_path.ticket
+            )
 
     async def _forward(
         self, target: SandboxPort, scope: Scope, receive: Receive, send: Send, ticket: str = ""
@@ -131,9 +133,9 @@ class PortProxy:
         try:
             target = await replace_name(self._cluster, scope, target)
             connection, sandbox_id = self._cluster.find(target.sandbox)
-            found = SandboxPort(sandbox_id, target.port)
-            credentials = find_credentials(scope, found, ticket)
-            access = await self._check(connection, found, scope)
+            sandbox_port = SandboxPort(sandbox_id, target.port)
+            credentials = find_credentials(scope, sandbox_port, ticket)
+            access = await self._check(connection, sandbox_port, scope)
             if not access.is_open and not credentials.secret:
                 raise access.refusal or RefusedError(
                     401,
@@ -143,7 +145,9 @@ class PortProxy:
                 )
             until_answered.enter_context(self._cluster.charge(connection))
             secret = "" if access.is_open else credentials.secret
-            tunnel = Tunnel(connection, found, secret, self._permissions, self._idle_timeout_s)
+            tunnel = Tunnel(
+                connection, sandbox_port, secret, self._permissions, self._idle_timeout_s
+            )
             if access.new_host:
                 scope[NEW_HOST] = access.new_host
             if (
@@ -153,17 +157,19 @@ class PortProxy:
             ):
                 return
             try:
-                await self._open(tunnel, connection, found)
+                await self._open(tunnel, connection, sandbox_port)
             except UnauthenticatedError:
-                if credentials.is_link:  # a visitor has no token, and needs none
-                    raise bad_link(401, found) from None
+                # A visitor with a link needs a new link, and not advice about tokens.
+                if credentials.is_link:
+                    raise bad_link(401, sandbox_port) from None
                 raise
         except PrismError as error:
             if error.reason not in _REASONS:
                 raise
             message = _REASONS[error.reason]
             if is_page(scope):
-                message = error.message  # it says more
+                # People get the more detailed message.
+                message = error.message
             elif error.cause not in ("", REQUESTED):
                 message += f": {error.message}"
             if scope["type"] == "websocket" or is_page(scope):
@@ -210,8 +216,8 @@ class PortProxy:
             await forward_request(program, scope, receive, send)
             is_complete = True
         finally:
-            # A program that ignores a body can mistake it for the next request (request smuggling).
-            # Then the response would reach another client.
+            # A program that ignores a body can mistake the body for the next request (request
+            # smuggling). Then the response would reach another client.
             if is_complete and not has_body(scope):
                 self._pool.release(program)
             else:

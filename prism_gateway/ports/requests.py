@@ -19,9 +19,9 @@ from prism_gateway.responses import (
 )
 
 #: After this time, the gateway checks whether the client still waits for the response, and whether
-#: the sandbox runs. Most responses are complete before, so they save a task, which would cost a
-#: quarter more CPU time.
-_ORDINARY_S: Final = 0.5
+#: the sandbox runs. Most responses are complete earlier, so they need no task for this check. Such
+#: a task would add 25% to the CPU time of a request.
+_WATCH_DELAY_S: Final = 0.5
 
 
 def has_body(scope: Scope) -> bool:
@@ -94,7 +94,7 @@ class _Watch:
         self._receive = receive
         self.client_has_gone = False
         self._task: asyncio.Task[None] | None = None
-        self._timer = asyncio.get_running_loop().call_later(_ORDINARY_S, self._begin)
+        self._timer = asyncio.get_running_loop().call_later(_WATCH_DELAY_S, self._begin)
 
     def end(self) -> None:
         """Stop watching."""

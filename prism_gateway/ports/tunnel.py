@@ -58,11 +58,11 @@ class Tunnel:
         self._stream: RequestStream | None = None
         self._idle_timeout_s = idle_timeout_s
         #: The timeout of `read`.
-        self._idle: asyncio.Timeout | None = None
+        self._read_timeout: asyncio.Timeout | None = None
         #: The certificate authorities that sign the certificates of agents; None without TLS.
         self._authorities: Authorities | None = None
         #: The task that reads ahead.
-        self._ahead: asyncio.Task[bytes] | None = None
+        self._read_ahead_task: asyncio.Task[bytes] | None = None
 
     async def open(self) -> None:
         """Open the connection.
@@ -99,7 +99,8 @@ class Tunnel:
             sandbox = self._target.sandbox
             self.direct = await permissions.connect_first(self.key, sandbox, permission)
         if self.direct is None:
-            await self._call(is_direct=False)  # this also finds out why it is not possible
+            # Fall back to a control node, which also reports why the port cannot be opened.
+            await self._call(is_direct=False)
 
     async def _call(self, *, is_direct: bool) -> pb.DirectPort | None:
         """Open a connection over a control node, or ask for permission to open direct ones.
@@ -130,8 +131,8 @@ class Tunnel:
 
     def close(self) -> None:
         """Close the connection in both directions."""
-        if self._ahead is not None:
-            self._ahead.cancel()
+        if self._read_ahead_task is not None:
+            self._read_ahead_task.cancel()
         if self.direct is not None:
             self.direct.close()
         if self._stream is not None:
@@ -145,18 +146,19 @@ class Tunnel:
 
     def read_ahead(self) -> None:
         """Read the next data in the background, so that `is_readable` notices the end."""
-        if self.direct is not None:  # it always does
+        # A direct stream always reads ahead.
+        if self.direct is not None:
             return
-        self._ahead = asyncio.get_running_loop().create_task(self._read())
+        self._read_ahead_task = asyncio.get_running_loop().create_task(self._read())
         # An error that nobody reads does not need to be logged.
-        self._ahead.add_done_callback(lambda done: done.cancelled() or done.exception())
+        self._read_ahead_task.add_done_callback(lambda done: done.cancelled() or done.exception())
 
     @property
     def is_readable(self) -> bool:
         """Whether data, the end or an error has arrived since `read_ahead`."""
         if self.direct is not None:
             return self.direct.is_readable
-        return self._ahead is not None and self._ahead.done()
+        return self._read_ahead_task is not None and self._read_ahead_task.done()
 
     async def read(self) -> bytes:
         """Return the next data; empty after the last.
@@ -165,14 +167,14 @@ class Tunnel:
             DeadlineError: No data arrived within the idle timeout.
             RemoteError: The connection broke, or the sandbox ended.
         """
-        if self._ahead is None:
+        if self._read_ahead_task is None:
             return await self._read()
-        ahead, self._ahead = self._ahead, None
+        ahead, self._read_ahead_task = self._read_ahead_task, None
         return await ahead
 
     async def _read(self) -> bytes:
         try:
-            async with asyncio.timeout(self._idle_timeout_s) as self._idle:
+            async with asyncio.timeout(self._idle_timeout_s) as self._read_timeout:
                 if self.direct is not None:
                     return await self.direct.read()
                 response = await self._opened.read()
@@ -185,7 +187,7 @@ class Tunnel:
             # gRPC raises this too, after `close`.
             raise RefusedError(502, "the connection to the sandbox was closed") from None
         finally:
-            self._idle = None
+            self._read_timeout = None
         return b"" if response is None else response.data
 
     async def is_running(self) -> bool:
@@ -201,5 +203,9 @@ class Tunnel:
             for begin in range(0, len(data), _PART_BYTES):
                 part = data[begin : begin + _PART_BYTES]
                 await self._opened.write(pb.ForwardPortRequest(data=part))
-        if self._idle is not None and self._idle_timeout_s and not self._idle.expired():
-            self._idle.reschedule(asyncio.get_running_loop().time() + self._idle_timeout_s)
+        if (
+            self._read_timeout is not None
+            and self._idle_timeout_s
+            and not self._read_timeout.expired()
+        ):
+            self._read_timeout.reschedule(asyncio.get_running_loop().time() + self._idle_timeout_s)

@@ -31,10 +31,10 @@ from prism_gateway.responses import (
 )
 from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 
-#: Size of a message. ASGI passes only complete ones, so each is in memory as a whole.
+#: Maximum size of a message. ASGI passes only complete messages, so each is in memory as a whole.
 MESSAGE_BYTES_MAX: Final = 16 * MIB
 #: Headers that are not forwarded, because the handshake with the program has its own.
-_OF_HANDSHAKE: Final = frozenset(
+_HANDSHAKE_HEADERS: Final = frozenset(
     {
         b"host",
         b"content-length",
@@ -96,7 +96,7 @@ async def _open(tunnel: Tunnel, scope: Scope, send: Send) -> TurnSocket:
                 extra = [
                     pair
                     for pair in headers.to_client(event.extra_headers)
-                    if pair[0] not in _OF_HANDSHAKE
+                    if pair[0] not in _HANDSHAKE_HEADERS
                 ]
                 accepted = {"subprotocol": event.subprotocol, "headers": extra}
                 await send({"type": "websocket.accept", **accepted})
@@ -121,7 +121,9 @@ def _make_request(scope: Scope) -> Request:
         host=next((value for name, value in fields if name == b"host"), b"localhost").decode(),
         target=target.decode(),
         subprotocols=list(scope.get("subprotocols", [])),
-        extra_headers=headers.capitalize([pair for pair in fields if pair[0] not in _OF_HANDSHAKE]),
+        extra_headers=headers.capitalize(
+            [pair for pair in fields if pair[0] not in _HANDSHAKE_HEADERS]
+        ),
     )
 
 

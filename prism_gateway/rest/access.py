@@ -26,7 +26,7 @@ _HOST_PREFIX: Final = "__Host-"
 _PROJECT: Final = "prism-project"
 _REGION: Final = "prism-region"
 _PARAMETERS_MAX: Final = 1000
-#: Values of Sec-Fetch-Site: the gateway's own page, and what a person does in the address bar.
+#: Values of Sec-Fetch-Site: the gateway's own page, and a URL that a person has entered.
 _OWN_SITES: Final = frozenset({"same-origin", "none"})
 
 
@@ -121,10 +121,10 @@ def make_cookie(
 
     Args:
         name: Name of the cookie, as for `find_cookie`.
-        value: What the browser sends back.
+        value: The value of the cookie.
         is_secure: Whether the page uses HTTPS.
         valid_s: After this time, the browser forgets the cookie; None: when it is closed.
-        same_site: Which pages make the browser send it.
+        same_site: The value of the attribute `SameSite`.
     """
     name, secure = (_HOST_PREFIX + name, "; Secure") if is_secure else (name, "")
     age = "" if valid_s is None else f"; Max-Age={valid_s}"

@@ -24,8 +24,8 @@ from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import write_json
 from prism_gateway.rest.routes import Route
 
-#: Time until a stream begins although no message has arrived. Until then, an error has its own HTTP
-#: status.
+#: The response of a stream begins after this time even if no message has arrived. An earlier error
+#: gets its own HTTP status.
 _BEGIN_S: Final = 1.0
 #: The same time for calls that need another server to find out whether they can succeed. A node
 #: asks a registry that does not answer for up to 45 s, and proxies wait for a minute.
@@ -34,7 +34,7 @@ _SLOW_BEGIN_S: Final = {"PullImage": 50.0, "ListChanges": 50.0}
 PAUSE_S_MAX: Final = 15.0
 _TIMEOUT_S_MAX: Final = 3600
 #: These calls copy disks or images. Others take as long as the client library allows.
-_SLOW: Final = frozenset(
+_SLOW_CALLS: Final = frozenset(
     {"CommitSandbox", "CreateSnapshot", "ForkSandbox", "PushImage", "RestoreSandbox"}
 )
 _SLOW_TIMEOUT_S: Final = 600.0
@@ -69,7 +69,7 @@ class Call:
 
     def _timeout_s(self) -> float:
         if not self.timeout:
-            is_slow = self.route.rpc.name in _SLOW
+            is_slow = self.route.rpc.name in _SLOW_CALLS
             return _SLOW_TIMEOUT_S if is_slow else self.connection.timeout_s
         if not self.timeout.isdecimal() or not 1 <= int(self.timeout[:9]) <= _TIMEOUT_S_MAX:
             raise InvalidArgumentError(f"Prism-Timeout: use 1 to {_TIMEOUT_S_MAX} seconds")
@@ -121,7 +121,9 @@ class Call:
             else:
                 await events.send('{"end": true}', kind="end", is_last=True)
 
-        await run_until_first_ends(send_all(), wait_for_disconnect(receive), events.fill_pauses())
+        await run_until_first_ends(
+            send_all(), wait_for_disconnect(receive), events.send_keepalives()
+        )
 
 
 class _EventSender:
@@ -149,7 +151,7 @@ class _EventSender:
         number = f"id: {event_id}\n" if event_id else ""
         await self._write(f"{name}{number}data: {data}\n\n".encode(), is_last)
 
-    async def fill_pauses(self) -> None:
+    async def send_keepalives(self) -> None:
         """Begin the response in time, and send a keep-alive comment after each long pause."""
         await asyncio.sleep(self._begin_s)
         while True:

@@ -53,7 +53,7 @@ def describe_error(error: PrismError) -> tuple[int, dict[str, Any]]:
 def _name_field(text: str, field: str) -> str:
     """Return a text that begins with the name of a field, with the name that the field has in JSON.
 
-    What is in brackets is a key of the client: `spec.env[MY_NAME]`.
+    A map key in brackets comes from the client, and is not changed: `spec.env[MY_NAME]`.
     """
     if not field or not text.startswith(field):
         return text

@@ -35,7 +35,7 @@ _SECURE: Final = "https"
 #: A flag in this cookie: the gateway has restarted the login by itself.
 _REPEATED: Final = "repeated"
 #: The page that a person sees if the login fails.
-_PROBLEM: Final = """<!doctype html>
+_PROBLEM_PAGE: Final = """<!doctype html>
 <html lang="en">
   <head>
     <meta charset="utf-8">
@@ -78,15 +78,15 @@ class Logins:
                 await self._finish(headers, query, send)
             elif scope["path"] == f"{PREFIX}login":
                 # The gateway itself has no TLS. The console says which scheme its page has.
-                marks = [_SECURE] if query.get("scheme") == "https" else []
-                await self._start(headers, marks, send)
+                flags = [_SECURE] if query.get("scheme") == "https" else []
+                await self._start(headers, flags, send)
             else:
                 raise RefusedError(404, f"{scope['path'][:200]}: there is nothing here")
         except PrismError as error:
-            await send_problem_page(send, error, _PROBLEM, _POLICY)
+            await send_problem_page(send, error, _PROBLEM_PAGE, _POLICY)
 
-    async def _start(self, headers: Headers, marks: list[str], send: Send) -> None:
-        is_secure = _SECURE in marks
+    async def _start(self, headers: Headers, flags: list[str], send: Send) -> None:
+        is_secure = _SECURE in flags
         state, verifier = secrets.token_urlsafe(24), secrets.token_urlsafe(48)
         digest = hashlib.sha256(verifier.encode()).digest()
         request = pb.StartLoginRequest(
@@ -95,14 +95,14 @@ class Logins:
             code_challenge=base64.urlsafe_b64encode(digest).rstrip(b"=").decode(),
         )
         started = await self._cluster.own.call(lambda stubs: stubs.logins.StartLogin, request)
-        # The browser sends a strict cookie only if a page of the gateway makes the request.
-        value = ".".join((state, verifier, *marks))
+        # Use SameSite=Lax, because a Strict cookie is not sent on the redirect from the provider.
+        value = ".".join((state, verifier, *flags))
         cookie = make_cookie(_COOKIE, value, is_secure=is_secure, valid_s=_VALID_S, same_site="Lax")
         await _redirect(send, started.url, cookie)
 
     async def _finish(self, headers: Headers, query: dict[str, str], send: Send) -> None:
-        state, verifier, *marks = (find_cookie(headers, _COOKIE) or ".").split(".")
-        is_secure = _SECURE in marks
+        state, verifier, *flags = (find_cookie(headers, _COOKIE) or ".").split(".")
+        is_secure = _SECURE in flags
         given = query.get("state", "")
         if not verifier or not secrets.compare_digest(given.encode(), state.encode()):
             raise RefusedError(400, "this login was not begun in this browser, or took too long")
@@ -118,12 +118,12 @@ class Logins:
         try:
             done = await self._cluster.own.call(lambda stubs: stubs.logins.FinishLogin, request)
         except UnauthenticatedError:
-            if _REPEATED in marks:
+            if _REPEATED in flags:
                 raise
             # A code works only once. If the leader fails after it has used the code, the provider
             # refuses the code of the repeated call. The person is still logged in at the provider,
             # which sends the browser back with a new code.
-            await self._start(headers, [*marks, _REPEATED], send)
+            await self._start(headers, [*flags, _REPEATED], send)
             return
         await _redirect(
             send,
@@ -134,7 +134,7 @@ class Logins:
 
 
 def _redirect_uri(headers: Headers, *, is_secure: bool) -> str:
-    """Return where the provider sends the browser. It accepts only addresses that it knows."""
+    """Return the redirect URI. The provider accepts only registered redirect URIs."""
     return f"{'https' if is_secure else 'http'}://{headers.get('host')}{_CALLBACK}"
 
 

@@ -25,7 +25,7 @@ from prism_gateway.rest.shapes import TEXT_MESSAGES, check_shape, is_map
 
 Result = TypeVar("Result")
 
-#: Larger messages take more than some milliseconds.
+#: Converting a larger message takes more than a few milliseconds.
 LARGE_BYTES: Final = 16 * KIB
 #: Converts large messages. It has only one thread, so that large messages leave CPU time for all
 #: other requests.
@@ -40,7 +40,7 @@ _INTEGERS: Final = frozenset(
 )
 _INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
 _BOOLEANS: Final = {"true": True, "false": False}
-#: Levels of nested messages. The deepest request has 6.
+#: Maximum nesting depth of messages. The deepest request has 6.
 _DEPTH_MAX: Final = 20
 
 

@@ -18,7 +18,7 @@ from prism_gateway.responses import (
 from prism_gateway.rest.calls import Call
 from prism_gateway.rest.messages import to_json
 
-#: Time for the next part of a body. Clients that send nothing must not use up the connections.
+#: Timeout for the next part of a body. Clients that send nothing must not use up the connections.
 _PART_TIMEOUT_S: Final = 60.0
 #: The content comes from a sandbox. Without these headers, a browser could show it as a page of the
 #: gateway, whose scripts could then use the session.
@@ -40,7 +40,7 @@ async def download(call: Call, receive: Receive, send: Send) -> None:
     """
     field = call.route.response_body
     responses = call.responses()
-    # An error of the first part still has its own HTTP status.
+    # Read the first part before the response begins, so that an error gets its own HTTP status.
     first = await anext(responses, None)
 
     async def contents() -> AsyncIterator[bytes]:

@@ -41,7 +41,7 @@ _SESSION: Final = "/session"
 _DESCRIPTION: Final = "/openapi.json"
 #: Query parameter of WebSockets: send output in binary messages.
 _BINARY: Final = "binary"
-#: A tenth of the connections that a gateway accepts by default.
+#: Maximum streams of one client: a tenth of the connections that a gateway accepts by default.
 STREAMS_MAX: Final = 1000
 
 
@@ -126,12 +126,12 @@ async def _answer(
     limit = LARGE_BYTES if route.is_public else MESSAGE_BYTES_MAX
     size = int(headers.get("content-length") or 0)
     is_large = size > LARGE_BYTES or bool(headers.get("transfer-encoding"))
-    must_know = bool(has_json) and is_large and not route.is_public
-    if must_know:
+    must_authenticate = bool(has_json) and is_large and not route.is_public
+    if must_authenticate:
         # Parsing a large message takes much memory and up to several seconds, so unauthenticated
         # clients must not be able to cause it.
         await get_caller(connection)
-    body = await read_body(receive, limit, is_known=must_know) if has_json else b""
+    body = await read_body(receive, limit, is_known=must_authenticate) if has_json else b""
     requests = await convert(len(body), partial(read_requests, route, body))
     _set_fields(requests[0], scope, variables)
     call = Call(connection, route, requests, headers.get("prism-timeout"))

@@ -29,12 +29,12 @@ from prism_gateway.rest.messages import (
     write_json,
 )
 
-#: Time until a client sends its first message.
+#: Timeout for the first message of a client.
 _START_TIMEOUT_S: Final = 30.0
-_NORMAL: Final = 1000
+_NORMAL_CLOSE_CODE: Final = 1000
 #: Close codes from 4000 on are for applications. The close code is this number plus the HTTP status
 #: of the error.
-_ERROR: Final = 4000
+_ERROR_CLOSE_CODE: Final = 4000
 
 
 async def serve_watch(call: Call, receive: Receive, send: Send) -> None:
@@ -49,7 +49,7 @@ async def serve_watch(call: Call, receive: Receive, send: Send) -> None:
         last_s = time.monotonic()
         await send({"type": "websocket.send", "text": text})
 
-    async def fill_pauses() -> None:
+    async def send_keepalives() -> None:
         while True:
             await asyncio.sleep(last_s + PAUSE_S_MAX - time.monotonic())
             if time.monotonic() >= last_s + PAUSE_S_MAX:
@@ -60,7 +60,9 @@ async def serve_watch(call: Call, receive: Receive, send: Send) -> None:
             await send_text((await write_json(response)).decode())
 
     async def forward(receive: Receive, send: Send) -> None:
-        await run_until_first_ends(forward_responses(), wait_for_disconnect(receive), fill_pauses())
+        await run_until_first_ends(
+            forward_responses(), wait_for_disconnect(receive), send_keepalives()
+        )
 
     await _serve(forward, receive, send)
 
@@ -75,12 +77,12 @@ async def _serve(
     """
     await receive()  # the client's request
     await send({"type": "websocket.accept"})
-    code = _NORMAL
+    code = _NORMAL_CLOSE_CODE
     try:
         await forward(receive, send)
     except PrismError as error:
         status, body = describe_error(error)
-        code = _ERROR + status
+        code = _ERROR_CLOSE_CODE + status
         await send({"type": "websocket.send", "text": to_text(body)})
     await send({"type": "websocket.close", "code": code})
 

@@ -178,7 +178,7 @@ async def test_a_directory_of_a_snapshot_or_a_step_is_mounted_and_nothing_is_lef
     quick = """
 from prism_control.api.histories import steps
 from prism_control.node import collector
-collector._NAMES_S, steps._STEP_KEPT_MS = 0.2, 3000
+collector._NAMES_S, steps._STEP_SNAPSHOT_TTL_MS = 0.2, 3000
 """
     async with start(tmp_path, "one", "two", control_prelude=quick) as cluster:
         prism = cluster.prism

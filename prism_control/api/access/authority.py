@@ -48,7 +48,8 @@ from prism_daemon_base.grpc_server.local_user import is_local_daemon
 #: a revoked token is refused everywhere after this time, also by a node without contact to a
 #: leader.
 TRUST_S: Final = 0.9
-#: How often the copy is confirmed in the background, so that calls do not have to wait for it.
+#: How often the replica of the tokens is confirmed in the background, so that calls do not have to
+#: wait for it.
 _CONFIRM_INTERVAL_S: Final = 0.3
 #: How long a call waits for the confirmation. An election takes 1 to 2 s.
 _CONFIRM_TIMEOUT_S: Final = 3.0
@@ -64,8 +65,8 @@ class _Proof(NamedTuple):
     Attributes:
         caller: The identity.
         row: The token, or the token with which the ticket was signed.
-        end_s: When the ticket expires, in seconds since 1970. A token has no such time, because it
-            can be rotated.
+        end_s: When the ticket expires, in seconds since 1970. Infinite for a token, whose expiry
+            time is in `row`.
     """
 
     caller: Caller
@@ -74,10 +75,10 @@ class _Proof(NamedTuple):
 
 
 class Authority:
-    """Checks the callers of one control node, with its own copy of the tokens.
+    """Checks the callers of one control node, against its replica of the tokens.
 
-    A check needs no disk access and no call to another node. Only if the copy was not confirmed for
-    almost a second, the call waits for the leader.
+    A check needs no disk access and no call to another node. A call waits for the leader only if
+    the replica has not been confirmed for almost a second.
 
     Args:
         table: Returns this node's copy of the tokens; None while it belongs to no cluster.
@@ -85,9 +86,9 @@ class Authority:
         directory: The data directory.
         ticket_key: Returns the key with which tickets are signed; empty if there is none.
         wrong_tokens: Slows down clients that guess tokens.
-        is_elsewhere: Returns whether an id is that of a sandbox in another region.
+        is_elsewhere: Returns whether a sandbox id belongs to another region.
         admits: Takes the name of a node and an admission, and returns whether a certificate with
-            them is still valid.
+            this name and admission is still valid.
         insecure: Calls need no token, as long as the cluster has never had one.
     """
 
@@ -112,16 +113,16 @@ class Authority:
         self._confirm = confirm
         self._open_file = directory / _OPEN_FILE
         #: Whether the cluster needed no tokens when this node last had contact with a leader. Its
-        #: copy of the state can be older after a restart, or empty.
+        #: replica of the state can be outdated after a restart, or empty.
         self._is_open = insecure and self._open_file.exists()
         #: Monotonic time before which all acknowledged writes are in the copy.
         self._confirmed_s = float("-inf")
         self._confirming: asyncio.Task[None] | None = None
-        #: All calls in progress that use a token or a ticket. They are ended when it becomes
-        #: invalid.
+        #: All calls in progress that use a token or a ticket. A call is aborted when its token or
+        #: ticket becomes invalid.
         self._calls: dict[ServerCall, _Proof] = {}
         #: The calls whose token no longer existed at the last check.
-        self._ending: list[ServerCall] = []
+        self._calls_to_end: list[ServerCall] = []
         self.last_uses = LastUses(directory)
         #: The address of the API port.
         self.address = Address("127.0.0.1", 0)
@@ -140,8 +141,8 @@ class Authority:
             PermissionDeniedError: The caller may not make this call, or not in this project.
             NoLeaderError: This node cannot find out whether the token is still valid.
         """
-        needed = rules.ROLES.get(method)
-        if needed is None:
+        required_role = rules.ROLES.get(method)
+        if required_role is None:
             return await self._identify_other(method, context)
         authorization = project = ""
         for key, value in metadata.get():
@@ -159,8 +160,8 @@ class Authority:
                 "this control node has not joined a cluster yet: its log says why",
                 retry_after_s=_CONFIRM_INTERVAL_S,
             )
-        is_old = time.monotonic() - self._confirmed_s > TRUST_S
-        if is_old and method not in rules.DIAGNOSTIC and (table.required or not self._is_open):
+        is_stale = time.monotonic() - self._confirmed_s > TRUST_S
+        if is_stale and method not in rules.DIAGNOSTIC and (table.required or not self._is_open):
             table = await self._wait_confirmed()
         if not self._needs_tokens(table):
             return Caller(project=project) if project else _ANYBODY
@@ -170,13 +171,14 @@ class Authority:
                 proof = await self._prove(table, token, project, method)
             except UnauthenticatedError as error:
                 raise await self._wrong_tokens.refuse(context.peer(), error) from None
-        caller = self._certified(project, context) if proof is None else proof.caller
-        if caller.role < needed:
-            identity.set(caller)  # the audit log says whose call was refused
+        caller = self._identify_without_token(project, context) if proof is None else proof.caller
+        if caller.role < required_role:
+            # Set the identity, so that the audit log names the caller that was refused.
+            identity.set(caller)
             raise PermissionDeniedError(
-                f"this needs the role {needed.name.lower()}, but {caller.name} has the role "
+                f"this needs the role {required_role.name.lower()}, but {caller.name} has the role "
                 f"{caller.role.name.lower()} (call: {method.rpartition('/')[2]})",
-                metadata={"role": needed.name.lower()},
+                metadata={"role": required_role.name.lower()},
             )
         if caller.role < Role.USER:
             context.edit_response = value_remover(method)
@@ -193,7 +195,8 @@ class Authority:
             raise PermissionDeniedError(
                 f"{method} is not in the table of permissions (prism_control/api/access/rules.py)"
             )
-        if tls.is_enabled():  # that the certificate is one of an agent was checked already
+        # An earlier check has verified that the certificate belongs to an agent.
+        if tls.is_enabled():
             await self._check_admission(context)
             return Caller("(agent)")
         if not self._needs_tokens(self._table()) or self._is_daemon(context):
@@ -211,7 +214,8 @@ class Authority:
             if time.monotonic() - self._confirmed_s > TRUST_S:
                 await self._wait_confirmed()
             if not self._admits(name, admission):
-                await self.confirmed()  # it may have joined a moment ago
+                # The node may have joined a moment ago.
+                await self.confirmed()
                 if not self._admits(name, admission):
                     raise NodeLockedOutError(locked_out_message(name))
 
@@ -219,13 +223,13 @@ class Authority:
         return not self._insecure or (table is not None and table.required)
 
     async def _prove(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
-        """Return what a token or a ticket proves.
+        """Authenticate a caller by a token or a ticket.
 
         If the copy does not know a token, another control node may have created it a moment ago. So
-        it is refused only after a leader has confirmed the copy again.
+        an unknown token is refused only after a leader has confirmed the copy again.
         """
         is_ticket = token.startswith(tickets.PREFIX)
-        check = self._admit if is_ticket else self._find
+        check = self._check_ticket if is_ticket else self._check_token
         try:
             return check(table, token, project, method)
         except UnauthenticatedError:
@@ -233,7 +237,7 @@ class Authority:
                 raise
         return check(await self.confirmed(), token, project, method)
 
-    def _find(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
+    def _check_token(self, table: TokenTable, token: str, project: str, method: str) -> _Proof:
         """Authenticate a caller by a token."""
         row, now_s = table.with_digest(tokens.digest(token)), time.time()
         if row is None:
@@ -246,7 +250,7 @@ class Authority:
         self.last_uses.times_s[row.id] = now_s
         return _Proof(caller, row)
 
-    def _admit(self, table: TokenTable, text: str, project: str, method: str) -> _Proof:
+    def _check_ticket(self, table: TokenTable, text: str, project: str, method: str) -> _Proof:
         """Authenticate a caller by a ticket."""
         ticket = tickets.parse(text)
         row = table.find(ticket.token_id) if ticket else None
@@ -274,9 +278,9 @@ class Authority:
         key = self._ticket_key()
         return bool(key) and ticket.is_signed_by(row.digest, key, text)
 
-    def _certified(self, project: str, context: ServerCall) -> Caller:
+    def _identify_without_token(self, project: str, context: ServerCall) -> Caller:
         """Return the identity of a caller without a token."""
-        # Another control node has checked the caller, who has used its socket.
+        # The caller has used the local socket of another control node, which has checked it.
         is_forwarded = any(key == ORIGIN for key, _ in metadata.get())
         if is_forwarded and (
             proves_role(context, PeerRole.CONTROL) if tls.is_enabled() else self._is_daemon(context)
@@ -298,25 +302,26 @@ class Authority:
                 self.last_uses.forget_removed(table)
                 self._end_calls(table)
             if not self._is_open:
-                # Calls must end with their token also while no leader answers.
+                # Use a timeout: calls with invalid tokens must be aborted even while no leader
+                # answers.
                 await asyncio.wait((self._start_confirming(),), timeout=_CONFIRM_INTERVAL_S)
             await asyncio.sleep(_CONFIRM_INTERVAL_S)
 
     def _end_calls(self, table: TokenTable) -> None:
         """End the calls whose token was revoked or rotated, or whose token or ticket has expired.
 
-        A call that has rotated its own token must still return the new secret. So after a change
-        of their token, calls have time until the next check.
+        A call that has rotated its own token must still return the new secret. So a call whose
+        token has changed is aborted only at the next check.
         """
-        now_s, ending, self._ending = time.time(), self._ending, []
+        now_s, ending, self._calls_to_end = time.time(), self._calls_to_end, []
         # Many thousand calls share a few tokens.
         digests = {proof.row.digest for proof in self._calls.values()}
-        gone = {digest for digest in digests if table.with_digest(digest) is None}
+        invalid_digests = {digest for digest in digests if table.with_digest(digest) is None}
         for call, proof in self._calls.items():
             if 0 < proof.row.expire_ms <= now_s * 1000 or proof.end_s <= now_s:
                 ending.append(call)
-            elif proof.row.digest in gone:
-                self._ending.append(call)
+            elif proof.row.digest in invalid_digests:
+                self._calls_to_end.append(call)
         for call in ending:
             if call in self._calls:
                 end_call(call, _refused("the token was revoked or has expired"))
@@ -357,7 +362,7 @@ class Authority:
 
         Args:
             after_s: Monotonic time. All writes that were acknowledged before must be in the copy.
-                By default, it may lack those of the last `TRUST_S`.
+                By default, the copy may lack the writes of the last `TRUST_S` seconds.
         """
         deadline_s = time.monotonic() + _CONFIRM_TIMEOUT_S
         while (now_s := time.monotonic()) < deadline_s:
@@ -384,7 +389,8 @@ class Authority:
             self._open_file.unlink(missing_ok=True)
 
 
-# Many thousand calls share a few tokens. A changed token is another row.
+# Many thousand calls share a few tokens. A changed token has a new row, so the cache is never
+# stale.
 @functools.lru_cache(maxsize=256)
 def _identity_of(row: TokenRow, project: str) -> Caller:
     """Return the identity of a token in the project of a call.
@@ -396,8 +402,8 @@ def _identity_of(row: TokenRow, project: str) -> Caller:
     if row.role >= Role.OPERATOR:
         return Caller(name, Role(row.role), project, token_id=row.id)
     if project not in ("", row.project):
-        own = f"project {row.project}" if row.project else "the default project"
-        raise PermissionDeniedError(f"the token {name} is for {own}, not for {project}")
+        token_project = f"project {row.project}" if row.project else "the default project"
+        raise PermissionDeniedError(f"the token {name} is for {token_project}, not for {project}")
     return Caller(name, Role(row.role), row.project, token_id=row.id)
 
 

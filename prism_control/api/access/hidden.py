@@ -1,7 +1,7 @@
 """Hides the values of environment variables from callers who have only read access.
 
-They are often secrets. The values are removed from the encoded answer of a call, so this applies to
-every call, and costs other callers nothing.
+They are often secrets. The values are removed from the encoded answer of a call, so one mechanism
+covers all calls, and other callers have no overhead.
 """
 
 import functools
@@ -16,12 +16,12 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_control.api.agent_calls import find_method
 
-#: What a caller sees instead of each value.
+#: The placeholder that a caller sees instead of each value.
 HIDDEN: Final = "***"
-#: What remains of the configuration of an image. The rest repeats variables and build arguments:
-#: the steps of the build, those for the next build, and the settings of the build's container.
-_KEPT: Final = frozenset({"architecture", "variant", "os", "created", "config", "rootfs"})
-_KEPT_SETTINGS: Final = frozenset(
+#: The keys of an image's configuration that stay visible. The other keys repeat variables and build
+#: arguments: the build history, the ONBUILD steps, and the settings of the build's container.
+_VISIBLE_KEYS: Final = frozenset({"architecture", "variant", "os", "created", "config", "rootfs"})
+_VISIBLE_SETTINGS: Final = frozenset(
     {
         "User",
         "WorkingDir",
@@ -67,9 +67,9 @@ def _has_values(kind: Descriptor) -> bool:
 
 @functools.cache
 def _parts_with_values(kind: Descriptor) -> tuple[tuple[str, bool], ...]:
-    """Return the fields with messages that have variables, and whether each is a list.
+    """Return the message fields that contain variables, and whether each one is repeated.
 
-    No message of these calls contains one of its own type.
+    The recursion ends, because these calls have no recursive message types.
     """
     return tuple(
         (field.name, field.is_repeated)
@@ -96,8 +96,8 @@ def _hide_variables(message: sandbox_pb2.SandboxSpec | image_pb2.ImageConfig) ->
 def _hide_configuration(image: image_pb2.Image) -> None:
     if not image.config_json:
         return
-    given = json.loads(image.config_json)
-    shown = {name: value for name, value in given.items() if name in _KEPT}
+    config = json.loads(image.config_json)
+    shown = {name: value for name, value in config.items() if name in _VISIBLE_KEYS}
     if settings := shown.get("config"):
         shown["config"] = _without_values(settings)
     image.config_json = json.dumps(shown)
@@ -105,7 +105,7 @@ def _hide_configuration(image: image_pb2.Image) -> None:
 
 def _without_values(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return the part `config` of an image's configuration with only the names of variables."""
-    shown = {name: value for name, value in settings.items() if name in _KEPT_SETTINGS}
+    shown = {name: value for name, value in settings.items() if name in _VISIBLE_SETTINGS}
     if variables := settings.get("Env"):
         shown["Env"] = [f"{each.partition('=')[0]}={HIDDEN}" for each in variables]
     return shown

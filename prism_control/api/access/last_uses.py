@@ -14,7 +14,8 @@ logger = logging.getLogger(__name__)
 
 #: File in the data directory.
 _FILE: Final = "token-uses"
-#: A control node that is killed loses the uses of this interval. Nobody needs them to the minute.
+#: A control node that is killed loses the uses of this interval. That is acceptable, because the
+#: times need not be exact.
 _SAVE_INTERVAL_S: Final = 60.0
 
 
@@ -54,18 +55,18 @@ class LastUses:
         with self._writing:
             if times_s == self._saved_s:
                 return
-            new = self._file.with_suffix(".new")
+            temporary = self._file.with_suffix(".new")
             try:
-                new.touch(mode=0o600)
-                new.write_bytes(msgspec.json.encode(times_s))
-                new.replace(self._file)
+                temporary.touch(mode=0o600)
+                temporary.write_bytes(msgspec.json.encode(times_s))
+                temporary.replace(self._file)
             except OSError as error:
                 logger.warning("cannot store when tokens were last used: %s", error)
             else:
                 self._saved_s = times_s
 
     def _read(self) -> dict[str, float]:
-        """Return what the file contains; nothing if it is missing or damaged."""
+        """Return the times in the file; an empty dictionary if it is missing or damaged."""
         try:
             return msgspec.json.decode(self._file.read_bytes(), type=dict[str, float])
         except (OSError, msgspec.DecodeError):

@@ -44,7 +44,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "AttachExec": _USER,
         "KillExec": _USER,
         "ForwardPort": _USER,
-        # Files can contain secrets, so that reading them needs as much as running a program.
+        # Files can contain secrets, so reading them needs the same role as running a program.
         "ReadFile": _USER,
         "WriteFile": _USER,
         "ListFiles": _USER,
@@ -72,7 +72,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "CreateSnapshot": _USER,
         "DeleteSnapshot": _USER,
     },
-    # As for the files of sandboxes.
+    # These need the same role as the calls for the files of sandboxes.
     "prism.snapshot.v1.SnapshotFileService": {
         "ListChanges": _USER,
         "ReadChanges": _USER,
@@ -85,7 +85,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "ListHistories": _VIEWER,
         "CountHistories": _VIEWER,
         "GetHistory": _VIEWER,
-        # As for the commands and the logs of a sandbox.
+        # This needs the same role as reading the commands and the logs of a sandbox.
         "ListSteps": _VIEWER,
         "SyncHistory": _USER,
         "DeleteHistory": _USER,
@@ -141,7 +141,7 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
         "DeleteRegion": _OPERATOR,
     },
     "prism.region.v1.RegionExchangeService": {"ExchangeRegion": _OPERATOR},
-    # Only with the secret of a region, which has this role.
+    # Other regions make these calls. The secret of a region has the role OPERATOR.
     "prism.region.v1.RegionTransferService": {
         "FindImage": _OPERATOR,
         "ReadChunks": _OPERATOR,
@@ -204,7 +204,8 @@ AGENTS: Final = frozenset(
 #: with which identity provider people log in.
 PUBLIC: Final = frozenset(
     {
-        "/prism.cluster.v1.JoinService/JoinAgent",  # it checks the join token in its request
+        # The handler checks the join token in the request.
+        "/prism.cluster.v1.JoinService/JoinAgent",
         "/prism.access.v1.LoginService/GetLoginProvider",
         "/prism.access.v1.LoginService/StartLogin",
         "/prism.access.v1.LoginService/FinishLogin",

@@ -50,15 +50,15 @@ from prism_daemon_base.caller import Role
 _ROLES: Final = frozenset(map(int, Role))
 #: How long ListTokens waits for the other control nodes.
 _USE_TIMEOUT_S: Final = 1.0
-#: 100 years. Longer times would exceed what a timestamp can hold.
+#: 100 years. A longer lifetime could overflow a timestamp.
 _TTL_S_MAX: Final = 100 * 365 * 86_400
 #: Maximum tokens that the administrators of a project can create. The cluster can have 5,000.
 _PROJECT_TOKENS_MAX: Final = 500
 #: Maximum number of tokens that an error message names.
 _NAMED_MAX: Final = 5
 #: Default and maximum lifetime of a ticket for a port.
-_TICKET_S: Final = 3600
-_TICKET_S_MAX: Final = 30 * 86_400
+_TICKET_TTL_DEFAULT_S: Final = 3600
+_TICKET_TTL_MAX_S: Final = 30 * 86_400
 
 
 class AccessServicer(access_pb2_grpc.AccessServiceServicer):
@@ -170,8 +170,12 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         """List tokens, with the time of their last use on any control node."""
         machine = await latest_machine(self._api, context)
         me = caller.identity.get()
-        found = [each for each in self._all() if _may_manage(me, each[0].role, each[0].project)]
-        suspended = {row.id for row, _ in found if machine.tokens.find(row.id) is None}
+        visible = [
+            each
+            for each in self._tokens_of_all_regions()
+            if _may_manage(me, each[0].role, each[0].project)
+        ]
+        suspended = {row.id for row, _ in visible if machine.tokens.find(row.id) is None}
         used_s = dict(self._authority.last_uses.times_s)
         if not request.local_use_only:
             metadata = forwarded_metadata(context.invocation_metadata())
@@ -181,15 +185,15 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
             for token in (token for answer in answers for token in answer):
                 time_s = token.last_use_time.ToNanoseconds() / 1e9
                 used_s[token.id] = max(used_s.get(token.id, 0.0), time_s)
-        found.sort(key=lambda each: (plain_name(each[0].name), each[0].project, each[1]))
-        listed = pb.ListTokensResponse()
-        for row, region in found:
+        visible.sort(key=lambda each: (plain_name(each[0].name), each[0].project, each[1]))
+        response = pb.ListTokensResponse()
+        for row, region in visible:
             token = to_proto(row, used_s.get(row.id, 0.0))
             token.region, token.suspended = region, row.id in suspended
-            listed.tokens.append(token)
-        return listed
+            response.tokens.append(token)
+        return response
 
-    def _all(self) -> list[tuple[TokenRow, str]]:
+    def _tokens_of_all_regions(self) -> list[tuple[TokenRow, str]]:
         """Return the tokens of all regions, each with the name of its region."""
         machine, here = self._api.machine(), self._api.region()
         found = [(row, here) for row in machine.tokens.rows.values()]
@@ -227,8 +231,8 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         """Create a ticket for a port of a sandbox, signed with the caller's token."""
         if not 1 <= request.port <= 65535:
             raise InvalidArgumentError("port: must be from 1 to 65535", field="port")
-        ttl_s = request.ttl.seconds if request.HasField("ttl") else _TICKET_S
-        if not 1 <= ttl_s <= _TICKET_S_MAX:
+        ttl_s = request.ttl.seconds if request.HasField("ttl") else _TICKET_TTL_DEFAULT_S
+        if not 1 <= ttl_s <= _TICKET_TTL_MAX_S:
             raise InvalidArgumentError("ttl: must be from 1 second to 30 days", field="ttl")
         validation.check_reference(request.sandbox, "sandbox")
         machine = await latest_machine(self._api, context)
@@ -254,15 +258,21 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
         """Check that a project may have another token with this name.
 
         Raises:
-            AlreadyExistsError: It has one with this name.
-            WrongStateError: It has too many. The cluster's limit is for all projects together.
+            AlreadyExistsError: The project already has a token with this name.
+            WrongStateError: The project has too many tokens. All projects share the cluster's
+                limit.
         """
-        own = [row for row in self._api.machine().tokens.rows.values() if row.project == project]
-        if any(plain_name(row.name) == name for row in own):
+        project_tokens = [
+            row for row in self._api.machine().tokens.rows.values() if row.project == project
+        ]
+        if any(plain_name(row.name) == name for row in project_tokens):
             raise AlreadyExistsError(f"name: there is already a token {name}", field="name")
-        if caller.identity.get().role < Role.OPERATOR and len(own) >= _PROJECT_TOKENS_MAX:
+        if (
+            caller.identity.get().role < Role.OPERATOR
+            and len(project_tokens) >= _PROJECT_TOKENS_MAX
+        ):
             raise WrongStateError(
-                f"the project has {len(own)} tokens already: remove some with "
+                f"the project has {len(project_tokens)} tokens already: remove some with "
                 "`prismctl token revoke`, or ask an operator to create this one"
             )
 
@@ -271,35 +281,39 @@ class AccessServicer(access_pb2_grpc.AccessServiceServicer):
 
         Args:
             reference: Its id or name.
-            prefers_own: If several regions have the name, take the token of this one.
+            prefers_own: If several regions have the name, take the token of this region.
 
         Raises:
-            NotFoundError: There is none, or it belongs to a project of others.
+            NotFoundError: There is no such token, or it belongs to another project.
             PermissionDeniedError: The token has a higher role than the caller.
             InvalidArgumentError: Several projects or regions have a token with this name.
         """
         me = caller.identity.get()
-        own = [e for e in self._all() if me.role is Role.OPERATOR or e[0].project == me.project]
+        visible = [
+            e
+            for e in self._tokens_of_all_regions()
+            if me.role is Role.OPERATOR or e[0].project == me.project
+        ]
         # Ids take precedence: otherwise a token named like the id of another token would protect
         # that token from revocation.
-        found = [each for each in own if each[0].id == reference] or [
-            each for each in own if plain_name(each[0].name) == reference
+        matches = [each for each in visible if each[0].id == reference] or [
+            each for each in visible if plain_name(each[0].name) == reference
         ]
-        # An operator means the token of the project that the call names, if it names one.
-        found = [each for each in found if each[0].project == current_project()] or found
+        # An operator sees all projects. Prefer a token of the project that the call names.
+        matches = [each for each in matches if each[0].project == current_project()] or matches
         if prefers_own:
-            found = [each for each in found if each[1] == self._api.region()] or found
-        if not found:
+            matches = [each for each in matches if each[1] == self._api.region()] or matches
+        if not matches:
             raise NotFoundError(f"token: there is no token {reference!r}", field="token")
-        if len(found) > 1:
+        if len(matches) > 1:
             ids = ", ".join(
                 f"{row.id} (project {row.project or DEFAULT_PROJECT}{region and ' in '}{region})"
-                for row, region in found[:_NAMED_MAX]
+                for row, region in matches[:_NAMED_MAX]
             )
             text = f"token: several tokens have the name {reference!r}: use an id: {ids}"
             raise InvalidArgumentError(text, field="token")
-        _check_may_manage(me, found[0][0].role, found[0][0].project)
-        return found[0]
+        _check_may_manage(me, matches[0][0].role, matches[0][0].project)
+        return matches[0]
 
 
 def new_token(

@@ -4,8 +4,8 @@ Tokens are so long that nobody can guess one. But thousands of attempts per seco
 from others. So an address with many wrong tokens gets its answers late, and a client that waits for
 them makes fewer attempts.
 
-Many clients can have one address, behind a load balancer or NAT. So the address only counts after a
-token was found to be wrong.
+Many clients can have one address, behind a load balancer or NAT. So the rate limit of an address
+applies only to requests with a wrong token.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ _IPV6_PREFIX: Final = 64
 
 
 class _Allowance:
-    """The wrong tokens of an address that are still answered at once (a token bucket)."""
+    """A token bucket that limits how many wrong tokens of an address are answered at once."""
 
     __slots__ = ("is_logged", "left", "updated_s")
 
@@ -77,7 +77,7 @@ class WrongTokens:
         self._metrics = metrics
         self._now_s = now_s
         self._sleep = sleep
-        #: By address, the latest ones at the end.
+        #: The bucket of each address. The most recently used one is last.
         self._allowances: OrderedDict[str, _Allowance] = OrderedDict()
         self._delayed = 0
 

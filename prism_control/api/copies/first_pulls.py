@@ -29,9 +29,9 @@ class _Pulled:
     """An image that a node was told to pull.
 
     Attributes:
-        reference: The short reference for which it needed the image.
+        reference: The short reference under which the node needs the image.
         content_digest: The content digest that the node has reported; empty: not known yet.
-        others: Ids of the nodes that were sent to other nodes for the image, the latest last.
+        others: Ids of the nodes that were told to fetch the image from peers, oldest first.
     """
 
     node_id: str
@@ -76,7 +76,7 @@ class FirstPulls:
         while (pulled := self._images.get(key)) is not None:
             # Check this before the nodes are asked, because the pull may end meanwhile.
             is_running = self._is_running(machine, pulled) and pulled.node_id != reader.id
-            found = await self._ask(machine, pulled, digest, reader)
+            found = await self._find_holders(machine, pulled, digest, reader)
             if self._images.get(key) is not pulled:
                 continue
             if found:
@@ -104,7 +104,7 @@ class FirstPulls:
         """Return the nodes with the image that was last pulled for a reference."""
         digest = self._latest.get(reference, "")
         pulled = self._images.get((reference, digest))
-        return [] if pulled is None else await self._ask(machine, pulled, digest, reader)
+        return [] if pulled is None else await self._find_holders(machine, pulled, digest, reader)
 
     def forget(self, reference: str, digest: str, content_digest: str) -> str:
         """Forget a pull, so that the next node pulls again. Return the puller's id, if known."""
@@ -115,17 +115,17 @@ class FirstPulls:
 
     def _is_running(self, machine: Machine, pulled: _Pulled) -> bool:
         node = machine.node(pulled.node_id)
-        is_there = node is not None and node.state is NodeState.READY
+        is_ready = node is not None and node.state is NodeState.READY
         return (
-            is_there
+            is_ready
             and not pulled.content_digest
             and pulled.reference in self._needs(pulled.node_id)
         )
 
-    async def _ask(
+    async def _find_holders(
         self, machine: Machine, pulled: _Pulled, digest: str, reader: NodeRow
     ) -> list[Found]:
-        """Return the nodes that have an image; empty unless one of them has the complete image."""
+        """Return the nodes that have an image; empty if no node has the complete image."""
         ids = {pulled.node_id, *pulled.others} - {reader.id}
         nodes = [row for row in map(machine.node, ids) if row is not None]
         found = await find_by_digest(self._api, split_owner(pulled.reference)[0], digest, nodes)

@@ -38,7 +38,7 @@ from prism_control.state.objects import FinishSave, Kind, SavedRow
 
 @dataclass(slots=True)
 class _Transfer:
-    """The data of an object on its way from another region to one node.
+    """A transfer of an object's data from another region to one node.
 
     Attributes:
         needed_by: Ids of the sandboxes and pulls on the node that wait for it. The transfer is over
@@ -84,7 +84,7 @@ class RegionImports:
         self._waits = waits
         #: By name: a lock that is held while the name is bound, so that concurrent nodes get the
         #: same object.
-        self._binding = WeakValueDictionary[str, asyncio.Lock]()
+        self._name_locks = WeakValueDictionary[str, asyncio.Lock]()
         #: By reference. Finished transfers are removed when the next transfer begins.
         self._transfers: dict[str, _Transfer] = {}
 
@@ -103,29 +103,32 @@ class RegionImports:
 
         Raises:
             WrongStateError: This region has a copy of another snapshot with this name.
-            PrismError: The project has no room for it, or may not have it here.
+            PrismError: The project's quota is full, or its data may not be in this region.
         """
         search = await self._search(name, "", is_patient=is_patient)
         if search.found is None:
             return search.note
         found, region = search.found[0], search.found[1].region
-        async with self._binding.setdefault(name, asyncio.Lock()):
-            known = self._api.machine().catalogue.named(name)
-            if known is not None and (not known.origin or known.content == _content(found)):
+        async with self._name_locks.setdefault(name, asyncio.Lock()):
+            existing = self._api.machine().catalogue.named(name)
+            if existing is not None and (
+                not existing.origin or existing.content == _content(found)
+            ):
                 return ""
-            if known is not None and known.is_snapshot:
+            if existing is not None and existing.is_snapshot:
                 raise WrongStateError(
-                    f"snapshot {known.plain_name}: the region {region} has another one with this "
-                    f"name now: first remove the copy with `prismctl --region "
-                    f"{self._api.region()} snapshot rm {known.plain_name}`"
+                    f"snapshot {existing.plain_name}: the region {region} has another one with "
+                    f"this name now: first remove the copy with `prismctl --region "
+                    f"{self._api.region()} snapshot rm {existing.plain_name}`"
                 )
             async with records.leased(self._api) as lease:
-                save = self._describe(lease, name, found, node, region)
-                with contextlib.suppress(AlreadyExistsError):  # this region has its own by now
+                save = self._save_command(lease, name, found, node, region)
+                # This region may have created its own object with this name meanwhile.
+                with contextlib.suppress(AlreadyExistsError):
                     await self._quota.record(save)
         return ""
 
-    def _describe(
+    def _save_command(
         self,
         lease: str,
         name: str,
@@ -136,7 +139,8 @@ class RegionImports:
         if isinstance(found, snapshot_pb2.Snapshot):
             found.origin = region
             if found.kind != snapshot_pb2.SNAPSHOT_KIND_TEMPLATE:
-                found.ClearField("kind")  # it belongs to no sandbox here
+                # The snapshot belongs to no sandbox of this region.
+                found.ClearField("kind")
             return records.snapshot_save(self._api, lease, name, found, node)
         image = pb.Image(size_bytes=sum(found.layer_sizes))
         image.digest, image.content_digest = _content(found)
@@ -161,19 +165,19 @@ class RegionImports:
         if (transfer := self._transfers.get(reference)) is None:
             return False
         node = self._api.machine().node(transfer.node_id)
-        is_there = node is not None and node.state is NodeState.READY
-        return is_there and any(self._waits(transfer.node_id, key) for key in transfer.needed_by)
+        is_ready = node is not None and node.state is NodeState.READY
+        return is_ready and any(self._waits(transfer.node_id, key) for key in transfer.needed_by)
 
     async def check_arrived(self, row: SavedRow, reader: NodeRow) -> None:
         """Raise CopyInProgressError if another node is still fetching the object."""
-        if (transfer := self._to_other(row, reader)) is not None:
+        if (transfer := self._transfer_to_other_node(row, reader)) is not None:
             node = self._api.machine().find_node(transfer.node_id)
             try:
                 await sources.ask_node(self._api, row, node)
             except PrismError:
                 raise transfer.in_progress() from None
 
-    def _to_other(self, row: SavedRow, reader: NodeRow) -> _Transfer | None:
+    def _transfer_to_other_node(self, row: SavedRow, reader: NodeRow) -> _Transfer | None:
         transfer = self._transfers[row.reference] if self.is_arriving(row.reference) else None
         return None if transfer is None or transfer.node_id == reader.id else transfer
 
@@ -183,7 +187,7 @@ class RegionImports:
         """Let a node fetch an object from another region. Return None if it is a local object.
 
         Raises:
-            CopyInProgressError: Another node does that already.
+            CopyInProgressError: Another node is already fetching the object.
             PrismError: No region has it any more, or it may not be copied.
         """
         family = row, *self._api.machine().catalogue.children(row)
@@ -193,7 +197,8 @@ class RegionImports:
         if search.found is None or _content(search.found[0]) != row.content:
             nodes = records.holders(self._api.machine(), row)
             if row.origin and not search.note and all(it.state is NodeState.LOST for it in nodes):
-                with contextlib.suppress(NotFoundError):  # the next sandbox looks the name up again
+                # Remove the name, so that the next sandbox looks it up again.
+                with contextlib.suppress(NotFoundError):
                     await records.remove_names(self._api, [row])
             kind = "snapshot" if row.is_snapshot else "image"
             raise WrongStateError(
@@ -201,7 +206,7 @@ class RegionImports:
                 f"{search.note or 'it was removed or replaced there'}",
                 reason=f"{kind.upper()}_FAILED",
             )
-        if (transfer := self._to_other(row, reader)) is not None:
+        if (transfer := self._transfer_to_other_node(row, reader)) is not None:
             raise transfer.in_progress()
         found, sender = search.found
         self._transfers = {key: it for key, it in self._transfers.items() if self.is_arriving(key)}
@@ -215,7 +220,7 @@ class RegionImports:
         if not self.is_arriving(row.reference):
             return None
         transfer = self._transfers[row.reference]
-        far = pb.ReadChunksRequest(
+        remote_request = pb.ReadChunksRequest(
             image=without_owner(row.name),
             digest="" if row.is_snapshot else row.id,
             shared=row.owner == SHARED,
@@ -224,7 +229,7 @@ class RegionImports:
         )
 
         async def counted() -> AsyncIterator[bytes]:
-            async for response in self._regions.read(transfer.sender, "ReadChunks", far):
+            async for response in self._regions.read(transfer.sender, "ReadChunks", remote_request):
                 transfer.done_bytes += len(response)
                 yield response
 
@@ -232,6 +237,6 @@ class RegionImports:
 
 
 def _content(found: pb.FindImageResponse | snapshot_pb2.Snapshot) -> tuple[str, str]:
-    """Return the `SavedRow.content` of what a region has described."""
+    """Return the `SavedRow.content` of an image or snapshot from another region."""
     key = found.id if isinstance(found, snapshot_pb2.Snapshot) else sources.digest_of(found)
     return key, found.content_digest

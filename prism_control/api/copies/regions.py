@@ -27,15 +27,16 @@ from prism_control.state.regions import RegionRow
 from prism_daemon_base import caller
 
 NOT_ALLOWED: Final = "REGION_NOT_ALLOWED"
-#: Metadata key of the id of the project. Its name can mean another project in the other region.
+#: Metadata key of the id of the project. The project's name can refer to a different project in the
+#: other region.
 PROJECT_ID: Final = "prism-project-id"
 _SERVICE: Final = "/prism.region.v1.RegionTransferService/"
 #: Timeout for the responses of all regions. A pull from a registry is delayed by up to this time.
-_ANSWER_S: Final = 2.0
+_RESPONSE_TIMEOUT_S: Final = 2.0
 #: How long a search waits if there is no other source. A region waits 5 s for a node that hangs.
-_PATIENCE_S: Final = 6.0
+_LONG_TIMEOUT_S: Final = 6.0
 #: For this time, pulls from registries do not wait again for a region that has not responded.
-_SILENT_S: Final = 10.0
+_SILENT_BACKOFF_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +56,7 @@ class Sender:
 
 @dataclass(frozen=True, slots=True)
 class Search:
-    """What the other regions have answered.
+    """The result of a search in the other regions.
 
     Attributes:
         found: The latest image or snapshot, and its region; None: no region has sent one.
@@ -79,7 +80,7 @@ class OtherRegions:
         self._api = api
         self._peers = peers
         #: By region: the index of the control node to ask first. It advances after a failure.
-        self._turns: dict[str, int] = {}
+        self._address_indexes: dict[str, int] = {}
         #: By region: the monotonic time until which it counts as silent.
         self._silent_until_s: dict[str, float] = {}
 
@@ -87,7 +88,8 @@ class OtherRegions:
         """Return the other regions where an owner may have data. Only these may learn its names."""
         here, project = self._api.region(), project_of(owner)
         if not here or (owner != SHARED and machine.image_owner(project) != owner):
-            return []  # the owner may be an earlier project of the same name
+            # The owner may be a deleted project that had the same name.
+            return []
         return [
             row
             for row in machine.regions()
@@ -110,7 +112,8 @@ class OtherRegions:
                 object.
 
         Raises:
-            PrismError: A region has it, but the project's data may not be in this one.
+            PrismError: Another region has the object, but the project's data may not be stored in
+                this region.
         """
         project, began_s = project_of(owner), time.monotonic()
         async with asyncio.TaskGroup() as tasks:
@@ -120,7 +123,7 @@ class OtherRegions:
             }
             await self._wait(calls, is_patient=is_patient)
             late = [name for name, call in calls.items() if call.cancel()]
-        for name in late if time.monotonic() - began_s >= _ANSWER_S else ():
+        for name in late if time.monotonic() - began_s >= _RESPONSE_TIMEOUT_S else ():
             self._note_silence(name)
         answers = {name: None if name in late else call.result() for name, call in calls.items()}
         found = [each for each in answers.values() if isinstance(each, tuple)]
@@ -136,9 +139,9 @@ class OtherRegions:
             call for name, call in calls.items() if self._silent_until_s.get(name, 0.0) <= began_s
         ]
         if expected:
-            await asyncio.wait(expected, timeout=_ANSWER_S)
+            await asyncio.wait(expected, timeout=_RESPONSE_TIMEOUT_S)
         while is_patient and not _has_found(calls.values()):
-            left_s = began_s + _PATIENCE_S - time.monotonic()
+            left_s = began_s + _LONG_TIMEOUT_S - time.monotonic()
             running = [call for call in calls.values() if not call.done()]
             if not running or left_s <= 0:
                 return
@@ -148,8 +151,8 @@ class OtherRegions:
         self, row: RegionRow, project: str, method: str, request: Message
     ) -> tuple[Any, Sender] | PrismError | None:
         """Return the answer of a region, or its error; None if no control node can be reached."""
-        turn = self._turns.get(row.name, 0) % len(row.api)
-        for address in (*row.api[turn:], *row.api[:turn]):
+        first_index = self._address_indexes.get(row.name, 0) % len(row.api)
+        for address in (*row.api[first_index:], *row.api[:first_index]):
             call = getattr(
                 transfer_pb2_grpc.RegionTransferServiceStub(self._peers.get(address)), method
             )
@@ -163,15 +166,15 @@ class OtherRegions:
                 answer = from_rpc_error(error)
             except PrismError as error:
                 return error
-            self._turns[row.name] = row.api.index(address)
+            self._address_indexes[row.name] = row.api.index(address)
             self._silent_until_s.pop(row.name, None)
             return answer
         self._note_silence(row.name)
         return None
 
     def _note_silence(self, region: str) -> None:
-        self._turns[region] = self._turns.get(region, 0) + 1
-        self._silent_until_s[region] = time.monotonic() + _SILENT_S
+        self._address_indexes[region] = self._address_indexes.get(region, 0) + 1
+        self._silent_until_s[region] = time.monotonic() + _SILENT_BACKOFF_S
 
     async def read(self, sender: Sender, method: str, request: Message) -> AsyncIterator[bytes]:
         """Yield the encoded responses of ReadChunks.
@@ -180,7 +183,7 @@ class OtherRegions:
 
         Raises:
             RemoteError: The region has reported an error.
-            RegionUnreachableError: It does not answer.
+            RegionUnreachableError: The region does not answer.
         """
         start: Any = self._peers.get(sender.address).unary_stream(
             _SERVICE + method, request_serializer=encode
@@ -201,9 +204,9 @@ class OtherRegions:
 
     def _metadata(self, project: str) -> tuple[tuple[str, str], ...]:
         machine = self._api.machine()
-        named = (caller.PROJECT, project), (PROJECT_ID, machine.project_id(project))
+        project_pairs = (caller.PROJECT, project), (PROJECT_ID, machine.project_id(project))
         request_id = caller.REQUEST_ID, caller.request_id.get()
-        return (*proof(machine, self._api.cipher), *named, request_id)
+        return (*proof(machine, self._api.cipher), *project_pairs, request_id)
 
 
 def project_of(owner: str) -> str:
@@ -215,7 +218,7 @@ def check_policy(machine: Machine, project: str, region: str) -> None:
     """Check that data of a project may be copied to a region.
 
     Raises:
-        WrongStateError: It may not. The reason is REGION_NOT_ALLOWED.
+        WrongStateError: The project's policy forbids it. The reason is REGION_NOT_ALLOWED.
     """
     row = machine.project(project)
     if row is not None and not machine.may_be_in(project, region):
@@ -234,7 +237,7 @@ def _explain(answers: dict[str, Any]) -> str:
     """Return the `note` of a search that has found nothing.
 
     Raises:
-        PrismError: A region has refused to send it, or cannot send it yet.
+        PrismError: A region has refused to send the object, or cannot send it yet.
     """
     notes = []
     for name, answer in answers.items():

@@ -40,11 +40,12 @@ Found: TypeAlias = tuple[pb.FindImageResponse, NodeRow]
 _Sender: TypeAlias = tuple[NodeRow, str]
 
 READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
-#: Nodes that are asked to read the object store for one request, one after the other.
+#: Maximum number of nodes that are asked to read the object store for one request, one after the
+#: other.
 _STORE_READERS_MAX: Final = 3
 #: Maximum peers that are suggested to a node. If all of them fail, the node asks the leader.
 _NEIGHBOURS_MAX: Final = 3
-#: Images for which the result of the last search is remembered.
+#: Maximum number of images for which the result of the last search is remembered.
 _SEARCHES_MAX: Final = 10_000
 _BLOB_ID: Final = re.compile("[0-9a-f]{64}")
 
@@ -52,7 +53,8 @@ _BLOB_ID: Final = re.compile("[0-9a-f]{64}")
 async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
     """Return the nodes with the data that a row describes; first the node that has made it.
 
-    If none has all of it, the first one is a node that can read it in the object store.
+    If no node has the complete data, the first result is a node that can read the data from the
+    object store.
 
     Raises:
         PrismError: As for `with_content_digest`.
@@ -93,7 +95,7 @@ async def ask_node(api: ApiContext, row: SavedRow, node: NodeRow, folder: str = 
 
 
 def describe_snapshot(row: SavedRow) -> pb.FindImageResponse:
-    """Return a snapshot for a node that gets it, with references in the place of names."""
+    """Return a snapshot for a node that gets it, with references instead of names."""
     snapshot = snapshot_pb2.Snapshot.FromString(row.details)
     snapshot.name = row.reference.removeprefix(SNAPSHOT)
     snapshot.parent, snapshot.spec.image = row.previous.removeprefix(SNAPSHOT), row.reference
@@ -122,15 +124,15 @@ async def with_content_digest(
     if row.content_digest or not row.is_snapshot:
         return row
     machine = api.machine()
-    maker = next((node for node in ready_nodes(machine) if node.id == row.node_id), None)
-    if maker is None:
+    creator = next((node for node in ready_nodes(machine) if node.id == row.node_id), None)
+    if creator is None:
         raise unreachable(machine, row)
-    made = await _get_snapshot(api, maker, row, with_content_digest=True)
-    if not _BLOB_ID.fullmatch(made.content_digest):
-        raise WrongAnswerError(f"node {maker.name} has sent an invalid digest")
+    snapshot = await _get_snapshot(api, creator, row, with_content_digest=True)
+    if not _BLOB_ID.fullmatch(snapshot.content_digest):
+        raise WrongAnswerError(f"node {creator.name} has sent an invalid digest")
     if for_region and not api.forwarder.leads:
-        return replace(row, content_digest=made.content_digest)
-    await commit(api, SetContentDigest(row.reference, made.content_digest), 256)
+        return replace(row, content_digest=snapshot.content_digest)
+    await commit(api, SetContentDigest(row.reference, snapshot.content_digest), 256)
     if (latest := api.machine().catalogue.rows.get(row.reference)) is None:
         raise not_found(row.name)
     return latest
@@ -182,7 +184,7 @@ def digest_of(image: pb.FindImageResponse) -> str:
 
 def with_neighbours(found: list[Found], reader: NodeRow) -> pb.FindImageResponse:
     """Return the first response, with some peers that have the data; complete replicas first."""
-    having = [
+    peers = [
         (not each.is_complete, random.random(), node)  # noqa: S311 - spreads the load
         for each, node in found
         if node.id != reader.id and not each.is_from_store
@@ -191,7 +193,7 @@ def with_neighbours(found: list[Found], reader: NodeRow) -> pb.FindImageResponse
     first.has_replica = any(
         each.is_complete and (each.is_from_store or node.id != reader.id) for each, node in found
     )
-    for _, _, node in sorted(having, key=lambda each: each[:2])[:_NEIGHBOURS_MAX]:
+    for _, _, node in sorted(peers, key=lambda each: each[:2])[:_NEIGHBOURS_MAX]:
         first.neighbours.add(name=node.name, address=node.address, is_certified=node.is_certified)
     return first
 
@@ -210,8 +212,9 @@ class ChunkRelay:
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
-        #: By owner and digest: the id of the node that a search has found. Many reads follow it.
-        self._found: dict[tuple[str, str], str] = {}
+        #: By owner and digest: the id of the node that the last search has found. This cache saves
+        #: a search for each of the many reads that follow.
+        self._last_holders: dict[tuple[str, str], str] = {}
 
     async def read(
         self, owner: str, row: SavedRow | None, request: pb.ReadChunksRequest, context: Context
@@ -227,21 +230,21 @@ class ChunkRelay:
         Raises:
             PrismError: No source has the data, or one has failed after its first response.
         """
-        wanted = pb.ReadChunksRequest(blob=request.blob, chunks=request.chunks)
+        source_request = pb.ReadChunksRequest(blob=request.blob, chunks=request.chunks)
         if row is not None and row.is_snapshot:
-            wanted.image = row.reference
+            source_request.image = row.reference
         else:
-            wanted.digest = request.digest if row is None else row.id
+            source_request.digest = request.digest if row is None else row.id
         failure = not_found(request.image) if row is None else unreachable(self._api.machine(), row)
-        async with contextlib.aclosing(self._senders(owner, row, wanted)) as senders:
-            async for node, wanted.stored_folder in senders:
-                if node.id == request.node_id and not wanted.stored_folder:
+        async with contextlib.aclosing(self._senders(owner, row, source_request)) as senders:
+            async for node, source_request.stored_folder in senders:
+                if node.id == request.node_id and not source_request.stored_folder:
                     continue
-                call = open_call(self._api.channel_to(node), READ_CHUNKS, wanted, context)
+                call = open_call(self._api.channel_to(node), READ_CHUNKS, source_request, context)
                 responses, first = pass_on(call, node.name), None
                 try:
-                    is_far = wanted.stored_folder or wanted.fetch_missing
-                    async with asyncio.timeout(None if is_far else AGENT_TIMEOUT_S):
+                    is_slow_source = source_request.stored_folder or source_request.fetch_missing
+                    async with asyncio.timeout(None if is_slow_source else AGENT_TIMEOUT_S):
                         first = await anext(responses, None)
                 except TimeoutError:
                     failure = NodeUnreachableError(f"node {node.name} does not answer")
@@ -258,28 +261,35 @@ class ChunkRelay:
         self, owner: str, row: SavedRow | None, wanted: pb.ReadChunksRequest
     ) -> AsyncGenerator[_Sender, None]:
         machine, key = self._api.machine(), (owner, wanted.digest)
-        known, senders = {self._found.get(key, "")}, list[_Sender]()
+        holder_ids, senders = {self._last_holders.get(key, "")}, list[_Sender]()
         if row is not None:
-            known.update(machine.catalogue.holders(row))
+            holder_ids.update(machine.catalogue.holders(row))
             senders += _store_readers(machine, row)
-            if row.is_snapshot and not row.origin:  # its report may be on its way
-                known.add(row.node_id)
-        senders += ((node, "") for node in ready_nodes(machine) if node.id in known)
+            # The node that created the snapshot may not have reported it yet.
+            if row.is_snapshot and not row.origin:
+                holder_ids.add(row.node_id)
+        senders += ((node, "") for node in ready_nodes(machine) if node.id in holder_ids)
         # The reader checks the data. If it is wrong, its next request may reach another node.
         random.shuffle(senders)
         for each in senders:
             yield each
-        if row is not None and row.is_snapshot:  # they have a part of it, or have not said more yet
-            loading = {row.node_id, *machine.catalogue.reporters(row.reference)} - known
+        # Next, try the nodes that have a part of the snapshot, or have not yet reported all of it.
+        if row is not None and row.is_snapshot:
+            partial_holder_ids = {
+                row.node_id,
+                *machine.catalogue.reporters(row.reference),
+            } - holder_ids
             for node in ready_nodes(machine):
-                if node.id in loading:
+                if node.id in partial_holder_ids:
                     yield node, ""
-        others = [node for node in ready_nodes(machine) if wanted.digest and node.id not in known]
+        others = [
+            node for node in ready_nodes(machine) if wanted.digest and node.id not in holder_ids
+        ]
         for image, node in await find_by_digest(self._api, owner, wanted.digest, others):
             if image.is_complete and wanted.blob in image.layer_blobs:
-                self._found[key] = node.id
-                if len(self._found) > _SEARCHES_MAX:
-                    del self._found[next(iter(self._found))]
+                self._last_holders[key] = node.id
+                if len(self._last_holders) > _SEARCHES_MAX:
+                    del self._last_holders[next(iter(self._last_holders))]
                 yield node, ""
         # Only the node that has pulled the image of a snapshot knows its registry.
         wanted.fetch_missing = True
@@ -304,7 +314,7 @@ def unreachable(machine: Machine, row: SavedRow) -> PrismError:
 
 
 def not_found(name: str, note: str = "") -> PrismError:
-    """Return the error if a name means no object. `note` is the `Search.note` about regions."""
+    """Return the error for a name without an object. `note` is the `Search.note` about regions."""
     plain = without_owner(name)
     if plain.startswith(SNAPSHOT):
         text = f"there is no snapshot {plain.removeprefix(SNAPSHOT)!r}: see `prismctl snapshot ls`"

@@ -55,11 +55,11 @@ class CopyTable:
         Sandboxes that have started count only if `with_started` is set.
         """
         sandboxes = machine.sandboxes_on(node_id)
-        waiting = [(key, image) for key, (node, image) in self._pulls.items() if node == node_id]
-        waiting += ((row.id, start_image(row)) for row in sandboxes if is_pending_or_starting(row))
-        waiting += ((row.id, row.restore.pin) for row in sandboxes if row.restore is not None)
-        waiting += ((row.id, row.pin or row.spec.image) for row in sandboxes if with_started)
-        waiting += (
+        uses = [(key, image) for key, (node, image) in self._pulls.items() if node == node_id]
+        uses += ((row.id, start_image(row)) for row in sandboxes if is_pending_or_starting(row))
+        uses += ((row.id, row.restore.pin) for row in sandboxes if row.restore is not None)
+        uses += ((row.id, row.pin or row.spec.image) for row in sandboxes if with_started)
+        uses += (
             (row.id, mount.pin or mount.image)
             for row in sandboxes
             for mount in row.spec.image_mounts
@@ -69,9 +69,9 @@ class CopyTable:
         for text, key in {row.spec.downloads: row.id for row in sandboxes}.items():
             if (downloads := owned_downloads(text)).recording:
                 versions = versions_of(machine, downloads.owner, downloads.recording)
-                waiting += ((key, row.reference) for row in versions)
+                uses += ((key, row.reference) for row in versions)
         needs: dict[str, list[str]] = {}
-        for key, image in waiting:
+        for key, image in uses:
             while image not in ("", HOST_IMAGE):
                 needs.setdefault(short_name(image), []).append(key)
                 image = row.parent if (row := machine.catalogue.rows.get(image)) else ""

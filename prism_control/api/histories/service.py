@@ -61,12 +61,14 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         """List histories, the latest first."""
         size = validation.parse_page_size(request.page_size)
         before = validation.parse_page_token(request.page_token)
-        machine, found = await self._matching(request, context)
-        rest = (row for row in found if not before or _position(row) < before)
-        latest = heapq.nlargest(size + 1, rest, key=lambda it: (it.steps.create_ms, it.sandbox_id))
+        machine, found = await self._find_matching(request, context)
+        remaining = (row for row in found if not before or _position(row) < before)
+        latest = heapq.nlargest(
+            size + 1, remaining, key=lambda it: (it.steps.create_ms, it.sandbox_id)
+        )
         positions = {row.sandbox_id: _position(row) for row in latest}
-        found_now = (_describe(machine, key) for key in positions)
-        histories, token = validation.cut_page(found_now, size, lambda it: positions[it.sandbox_id])
+        described = (_describe(machine, key) for key in positions)
+        histories, token = validation.cut_page(described, size, lambda it: positions[it.sandbox_id])
         return pb.ListHistoriesResponse(
             histories=histories, next_page_token=token, total_size=len(found)
         )
@@ -75,7 +77,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         self, request: pb.CountHistoriesRequest, context: Context
     ) -> pb.CountHistoriesResponse:
         """Count the histories with each label."""
-        _, found = await self._matching(request, context)
+        _, found = await self._find_matching(request, context)
         counts = Counter(label for row in found for label in row.steps.labels)
         failing = (row for row in found if row.steps.commands and row.steps.last_exit_code != 0)
         failed = Counter(label for row in failing for label in row.steps.labels)
@@ -91,7 +93,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
                 )  # fmt: skip
         return response
 
-    async def _matching(
+    async def _find_matching(
         self, request: pb.ListHistoriesRequest | pb.CountHistoriesRequest, context: Context
     ) -> tuple[Machine, list[SavedRow]]:
         """Return the latest version of each history with some labels."""
@@ -108,10 +110,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
     async def ListSteps(
         self, request: pb.ListStepsRequest, context: Context
     ) -> pb.ListStepsResponse:
-        """Return a page of steps. It ends where a part of the history does."""
+        """Return a page of steps. A page never spans two parts of the history."""
         size = validation.parse_page_size(request.page_size)
         first = max(request.first_step, _parse_number(request.page_token))
-        wanted = pb.ListStepsRequest(
+        agent_request = pb.ListStepsRequest(
             page_size=size, first_step=first, search=request.search[:_SEARCH_LENGTH_MAX],
             brief=request.brief,
         )  # fmt: skip
@@ -127,10 +129,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             return found[0]
 
         async def read(row: SavedRow, node: NodeRow) -> pb.ListStepsResponse:
-            wanted.sandbox = row.reference.removeprefix(SNAPSHOT)
+            agent_request.sandbox = row.reference.removeprefix(SNAPSHOT)
             with self._copies.pulling(node.id, row.reference):
                 options = call_options(time_left_s(context))
-                call = steps_of(self._api, node).ListSteps(wanted, **options)
+                call = steps_of(self._api, node).ListSteps(agent_request, **options)
                 answer = await call_agent(call, node.name)
             has_more = answer.next_page_token and answer.steps
             after = max(first, answer.steps[-1].number) if has_more else row.steps.last
@@ -162,18 +164,24 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if (gone := gone_error(row)) is not None:
             raise gone
         flushed = await flush(api, row, end_s - loop.time(), tells_recovery=True)
-        known = request.known_recoveries if request.HasField("known_recoveries") else None
-        if known is not None and row.recovery is not None and known < row.recovery.count:
+        known_recoveries = (
+            request.known_recoveries if request.HasField("known_recoveries") else None
+        )
+        if (
+            known_recoveries is not None
+            and row.recovery is not None
+            and known_recoveries < row.recovery.count
+        ):
             raise recovery_error(row)
         if problem := flushed.problem or flushed.gap:
             raise _not_replicated(row, problem[:500])
-        wanted = api.machine().catalogue.next_step(row.id) - 1
+        last_step = api.machine().catalogue.next_step(row.id) - 1
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(end_s - DEADLINE_MARGIN_S):
-                while not _is_safe(api.machine(), row, wanted):
+                while not _is_replicated(api.machine(), row, last_step):
                     await api.changed.wait_batched()
                 return _describe(api.machine(), row.id)
-        raise DeadlineError(f"step {wanted} of sandbox {row.name} has no second replica yet")
+        raise DeadlineError(f"step {last_step} of sandbox {row.name} has no second replica yet")
 
     async def DeleteHistory(
         self, request: pb.DeleteHistoryRequest, context: Context
@@ -256,7 +264,7 @@ def _is_on_node(machine: Machine, row: SavedRow) -> bool:
 def _describe(machine: Machine, sandbox_id: str) -> pb.History:
     rows: Sequence[SavedRow] = [each[-1] for each in remaining_parts(machine, sandbox_id)]
     last = rows[-1].steps
-    commanded = [row.steps for row in rows if row.steps.commands]
+    with_commands = [row.steps for row in rows if row.steps.commands]
     expire_ms = 0 if machine.is_recorded(sandbox_id) else rows[-1].create_ms + last.keep_ms
     return pb.History(
         sandbox_id=sandbox_id,
@@ -267,33 +275,33 @@ def _describe(machine: Machine, sandbox_id: str) -> pb.History:
         update_time=timestamp(rows[-1].create_ms),
         expire_time=timestamp(expire_ms),
         last_step=last.last,
-        commands=sum(each.commands for each in commanded),
-        failed_commands=sum(each.failed for each in commanded),
+        commands=sum(each.commands for each in with_commands),
+        failed_commands=sum(each.failed for each in with_commands),
         gaps=last.last + 1 - sum(row.steps.with_files for row in rows),
-        last_exit_code=commanded[-1].last_exit_code if commanded else None,
+        last_exit_code=with_commands[-1].last_exit_code if with_commands else None,
         data_bytes=sum(row.size_bytes for row in rows),
         is_replicated=all(machine.replica_count(row) > 1 for row in rows),
     )
 
 
-def _is_safe(machine: Machine, sandbox: SandboxRow, step: int) -> bool:
+def _is_replicated(machine: Machine, sandbox: SandboxRow, step: int) -> bool:
     """Return whether a step of a sandbox has two replicas.
 
     Raises:
         PrismError: The step will never get two replicas.
     """
     versions = machine.catalogue.versions(sandbox.id)
-    having = [row for row in versions if row.steps.first <= step <= row.steps.last]
-    if any(machine.replica_count(row) > 1 for row in having):
+    with_step = [row for row in versions if row.steps.first <= step <= row.steps.last]
+    if any(machine.replica_count(row) > 1 for row in with_step):
         return True
     latest = machine.sandbox_by_id(sandbox.id) or sandbox
     if latest.generation != sandbox.generation and latest.recovery is not None:
         raise recovery_error(latest)
     nodes = [node for node in machine.nodes() if node.state is not NodeState.LOST]
-    if not having or (latest.state is not sandbox.state and (gone_error(latest) is not None)):
+    if not with_step or (latest.state is not sandbox.state and (gone_error(latest) is not None)):
         raise gone_error(latest) or _no_history(sandbox.name)
     if not any(map(object_store_of, nodes)):
-        if having[-1].copies < 2:
+        if with_step[-1].copies < 2:
             raise _not_replicated(sandbox, "the cluster keeps one replica: see `prismd --copies`")
         if not any(node.id != sandbox.node_id and not node.cordoned for node in nodes):
             raise _not_replicated(sandbox, "there is no other node, and no object store")

@@ -23,13 +23,14 @@ from prism_control.state.nodes import PULLS_IMAGES_LABEL, NodeRow, NodeState
 from prism_control.state.objects import Kind, SavedRow
 from prism_daemon_base.objects import known_as, object_reference
 
-#: How long a read waits for the latest steps of a sandbox. A large one takes longer to save.
+#: How long a read waits for the latest steps of a sandbox. A large step takes longer to save.
 FLUSH_S: Final = 10.0
 #: The snapshot of a step keeps its name for this time. It is created again when it is needed.
-_STEP_KEPT_MS: Final = 600_000
-#: A node may first have to get the history from the object store.
-_SAVE_S: Final = 600.0
-#: Number of attempts, because a version can be replaced between its choice and the call.
+_STEP_SNAPSHOT_TTL_MS: Final = 600_000
+#: Timeout for saving a step. The node may first have to get the history from the object store.
+_SAVE_TIMEOUT_S: Final = 600.0
+#: Number of attempts, because a version can be replaced after it was chosen and before the node is
+#: called.
 _ATTEMPTS: Final = 3
 
 
@@ -57,7 +58,7 @@ async def flush(
 async def try_flush(api: ApiContext, sandbox_id: str, owner: str) -> str:
     """Call `flush` if the sandbox is on a node.
 
-    Return why steps may be missing; empty: none are.
+    Return the reason why steps may be missing, or an empty string if none are missing.
     """
     machine = api.machine()
     row = machine.sandbox_by_id(sandbox_id)
@@ -78,17 +79,17 @@ def readable_parts(machine: Machine, owner: str, sandbox_id: str) -> list[SavedR
     catalogue, ready = machine.catalogue, {node.id for node in ready_nodes(machine)}
 
     def can_read(row: SavedRow) -> bool:
-        return bool(catalogue.store_of(row)) or not ready.isdisjoint(_having(machine, row))
+        return bool(catalogue.store_of(row)) or not ready.isdisjoint(_holder_ids(machine, row))
 
     own = (each for each in remaining_parts(machine, sandbox_id) if each[-1].owner == owner)
     return [next(filter(can_read, reversed(each)), each[-1]) for each in own]
 
 
 def remaining_parts(machine: Machine, sandbox_id: str) -> list[list[SavedRow]]:
-    """Return the versions of a history by parts. Lost versions are omitted, except in the last."""
-    found = parts(machine.catalogue.versions(sandbox_id))
-    earlier = ([*filter(machine.replica_count, each)] for each in found[:-1])
-    return [*filter(None, earlier), *found[-1:]]
+    """Return the versions of a history by parts. Only the last part keeps lost versions."""
+    all_parts = parts(machine.catalogue.versions(sandbox_id))
+    earlier = ([*filter(machine.replica_count, each)] for each in all_parts[:-1])
+    return [*filter(None, earlier), *all_parts[-1:]]
 
 
 def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
@@ -99,12 +100,12 @@ def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
     Raises:
         WrongStateError: That step is not known.
     """
-    began, back = machine.catalogue.rows.get(sandbox.spec.image_object), sandbox.recovery
-    if back is None or began is None or began.kind is not Kind.HISTORY:
+    start_object, recovery = machine.catalogue.rows.get(sandbox.spec.image_object), sandbox.recovery
+    if recovery is None or start_object is None or start_object.kind is not Kind.HISTORY:
         return ""
     first = min((it[0].steps.first for it in remaining_parts(machine, sandbox.id)), default=0)
     # If the first recovery went back to step 0, the next start had the same initial files.
-    if sandbox.restored_revision or (first and (*back.earlier_steps, back.step)[0]):
+    if sandbox.restored_revision or (first and (*recovery.earlier_steps, recovery.step)[0]):
         raise WrongStateError(
             f"sandbox {sandbox.name} has gone back to a step, and its initial files are not "
             "known: compare with a snapshot, or with a step of its history",
@@ -113,8 +114,9 @@ def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
     return step_name(sandbox.id, first)
 
 
-def _having(machine: Machine, row: SavedRow) -> list[str]:
-    is_new = row.reference in machine.catalogue.awaited  # its node reports it after a moment
+def _holder_ids(machine: Machine, row: SavedRow) -> list[str]:
+    # The node that created a new version reports it only after a moment.
+    is_new = row.reference in machine.catalogue.awaited
     return [row.node_id] if is_new else machine.catalogue.holders(row)
 
 
@@ -155,7 +157,7 @@ async def ask_holder(
 
     Args:
         api: This control node.
-        find: Returns the version. It is called again if that is replaced meanwhile.
+        find: Returns the version. It is called again if the version is replaced meanwhile.
         ask: Calls the node.
         saves: The call creates an object, which a drained node must not do.
 
@@ -176,16 +178,16 @@ async def ask_holder(
 
 def choose_reader(machine: Machine, row: SavedRow, *, saves: bool = False) -> NodeRow:
     """Return a node that has a version, or else one that can get it."""
-    having, nodes = _having(machine, row), ready_nodes(machine)
-    able = [node for node in nodes if node.id in having]
-    is_drained = saves and able and all(node.drain_ms for node in able)
-    if is_drained or (not able and machine.catalogue.store_of(row)):
-        able += (node for node in nodes if (PULLS_IMAGES_LABEL, "") in node.labels)
-    if not able:
+    holder_ids, nodes = _holder_ids(machine, row), ready_nodes(machine)
+    candidates = [node for node in nodes if node.id in holder_ids]
+    is_drained = saves and candidates and all(node.drain_ms for node in candidates)
+    if is_drained or (not candidates and machine.catalogue.store_of(row)):
+        candidates += (node for node in nodes if (PULLS_IMAGES_LABEL, "") in node.labels)
+    if not candidates:
         why = records.why_unreachable(machine, row)
         text = f"the history of sandbox {row.steps.sandbox_name}: {why}"
         raise NotFoundError(text, reason="HISTORY_UNREACHABLE")
-    return min(able, key=lambda node: (bool(node.drain_ms), node.id != row.node_id))
+    return min(candidates, key=lambda node: (bool(node.drain_ms), node.id != row.node_id))
 
 
 def describe_step(row: SavedRow, name: str) -> snapshot_pb2.Snapshot:
@@ -228,7 +230,7 @@ async def save_step(
                 name=object_reference(row.owner, lease, is_snapshot=True).removeprefix(SNAPSHOT),
             )  # fmt: skip
             with pulling(node.id, row.reference), known_as(name):
-                call = steps_of(api, node).SaveStep(request, **call_options(_SAVE_S))
+                call = steps_of(api, node).SaveStep(request, **call_options(_SAVE_TIMEOUT_S))
                 saved = await call_agent(call, node.name)
             if saved.name != request.name:
                 raise WrongAnswerError(f"node {node.name} has stored the step under another name")
@@ -236,10 +238,13 @@ async def save_step(
             snapshot.layers.extend(saved.layers)
             snapshot.content_digest, snapshot.data_bytes = saved.content_digest, saved.data_bytes
             snapshot.needs_disk, snapshot.hole_bytes = saved.needs_disk, saved.hole_bytes
-            snapshot.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + _STEP_KEPT_MS)
+            snapshot.expire_time.FromMilliseconds(
+                time.time_ns() // 1_000_000 + _STEP_SNAPSHOT_TTL_MS
+            )
             command = records.snapshot_save(api, lease, name, snapshot, node)
             step = replace(command.rows[0], kind=Kind.STEP, parent=row.parent, mounted=row.mounted)
-            with contextlib.suppress(AlreadyExistsError):  # another call was faster
+            # A concurrent call may have created the snapshot already.
+            with contextlib.suppress(AlreadyExistsError):
                 await commit(api, replace(command, rows=(step,), base=None), step.row_bytes)
 
     await ask_holder(api, find, save, saves=True)

@@ -1,4 +1,4 @@
-"""What the leader does when a node reports a forged image (docs/adr/0179).
+"""Handles a node's report of a forged image on the leader (docs/adr/0179).
 
 The report itself can be false. So the leader removes nothing: each node checks its own replica.
 """
@@ -41,7 +41,7 @@ class ForgeryHandler:
         #: In the current window: the number of reports by node id, and the images about which nodes
         #: were notified.
         self._reports = Counter[str]()
-        self._passed_on: set[str] = set()
+        self._announced_digests: set[str] = set()
         self._window_end_s = 0.0
 
     async def report(self, reporter: NodeRow, request: pb.ReportForgeryRequest) -> None:
@@ -50,14 +50,14 @@ class ForgeryHandler:
         if time.monotonic() >= self._window_end_s:
             self._window_end_s = time.monotonic() + _WINDOW_S
             self._reports.clear()
-            self._passed_on.clear()
+            self._announced_digests.clear()
         self._reports[reporter.id] += 1
         if self._reports[reporter.id] > _NODE_REPORTS_MAX:
             return
         machine, name = self._api.machine(), short_name(request.image)
         indexer_id = self._first_pulls.forget(name, request.digest, request.content_digest)
         row = machine.catalogue.rows.get(name)
-        # The node of a copy from another region has only received it.
+        # If the image comes from another region, its node has not indexed it.
         if row is not None and row.content_digest == request.content_digest and not row.origin:
             indexer_id = indexer_id or row.node_id
         indexer = machine.node(indexer_id) if indexer_id else None
@@ -70,9 +70,9 @@ class ForgeryHandler:
                 "reported_by": reporter.name,
             },
         )
-        if request.content_digest in self._passed_on:
+        if request.content_digest in self._announced_digests:
             return
-        self._passed_on.add(request.content_digest)
+        self._announced_digests.add(request.content_digest)
         # The other nodes must not learn the name.
         hint = pb.ReportForgeryRequest(content_digest=request.content_digest)
 

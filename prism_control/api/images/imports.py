@@ -51,7 +51,7 @@ _IMPORT: Final = "/prism.image.v1.ImageService/ImportImage"
 #: Maximum parts of an archive, of up to 1 MiB each, by which one of the two nodes may be ahead of
 #: the other.
 _AHEAD_MAX: Final = 4
-#: Data sets for which the node of the last attempt is remembered.
+#: Maximum number of data sets for which the node of the last attempt is remembered.
 _ATTEMPTS_MAX: Final = 1000
 
 
@@ -62,19 +62,20 @@ class ImportHandler:
         self._api = api
         self._quota = quota
         self._pulls = pulls
-        #: By the name with its owner: the id of the node to which a data set was sent last. Nodes
-        #: are not asked who has a part of it: a hostile one could then attract all imports.
-        self._attempts: dict[str, str] = {}
+        #: By the name with its owner: the id of the node to which a data set was sent last. The
+        #: leader does not ask which nodes have a part of the data set, because a hostile node could
+        #: then attract all imports.
+        self._last_node_ids: dict[str, str] = {}
 
     async def prepare(
         self, machine: Machine, image: str, named_node: str
     ) -> image_pb2.PrepareImportResponse:
-        """Choose the node that probably has most of a data set, and return what the node has.
+        """Choose the node that probably has most of a data set, and return its base versions.
 
         Args:
             machine: The latest state.
             image: The new reference, with its owner.
-            named_node: The choice of the client; empty: none.
+            named_node: The node that the client has chosen; empty: none.
         """
         name = short_name(image)
         last = _last_version(machine, name)
@@ -84,12 +85,14 @@ class ImportHandler:
             usable = {each.id: each for each in ready_nodes(machine) if not each.cordoned}
             holders = machine.catalogue.holders(last) if last else ()
             # The node that has made the last version may not have reported it yet.
-            liked = (self._attempts.get(name), last and last.node_id, *holders)
-            node = next((usable[it] for it in liked if it in usable), None) or choose_node(machine)
-        self._attempts.pop(name, None)
-        self._attempts[name] = node.id
-        if len(self._attempts) > _ATTEMPTS_MAX:
-            del self._attempts[next(iter(self._attempts))]
+            preferred = (self._last_node_ids.get(name), last and last.node_id, *holders)
+            node = next((usable[it] for it in preferred if it in usable), None) or choose_node(
+                machine
+            )
+        self._last_node_ids.pop(name, None)
+        self._last_node_ids[name] = node.id
+        if len(self._last_node_ids) > _ATTEMPTS_MAX:
+            del self._last_node_ids[next(iter(self._last_node_ids))]
         request = image_pb2.PrepareImportRequest(
             image=image, last_version=last.reference if last else ""
         )
@@ -119,7 +122,7 @@ class ImportHandler:
                     images = await self._send_to_both(node, witnesses[0], requests, context)
                 else:
                     images = await self._send(node, requests, context)
-            await self._check_stays(node, context)
+            await self._check_not_stopping(node, context)
             for row in self._imported_rows(images, first, node):
                 rows.append(await self._pulls.keep_equal(row, node, context))
             return list(map(as_saved, images, rows))
@@ -131,7 +134,7 @@ class ImportHandler:
             )
             if rows:
                 await self._quota.record(FinishSave(lease, tuple(rows)))
-                self._attempts.pop(short_name(first.image), None)
+                self._last_node_ids.pop(short_name(first.image), None)
         return [image for each in answers for image in each], failures
 
     async def _send(
@@ -168,29 +171,30 @@ class ImportHandler:
                 return await self._send(each, read(queues[each.id]), context)
             finally:
                 if (queue := queues.pop(each.id)).full():
-                    queue.get_nowait()  # `copy` may be waiting
+                    # Unblock `copy`, which may be waiting for room in this queue.
+                    queue.get_nowait()
 
         try:
             async with asyncio.TaskGroup() as tasks:
-                made = tasks.create_task(send(node))
-                checked = tasks.create_task(or_failure(witness, send(witness)))
+                primary_task = tasks.create_task(send(node))
+                witness_task = tasks.create_task(or_failure(witness, send(witness)))
                 async for request in requests:
                     await copy(request)
                 await copy(None)
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        if isinstance(second := checked.result(), image_pb2.NodeFailure):
+        if isinstance(second := witness_task.result(), image_pb2.NodeFailure):
             problem = (
                 f"no second node has confirmed it (node {witness.name}: {second.message}): to "
                 "trust one node alone, name it with --node"
             )
-        elif _contents(second) != _contents(made.result()):
+        elif _contents(second) != _contents(primary_task.result()):
             problem = (
                 f"the nodes {node.name} and {witness.name} have got different files: one of them "
                 "is broken or hostile"
             )
         else:
-            return made.result()
+            return primary_task.result()
         raise WrongStateError(f"image archive: {problem}", reason="IMAGE_NOT_CONFIRMED")
 
     def _imported_rows(
@@ -204,19 +208,19 @@ class ImportHandler:
         Raises:
             WrongAnswerError: The node has given them other names.
         """
-        (owner, given), rows = split_owner(request.image), []
+        (owner, requested_name), rows = split_owner(request.image), []
         for number, image in enumerate(images):
             name = short_name(next(iter(image.references), ""))
             parse_new_name(split_owner(name)[1])
-            is_other = split_owner(name)[0] != owner or (
-                given and name != short_name(request.image)
+            has_wrong_name = split_owner(name)[0] != owner or (
+                requested_name and name != short_name(request.image)
             )
-            if is_other or number >= IMPORTED_MAX:
+            if has_wrong_name or number >= IMPORTED_MAX:
                 raise WrongAnswerError(f"node {node.name} has stored the image under another name")
             rows.append(records.image_row(self._api, request.lease, name, image, node, number))
         return rows
 
-    async def _check_stays(self, node: NodeRow, context: Context) -> None:
+    async def _check_not_stopping(self, node: NodeRow, context: Context) -> None:
         """Check that the node's group has not stopped it as an empty node during the import."""
         if self._api.machine().instance(node.name) is None:
             return

@@ -43,7 +43,7 @@ def find_rows(machine: Machine, owner: str, image: str) -> list[SavedRow]:
 
 
 def rows_on_node(machine: Machine, rows: Iterable[SavedRow], node_id: str) -> list[SavedRow]:
-    """Return the rows of images; if a request names a node, those of which it has a copy."""
+    """Return the rows of images; with a node id, only the images that this node has."""
     return [
         row
         for row in rows
@@ -59,7 +59,8 @@ def is_recording(image: image_pb2.Image) -> bool:
 def merge_images(images: Iterable[image_pb2.Image], node_id: str = "") -> list[image_pb2.Image]:
     """Return the images of nodes and of the catalogue, each once, in order of their references.
 
-    Of several descriptions of one copy, the first counts. With a node, only its copies are kept.
+    If a replica is described several times, the first description is used. With `node_id`, only the
+    replicas on that node are kept.
     """
     merged: dict[str, image_pb2.Image] = {}
     for image in images:
@@ -107,11 +108,11 @@ def with_snapshot_hint(machine: Machine, image: str, error: PrismError) -> Prism
 
 def image_not_found(image: str, failures: Sequence[image_pb2.NodeFailure]) -> PrismError:
     """Return the error if no node has an image, or if some did not answer."""
-    silent = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
-    if silent:
+    other_failures = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
+    if other_failures:
         return WrongStateError(
-            f"image {image} was not found, but node {silent[0].node_name} failed: "
-            f"{silent[0].message}",
+            f"image {image} was not found, but node {other_failures[0].node_name} failed: "
+            f"{other_failures[0].message}",
             reason="IMAGE_UNKNOWN",
         )
     return NotFoundError(f"image {image} is on no node", field="image", reason="IMAGE_NOT_FOUND")

@@ -39,7 +39,7 @@ class MountPins:
         self._copies = copies
         #: By name: a lock that is held while a pulled image is added to the catalogue, so that
         #: concurrent nodes get the same object.
-        self._adding = WeakValueDictionary[str, asyncio.Lock]()
+        self._name_locks = WeakValueDictionary[str, asyncio.Lock]()
 
     async def pin(self, reader: NodeRow, request: pb.FindImageRequest) -> None:
         """Pin an object for the sandboxes of a node that wait to mount a name.
@@ -60,7 +60,8 @@ class MountPins:
             raise PermissionDeniedError(f"{plain}: no sandbox of node {reader.name} mounts it")
         digests = (request.digest, "") if request.has_pulled else (request.digest,)
         waiting = tuple({key: None for key, it in mounts if not it.pin and it.digest in digests})
-        if not waiting:  # their assignments are on the way
+        # The mounts are pinned already, and the node will soon get the new assignments.
+        if not waiting:
             return
         if request.has_pulled:
             await self._pin_pulled(reader, PinMounts(waiting, name, request.digest))
@@ -91,12 +92,13 @@ class MountPins:
         api, name, digest = self._api, command.name, command.digest
         check_digest(digest)
         size_bytes = 64 * len(command.sandbox_ids)
-        async with self._adding.setdefault(name, asyncio.Lock()):
+        async with self._name_locks.setdefault(name, asyncio.Lock()):
             if digest and api.machine().catalogue.to_mount(name, digest):
                 await commit(api, command, size_bytes)
                 return
             owner, plain = split_owner(name)
-            # A node does not know whether the shared images that it has still have their names.
+            # A node does not know whether an operator has removed a shared image that it still
+            # stores.
             if plain == digest and api.machine().catalogue.is_withdrawn(owner, digest):
                 raise sources.not_found(name)
             found = await sources.find_by_digest(api, owner, digest, [reader])

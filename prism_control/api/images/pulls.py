@@ -47,14 +47,15 @@ from prism_control.state.objects import FinishSave, Kind, SavedRow
 from prism_daemon_base.objects import known_as, object_reference
 
 _PULL: Final = "/prism.image.v1.ImageService/PullImage"
-#: Nodes that pull an image at the same time, so that they do not overload its registry.
+#: Maximum number of nodes that pull an image concurrently, so that they do not overload its
+#: registry.
 _PULLS_MAX: Final = 16
 #: Maximum nodes that are asked to confirm a shared image. The next is asked only after a failure.
 _WITNESSES_MAX: Final = 3
 #: The error reasons of a registry that does not have a name.
 _NOT_IN_REGISTRY: Final = ("IMAGE_NOT_FOUND", "IMAGE_DENIED")
 #: How often another region is asked while it computes the digest of a snapshot.
-_ASK_EVERY_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.25
 
 
 class PullHandler:
@@ -71,8 +72,8 @@ class PullHandler:
         """Pull an image or a snapshot of an owner, and write the progress of each node."""
         if request.node and request.all_nodes:
             raise InvalidArgumentError("node: must be empty with all_nodes", field="node")
-        # Only the leader serves this: the nodes may ask it for data, so it must know that they may
-        # read it.
+        # Only the leader serves this: the nodes may ask it for data, so the leader must know that
+        # they are allowed to read the data.
         if leader := await self._api.forwarder.leader_channel(context):
             async for response in call_leader(leader, _PULL, request, context):
                 await context.write(response)
@@ -101,7 +102,8 @@ class PullHandler:
             try:
                 await self._pull_tag(request, name, nodes, context)
             except PrismError as error:
-                if note and not has_no_registry:  # now it is worth waiting for a slow region
+                # The registry has failed, so it is now worth waiting for a slow region.
+                if note and not has_no_registry:
                     row, note = await self._look_up(name, nodes[0], is_patient=True)
                 if row is None:
                     if error.reason in _NOT_IN_REGISTRY and (
@@ -127,7 +129,7 @@ class PullHandler:
             except PrismError as error:
                 if error.reason != CopyInProgressError.reason:
                     raise
-            await asyncio.sleep(_ASK_EVERY_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         return row, ""
 
     async def _pull_tag(
@@ -139,7 +141,8 @@ class PullHandler:
                 image=name, accept_cached=request.accept_cached, size_bytes_max=room.bytes_max
             )
             pulled = await self._pull(wanted, name, nodes, room, context, request.all_nodes)
-        # If the registry fails later, other nodes can get this image from these.
+        # If the registry fails later, other nodes can get the image from the nodes that have pulled
+        # it.
         if len(room.pulled) == 1:
             image, node = pulled[0]
             records.check_ids(node.name, image.digest)
@@ -153,19 +156,25 @@ class PullHandler:
         witnesses = [] if is_trusted else choose_witnesses(api.machine(), node)
         try:
             async with records.leased(api) as lease:
-                wanted = pb.PullImageRequest(image=name, save_as=object_reference(SHARED, lease))
-                pulled = await self._pull(wanted, name, [node], RemainingQuota(), context, False)
+                agent_request = pb.PullImageRequest(
+                    image=name, save_as=object_reference(SHARED, lease)
+                )
+                pulled = await self._pull(
+                    agent_request, name, [node], RemainingQuota(), context, False
+                )
                 if not pulled:
                     raise WrongAnswerError(f"node {node.name} has pulled nothing")
                 row = replace(records.image_row(api, lease, name, *pulled[0]), kind=Kind.PULLED)
-                known = api.machine().catalogue.named(name)
-                if known is not None and known.content == row.content:
-                    row, witness = known, node
+                existing = api.machine().catalogue.named(name)
+                if existing is not None and existing.content == row.content:
+                    row, witness = existing, node
                 else:
                     witness = await self._confirm(row, node, witnesses, context)
                     await commit(api, FinishSave(lease, (row,)), row.row_bytes)
                 # The witness has the data already, so this replica costs nothing.
-                await or_failure(witness, self._pull_quietly(witness, row.reference, context))
+                await or_failure(
+                    witness, self._pull_without_progress(witness, row.reference, context)
+                )
                 await records.announce(api, [row])
                 return row
         finally:
@@ -177,16 +186,26 @@ class PullHandler:
         In that case, the node creates a replica of the existing object from its own data. Replacing
         the object would leave a single replica for a while.
         """
-        known = self._api.machine().catalogue.named(row.name)
-        if known is None or known.origin or (known.kind, known.content) != (row.kind, row.content):
+        existing = self._api.machine().catalogue.named(row.name)
+        if (
+            existing is None
+            or existing.origin
+            or (existing.kind, existing.content) != (row.kind, row.content)
+        ):
             return row
-        pulled = await or_failure(node, self._pull_quietly(node, known.reference, context))
+        pulled = await or_failure(
+            node, self._pull_without_progress(node, existing.reference, context)
+        )
         if isinstance(pulled, pb.NodeFailure):
             return row
-        await records.wait_for_report(self._api, lambda it: node.id in it.catalogue.holders(known))
-        return replace(row, previous=known.reference)
+        await records.wait_for_report(
+            self._api, lambda it: node.id in it.catalogue.holders(existing)
+        )
+        return replace(row, previous=existing.reference)
 
-    async def _pull_quietly(self, node: NodeRow, reference: str, context: Context) -> pb.Image:
+    async def _pull_without_progress(
+        self, node: NodeRow, reference: str, context: Context
+    ) -> pb.Image:
         request, image = pb.PullImageRequest(image=reference), pb.Image()
         options = call_options(context.time_remaining())
         with self._copies.pulling(node.id, reference):
@@ -209,13 +228,13 @@ class PullHandler:
         """
         problem = ""
         for node in witnesses:
-            found = await or_failure(node, self._pull_quietly(node, row.name, context))
-            if isinstance(found, pb.NodeFailure):
+            pulled = await or_failure(node, self._pull_without_progress(node, row.name, context))
+            if isinstance(pulled, pb.NodeFailure):
                 problem = (
-                    f"no second node has confirmed it (node {node.name}: {found.message}): to "
+                    f"no second node has confirmed it (node {node.name}: {pulled.message}): to "
                     "trust one node alone, name it with --node"
                 )
-            elif (found.digest, found.content_digest) == row.content:
+            elif (pulled.digest, pulled.content_digest) == row.content:
                 return node
             else:
                 problem = (
@@ -238,7 +257,7 @@ class PullHandler:
         context: Context,
         reports_failures: bool,
     ) -> list[tuple[pb.Image, NodeRow]]:
-        """Let nodes pull, write their progress, and return what each one has got."""
+        """Let nodes pull, write their progress, and return the image that each node has pulled."""
         pulled: dict[str, tuple[pb.Image, NodeRow]] = {}
         owner, plain = split_owner(name)
         shown = add_owner(
@@ -279,7 +298,7 @@ class PullHandler:
 
 
 def choose_node(machine: Machine) -> NodeRow:
-    """Return the node for the first copy of an image: if possible one that stays, and has room.
+    """Return the node for the first copy of an image: preferably a permanent node with free disk.
 
     Raises:
         WrongStateError: No node is READY.
@@ -287,8 +306,8 @@ def choose_node(machine: Machine) -> NodeRow:
 
     def rank(node: NodeRow) -> tuple[bool, bool, bool, int]:
         free_bytes = node.capacity.disk_bytes - machine.allocated(node.id).disk_bytes
-        is_fixed = machine.instance(node.name) is None
-        return (PULLS_IMAGES_LABEL, "") in node.labels, not node.cordoned, is_fixed, free_bytes
+        is_permanent = machine.instance(node.name) is None
+        return (PULLS_IMAGES_LABEL, "") in node.labels, not node.cordoned, is_permanent, free_bytes
 
     node = max(ready_nodes(machine), key=rank, default=None)
     if node is None:

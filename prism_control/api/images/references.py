@@ -23,9 +23,9 @@ from prism_control.state.machine import Machine
 from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.objects import SavedRow
 
-#: The leader compares a missing name with this number of neighbours on each side, in alphabetical
-#: order from the front and from the end, and compares only this number of characters. A comparison
-#: takes quadratic time.
+#: The leader compares a missing name with this number of neighbours on each side, sorted once by
+#: prefix and once by suffix. It compares only this number of characters. A comparison takes
+#: quadratic time.
 _NEIGHBOURS_MAX, _COMPARED_LENGTH_MAX = 8, 64
 #: Minimum similarity of two repository names, from 0 to 1.
 _SIMILARITY_MIN: Final = 0.6
@@ -38,7 +38,7 @@ def show(image: image_pb2.Image, owner: str) -> bool:
 
     Args:
         image: An image from an agent, whose references have their owners.
-        owner: The owner for whom to show it, besides the references that all projects share.
+        owner: The owner whose references stay visible. Shared references stay visible too.
     """
     owned = map(split_owner, image.references)
     image.shared_references.extend(sorted(name for each, name in owned if each == SHARED))
@@ -141,7 +141,8 @@ def from_rows(machine: Machine, rows: Iterable[SavedRow], owner: str) -> list[im
                 node_name=node.name,
                 references=references,
                 create_time=timestamp(row.create_ms),
-                in_use=not row.is_named,  # otherwise it would be gone
+                # An unnamed image exists only while it is in use.
+                in_use=not row.is_named,
                 is_unreachable=node.state is not NodeState.READY,
             )
         show(image, owner)
@@ -164,7 +165,7 @@ def as_saved(image: image_pb2.Image, row: SavedRow) -> image_pb2.Image:
 
 
 def parse_new_name(image: str) -> ImageName:
-    """Return a name for a saved image. Its complete form must be valid too, which is longer."""
+    """Return a name for a saved image. Its longer, complete form must be valid too."""
     if image == HOST_IMAGE:
         raise InvalidArgumentError(
             "image: host is the node's own system: choose another name", field="image"

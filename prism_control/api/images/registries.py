@@ -42,7 +42,7 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         self, request: image_pb2.LoginRequest, context: Context
     ) -> image_pb2.RegistryLogin:
         """Store the credentials for a registry."""
-        login = _parse(request, _changed_project())
+        login = _parse(request, _project_to_change())
 
         async def store(request: image_pb2.LoginRequest, left_s: float) -> image_pb2.RegistryLogin:
             password = self._api.cipher.encrypt(login_name(login), login.password)
@@ -55,7 +55,7 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
     async def Logout(self, request: image_pb2.LogoutRequest, context: Context) -> empty_pb2.Empty:
         """Remove the credentials for a registry."""
         registry = parse_registry(request.registry, "registry")
-        command = RemoveRegistryLogin(registry, _changed_project())
+        command = RemoveRegistryLogin(registry, _project_to_change())
 
         async def remove(request: image_pb2.LogoutRequest, left_s: float) -> empty_pb2.Empty:
             self._find(command.registry, command.project)
@@ -86,11 +86,12 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
         )
 
 
-def _changed_project() -> str:
+def _project_to_change() -> str:
     """Return the project whose credentials the caller may change; empty: those of the cluster.
 
     Raises:
-        PermissionDeniedError: They are those of the cluster, and the caller is no operator.
+        PermissionDeniedError: The credentials belong to the cluster, and the caller is not an
+            operator.
     """
     project = current_project()
     if not project and caller.identity.get().role < caller.Role.OPERATOR:

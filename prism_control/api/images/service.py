@@ -83,7 +83,7 @@ from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.objects import known_as, object_reference
 
 _SERVICE: Final = "/prism.image.v1.ImageService/"
-#: Timeout for the removal of an image. Its files may be many.
+#: Timeout for the removal of an image. An image can have many files.
 _REMOVE_TIMEOUT_S: Final = 120.0
 
 
@@ -171,7 +171,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             )
             with known_as(request.image):
                 image = await call_agent(call, node.name)
-            if not (show(confirm(machine, image), owner) or rows) or not _is_named(image, rows):
+            if not (show(confirm(machine, image), owner) or rows) or not _has_expected_digest(
+                image, rows
+            ):
                 raise NotFoundError(
                     f"image {request.image} is not on node {node.name}", reason="IMAGE_NOT_FOUND"
                 )
@@ -210,10 +212,10 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         timeout_s = min(time_left_s(context), _REMOVE_TIMEOUT_S)
         machine, owner = await self._read(context, shared=request.shared)
         name = add_owner(owner, request.image)
-        having = await self._remove_saved(owner, request)
-        if having is not None and not request.image.startswith("sha256:"):
-            return image_pb2.DeleteImageResponse(node_names=having)
-        # What is left are tags of registries, and objects that the catalogue does not know.
+        holder_names = await self._remove_saved(owner, request)
+        if holder_names is not None and not request.image.startswith("sha256:"):
+            return image_pb2.DeleteImageResponse(node_names=holder_names)
+        # The remaining cases are tags of registries, and objects that the catalogue does not know.
         unknown = machine.catalogue.unknown(name)
         agent_request = image_pb2.DeleteImageRequest(image=unknown or name)
 
@@ -223,17 +225,19 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             return node.name
 
         is_shared = any(row.is_named for row in rows_named(machine, SHARED, request.image))
-        if having is not None or (is_shared and owner != SHARED):
+        if holder_names is not None or (is_shared and owner != SHARED):
             removed, _ = await ask_some(_nodes(machine, request.node), remove)
-            if having is None and not removed:
+            if holder_names is None and not removed:
                 raise WrongStateError(
                     f"image {request.image}: all projects share it, so only an operator can remove "
                     "it, with `prismctl image rm --shared`",
                     reason="IMAGE_SHARED",
                 )
-            return image_pb2.DeleteImageResponse(node_names=sorted({*removed, *(having or ())}))
+            return image_pb2.DeleteImageResponse(
+                node_names=sorted({*removed, *(holder_names or ())})
+            )
         removed, failures = await ask_nodes(machine, request.node, remove)
-        others = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
+        other_failures = [each for each in failures if each.reason != "IMAGE_NOT_FOUND"]
         if not removed and any(
             not row.is_named for row in rows_named(machine, owner, request.image)
         ):
@@ -242,9 +246,9 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 "sandbox or snapshot that uses it",
                 reason="IMAGE_IN_USE",
             )
-        if not removed and not others:
+        if not removed and not other_failures:
             raise image_not_found(request.image, failures)
-        return image_pb2.DeleteImageResponse(node_names=removed, failures=others)
+        return image_pb2.DeleteImageResponse(node_names=removed, failures=other_failures)
 
     async def _remove_saved(
         self, owner: str, request: image_pb2.DeleteImageRequest
@@ -254,15 +258,19 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         while rows := [it for it in rows_named(api.machine(), owner, request.image) if it.is_named]:
             if request.node:
                 return await self._remove_replicas(rows, find_node(api.machine(), request.node))
-            having = {node.name for row in rows for node in records.holders(api.machine(), row)}
-            await records.drop_tags(api, rows)  # otherwise the name would mean them again
-            with contextlib.suppress(NotFoundError):  # the name points to another image by now
+            holder_names = {
+                node.name for row in rows for node in records.holders(api.machine(), row)
+            }
+            # Remove pulled images with this name too. Otherwise the name would refer to them again.
+            await records.drop_tags(api, rows)
+            # If the name refers to another image by now, the loop tries again.
+            with contextlib.suppress(NotFoundError):
                 await records.remove_names(api, rows)
-                return sorted(having)
+                return sorted(holder_names)
         return None
 
     async def _remove_replicas(self, rows: list[SavedRow], node: NodeRow) -> list[str] | None:
-        """Remove images from one node. With its last replica, an image loses its name instead."""
+        """Remove images from one node. For a last replica, remove the image's name instead."""
         async with self._removing_replica:
             catalogue = self._api.machine().catalogue
             rows = [row for row in rows if node.id in catalogue.reporters(row.reference)]
@@ -271,7 +279,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                     await records.remove_names(self._api, [row])
                 else:
                     await records.drop_copy(self._api, node, row.reference)
-                    await records.wait_for_report(self._api, partial(_lacks, node, row))
+                    await records.wait_for_report(self._api, partial(_has_no_replica, node, row))
         return [node.name] if rows else None
 
     async def ImportImage(  # type: ignore[override]  # leaves messages encoded
@@ -288,7 +296,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             )
             return answer
         machine, owner = await self._read(context, shared=first.shared)
-        async with self._room(machine, first.image, shared=first.shared) as room:
+        async with self._reserve_quota(machine, first.image, shared=first.shared) as room:
             first.image, first.size_bytes_max = add_owner(owner, first.image), room.bytes_max
             images, failures = await self._imports.serve(first, requests, context)
         return image_pb2.ImportImageResponse(images=merge_images(images), failures=failures)
@@ -296,7 +304,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     async def PrepareImport(  # type: ignore[override]  # leaves messages encoded
         self, request: image_pb2.PrepareImportRequest, context: Context
     ) -> image_pb2.PrepareImportResponse | bytes:
-        """Choose the node for the import of a data set, and ask it what it has already."""
+        """Choose the node for the import of a data set, and ask it for its base versions."""
         parse_new_name(request.image)
         if leader := await self._api.forwarder.leader_channel(context):
             answer: bytes = await only(
@@ -321,20 +329,20 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         )
 
     async def _commit(
-        self, given: image_pb2.CommitSandboxRequest, context: Context
+        self, client_request: image_pb2.CommitSandboxRequest, context: Context
     ) -> image_pb2.Image:
         machine, owner = await self._read(context)
-        row = find_exact_sandbox(machine, given.sandbox)
+        row = find_exact_sandbox(machine, client_request.sandbox)
         row = await SandboxWaiter(self._api).wait_if_starting(row, time_left_s(context))
         node = machine.node(row.node_id)
         if node is None:
             text = f"sandbox {shorten(row.name)} is {row.state.public.name} and on no node"
             raise WrongStateError(f"{text}, so it has no disk")
         request = image_pb2.CommitSandboxRequest()
-        request.CopyFrom(given)
-        name = add_owner(owner, given.image)
+        request.CopyFrom(client_request)
+        name = add_owner(owner, client_request.image)
         async with (
-            self._room(machine, given.image) as room,
+            self._reserve_quota(machine, client_request.image) as room,
             records.leased(self._api, row.id) as lease,
         ):
             request.sandbox, request.image = row.id, object_reference(owner, lease)
@@ -383,7 +391,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         )
         return await call_agent(call, node.name)
 
-    def _room(
+    def _reserve_quota(
         self, machine: Machine, image: str, *, shared: bool = False
     ) -> contextlib.AbstractAsyncContextManager[RemainingQuota]:
         """Reserve quota for a new image of the current project; see `StoredQuota.image`."""
@@ -394,7 +402,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
     async def _find_copy(self, image: str, node: str, context: Context) -> tuple[NodeRow, str, str]:
         """Return a node that has an image, the digest with the owner, and a complete name.
 
-        It is the named node, or the one that got the image last.
+        The node is the one that the request names, or else the one that got the image last.
         """
         try:
             request = image_pb2.GetImageRequest(image=image, node=node)
@@ -402,7 +410,8 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         except (NotFoundError, InvalidArgumentError) as error:
             raise with_snapshot_hint(self._api.machine(), image, error) from None
         machine = self._api.machine()
-        if not found.config_json:  # only the catalogue has answered
+        # No node has answered, so the description comes only from the catalogue.
+        if not found.config_json:
             if found.redundancy.in_object_store:
                 raise WrongStateError(
                     f"image {image}: only the object store has it now: first let a node get it, "
@@ -410,7 +419,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
                 )
             rows = find_rows(machine, image_owner(machine), image)
             raise unreachable(machine, rows[0]) if rows else image_not_found(image, ())
-        # A node that has answered says when it has last used the image.
+        # Prefer a node that has answered. Only its replica has a `last_use_time`.
         copy = max(
             found.copies,
             key=lambda each: (each.HasField("last_use_time"), each.create_time.ToNanoseconds()),
@@ -440,12 +449,12 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
         return machine, SHARED if shared else image_owner(machine)
 
 
-def _lacks(node: NodeRow, row: SavedRow, machine: Machine) -> bool:
+def _has_no_replica(node: NodeRow, row: SavedRow, machine: Machine) -> bool:
     return row.reference not in machine.catalogue.reported(node.id)
 
 
 def _nodes(machine: Machine, node: str) -> list[NodeRow]:
-    """Return the nodes that are READY; if a request names one, only that."""
+    """Return the nodes that are READY; if a request names a node, only that node."""
     node_id = _node_id(machine, node)
     return [row for row in ready_nodes(machine) if node_id in ("", row.id)]
 
@@ -454,7 +463,7 @@ def _node_id(machine: Machine, node: str) -> str:
     return find_node(machine, node).id if node else ""
 
 
-def _is_named(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:
+def _has_expected_digest(image: image_pb2.Image, rows: Sequence[SavedRow]) -> bool:
     """Return whether an agent's image has the digest of these rows; true if there are no rows."""
     digest = f"sha256:{hashlib.sha256(image.config_json.encode()).hexdigest()}"
     return not rows or image.digest == digest == rows[0].id

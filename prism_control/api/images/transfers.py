@@ -47,7 +47,8 @@ class ImageTransferServicer(
         self, request: pb.FindImageRequest, context: Context
     ) -> pb.FindImageResponse:
         """Find an image or a snapshot for a node that needs it."""
-        if request.to_mount:  # its digest can be the id of a snapshot
+        # Handle this before `check_digest`: the digest of a mount can be the id of a snapshot.
+        if request.to_mount:
             _, reader = await self._authenticate(request.node_id, context)
             await self._mounts.pin(reader, request)
             raise CopyInProgressError("the next assignment says which object the name means")
@@ -64,9 +65,11 @@ class ImageTransferServicer(
             raise sources.not_found(wanted)
         await self._copies.imports.check_arrived(row, reader)
         found = await sources.find_object(self._api, row)
-        is_whole = any(each.is_complete for each, _ in found)
-        if not is_whole and (far := await self._copies.imports.begin(row, reader, needed_by)):
-            return far
+        has_complete_replica = any(each.is_complete for each, _ in found)
+        if not has_complete_replica and (
+            from_region := await self._copies.imports.begin(row, reader, needed_by)
+        ):
+            return from_region
         if not found:
             raise sources.unreachable(machine, row)
         return sources.with_neighbours(found, reader)
@@ -93,7 +96,8 @@ class ImageTransferServicer(
         if unpinned := tuple(row.id for row in waiting if has_unresolved_image(row)):
             pulls = self._copies.first_pulls
             if after_registry and (found := await pulls.find_latest(machine, reader, name)):
-                found[0][0].is_cache = True  # no registry would send the rest
+                # The node cannot fetch missing data from a registry.
+                found[0][0].is_cache = True
                 return sources.with_neighbours(found, reader)
             if name.startswith(SNAPSHOT):
                 await save_step(self._api, name, self._copies.pulling)
@@ -122,7 +126,8 @@ class ImageTransferServicer(
     ) -> AsyncIterator[bytes]:
         """Read chunks of a layer or of a disk from a node or a region that has them."""
         check_digest(request.digest)
-        request.stored_folder = ""  # the leader chooses what a node reads
+        # Only the leader may choose the folder in the object store.
+        request.stored_folder = ""
         machine, reader = await self._authenticate(request.node_id, context)
         request.node_id = reader.id
         responses: AsyncIterator[bytes]
@@ -134,13 +139,13 @@ class ImageTransferServicer(
             call = open_call(self._api.channel_to(source), sources.READ_CHUNKS, request, context)
             responses = pass_on(call, source.name)
         else:
-            owner, row = self._right_to_read(machine, reader, request)
-            far = None if row is None else self._copies.imports.read(row, request)
-            responses = far or self._relay.read(owner, row, request, context)
+            owner, row = self._authorize_read(machine, reader, request)
+            from_region = None if row is None else self._copies.imports.read(row, request)
+            responses = from_region or self._relay.read(owner, row, request, context)
         async for response in responses:
             yield response
 
-    def _right_to_read(
+    def _authorize_read(
         self, machine: Machine, reader: NodeRow, request: pb.ReadChunksRequest
     ) -> tuple[str, SavedRow | None]:
         """Return the owner of the data in a request, and its object; None: a pulled image.
@@ -149,7 +154,7 @@ class ImageTransferServicer(
         one to which its sandbox refers.
 
         Raises:
-            PermissionDeniedError: Nothing on the node refers to this data.
+            PermissionDeniedError: No sandbox or pull on the node refers to this data.
         """
         needs = self._copies.needs(machine, reader.id, with_started=True)
         wanted, rows = short_name(request.image), machine.catalogue.rows

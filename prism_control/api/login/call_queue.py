@@ -16,7 +16,7 @@ from prism_control.batching.fair_queue import FairQueue
 
 #: Maximum concurrent calls to the provider. A provider that hangs must not use up memory.
 _CALLS_MAX: Final = 32
-#: Calls that wait for their turn.
+#: Maximum number of waiting calls.
 _WAITING_MAX: Final = 512
 #: How long a call waits for its turn.
 _WAIT_S: Final = 10.0
@@ -36,7 +36,8 @@ class ProviderCallQueue:
 
     def __init__(self) -> None:
         self._calls = 0
-        #: By machine, with its name as the item: the order in which machines have their turn.
+        #: The order in which machines get their turn. A machine's name is both the flow and the
+        #: item.
         self._machines: FairQueue[str] = FairQueue()
         #: The waiting calls of each machine, by HTTP client.
         self._waiting: dict[str, FairQueue[_Turn]] = {}
@@ -59,7 +60,7 @@ class ProviderCallQueue:
         try:
             yield
         finally:
-            self._pass_on()
+            self._release_slot()
 
     async def _wait(self, machine: str, http_client: str) -> None:
         turn: _Turn = asyncio.get_running_loop().create_future()
@@ -75,12 +76,13 @@ class ProviderCallQueue:
                 await turn
         except (TimeoutError, asyncio.CancelledError) as error:
             if turn.done() and not turn.cancelled() and turn.exception() is None:
-                self._pass_on()  # its turn came in the same moment
+                # The call got a slot at the same moment, so release the slot.
+                self._release_slot()
             if isinstance(error, TimeoutError):
                 raise _too_many() from None
             raise
 
-    def _pass_on(self) -> None:
+    def _release_slot(self) -> None:
         """Pass a free slot to the next waiting call."""
         while self._machines:
             (machine,) = self._machines.pop(1)
@@ -98,19 +100,19 @@ class ProviderCallQueue:
 
 
 def last_public_address(addresses: str) -> str:
-    """Return the client in the addresses that a gateway reports; empty if there are none.
+    """Return the client's address from the list that a gateway reports; empty if it is empty.
 
-    Each proxy has added the address that it has seen at the end, and the client may have sent any
-    others. Proxies of the same site have private addresses.
+    Each proxy appends the address of its peer. The client can forge all earlier entries. Proxies of
+    the same site have private addresses.
     """
-    known = [each.strip() for each in addresses.split(",")]
-    for each in reversed(known):
+    entries = [each.strip() for each in addresses.split(",")]
+    for each in reversed(entries):
         try:
             if ipaddress.ip_address(each).is_global:
                 return each
         except ValueError:
             break
-    return known[-1]
+    return entries[-1]
 
 
 def _too_many() -> TooManyCallsError:

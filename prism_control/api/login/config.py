@@ -37,12 +37,12 @@ class LoginConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
 
     Attributes:
         name: Name of the provider, for people.
-        issuer: Its URL. The provider describes itself below this URL.
+        issuer: The provider's URL. Its discovery document is below this URL.
         client_id: The id under which Prism is registered at the provider.
         client_secret_file: File with the secret of the client; None if it has none.
         audience: The audience that ID tokens must have; usually the client id.
-        ca_file: PEM file with the authorities that sign the provider's certificate; None: those of
-            the system.
+        ca_file: PEM file with the authorities that sign the provider's certificate; None: the
+            system's CA certificates.
         scopes: The OAuth scopes that Prism requests.
         prompt: The `prompt` parameter of OpenID Connect; empty: the provider decides.
         roles_claim: The claim that decides about roles, such as `groups`.
@@ -52,7 +52,7 @@ class LoginConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
             sandbox is disconnected when the token expires. A person who leaves the company keeps
             access for up to this time, so it has a limit.
         operators: The values of `roles_claim` whose people are operators.
-        projects: By the names of the projects; that of the default project is empty.
+        projects: The groups of each project, by project name. The default project's name is empty.
     """
 
     name: str = ""
@@ -156,7 +156,7 @@ def check_url(url: str, name: str) -> str:
     """Return a URL if it is safe to send secrets there: HTTPS, or this machine.
 
     Raises:
-        InvalidArgumentError: It is not.
+        InvalidArgumentError: The URL is not safe.
     """
     try:
         parts = urlsplit(url)

@@ -14,8 +14,8 @@ from prism_control.api.login.config import LoginConfig
 ALGORITHMS: Final = (
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA",
 )  # fmt: skip
-_KINDS: Final = frozenset({"RSA", "EC", "OKP"})
-_REQUIRED: Final = ("iss", "sub", "aud", "exp", "iat")
+_KEY_TYPES: Final = frozenset({"RSA", "EC", "OKP"})
+_REQUIRED_CLAIMS: Final = ("iss", "sub", "aud", "exp", "iat")
 #: Allowed clock skew between the provider and this node.
 _LEEWAY_S: Final = 60
 #: After this time, the keys are fetched again, so that a withdrawn key is not accepted for longer.
@@ -75,7 +75,7 @@ def _read_keys(key_set: dict[str, Any]) -> list[jwt.PyJWK]:
     keys = []
     values = key_set.get("keys")
     for value in values[:_KEYS_MAX] if isinstance(values, list) else ():
-        if not isinstance(value, dict) or value.get("kty") not in _KINDS:
+        if not isinstance(value, dict) or value.get("kty") not in _KEY_TYPES:
             continue
         if value.get("use", "sig") != "sig":
             continue
@@ -118,11 +118,11 @@ async def verify(
             audience=config.audience,
             issuer=config.issuer,
             leeway=_LEEWAY_S,
-            options={"require": list(_REQUIRED)},
+            options={"require": list(_REQUIRED_CLAIMS)},
         )
     except jwt.PyJWTError as error:
         raise _refused(str(error).lower()) from None
-    # A token for several clients names the one that has asked for it.
+    # A token for several clients names the client that has requested it.
     if claims.get("azp", config.client_id) != config.client_id:
         raise _refused("another client has asked for it")
     if nonce is not None and claims.get("nonce") != nonce:

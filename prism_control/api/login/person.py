@@ -1,4 +1,4 @@
-"""Pure: who a person is, and what they may do, by the claims of the identity provider."""
+"""Derives a person's name and roles from the claims of the identity provider, without I/O."""
 
 import re
 from collections.abc import Mapping
@@ -22,7 +22,7 @@ class Person:
     """A person, as the identity provider knows them.
 
     Attributes:
-        name: For people and the audit log.
+        name: The name that users and the audit log see.
         is_operator: Whether they may do everything.
         roles: Their role in each project; the default project has an empty name.
     """
@@ -50,13 +50,13 @@ class Person:
         if not project:
             chosen = min(self.roles, key=lambda each: (each != "", -self.roles[each], each))
             return self.roles[chosen], chosen
-        own = "" if project == "default" else project
-        if own not in self.roles:
-            known = ", ".join(sorted(each or "default" for each in self.roles))
+        state_name = "" if project == "default" else project
+        if state_name not in self.roles:
+            project_names = ", ".join(sorted(each or "default" for each in self.roles))
             raise PermissionDeniedError(
-                f"{self.name} has no role in the project {project}, only in: {known}"
+                f"{self.name} has no role in the project {project}, only in: {project_names}"
             )
-        return self.roles[own], own
+        return self.roles[state_name], state_name
 
 
 def identify(config: LoginConfig, claims: Claims) -> Person:
@@ -74,7 +74,7 @@ def identify(config: LoginConfig, claims: Claims) -> Person:
 
 
 def has_roles_claim(config: LoginConfig, claims: Claims) -> bool:
-    """Return whether claims say anything about roles. Some providers have them elsewhere."""
+    """Return whether claims say anything about roles. Some providers use UserInfo for roles."""
     return _find(config.roles_claim, claims) is not None
 
 

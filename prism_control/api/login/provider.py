@@ -53,7 +53,7 @@ class PendingError(Exception):
 
 
 class _Client(AsyncOAuth2Client):
-    """Authlib's client, with each response limited to a small JSON object; else an empty one.
+    """Authlib's client, which limits the size of responses and accepts only JSON objects.
 
     The client stores the tokens that it receives, so it must serve only one person.
     """
@@ -71,7 +71,7 @@ class _Client(AsyncOAuth2Client):
             answer = None
         answer = answer if isinstance(answer, dict) else {}
         status = response.status_code
-        # Authlib would take any other answer without an error for a token.
+        # Authlib would mistake a failed response without the field `error` for a token.
         if status != 200 and (status >= 500 or not answer.get("error")):
             raise httpx2.HTTPError(f"{request.url} answers with status {status}")
         if answer.get("error"):
@@ -93,15 +93,16 @@ class Provider:
         self._description: dict[str, Any] = {}
         #: Monotonic time at which the discovery document was fetched.
         self._described_s = float("-inf")
-        self._turns = ProviderCallQueue()
+        self._call_queue = ProviderCallQueue()
 
     async def make_url(self, redirect_uri: str, state: str, code_challenge: str) -> str:
         """Return the page with which a person logs in (RFC 6749, section 4.1.1, and RFC 7636).
 
-        The ID token must repeat the code challenge as its nonce. So it belongs to whoever has the
-        code verifier.
+        The ID token must repeat the code challenge as its nonce. This binds the ID token to the
+        client that has the code verifier.
         """
-        if self._is_described():  # so it costs the provider nothing
+        # The discovery document is cached, so no request to the provider is needed.
+        if self._has_fresh_discovery():
             page = await self._endpoint("authorization_endpoint")
         else:
             async with self._limit():
@@ -126,7 +127,7 @@ class Provider:
             InvalidArgumentError: The provider has no such logins.
         """
         async with self._limit():
-            if "device_authorization_endpoint" not in await self._describe():
+            if "device_authorization_endpoint" not in await self._discover():
                 raise InvalidArgumentError(
                     f"{self.config.name} has no logins with a code; use a browser on this machine, "
                     "or a token"
@@ -136,9 +137,9 @@ class Provider:
             async with self._client() as client:  # Authlib has no method for this request
                 auth: Any = client.client_auth(client.token_endpoint_auth_method)
                 answer: dict[str, Any] = (await client.post(url, data=form, auth=auth)).json()
-        texts = ("device_code", "user_code", "verification_uri")
-        if any(not isinstance(answer.get(name), str) for name in texts):
-            raise self._broken("its answer to a login with a code is incomplete")
+        required_fields = ("device_code", "user_code", "verification_uri")
+        if any(not isinstance(answer.get(name), str) for name in required_fields):
+            raise self._provider_error("its answer to a login with a code is incomplete")
         return answer
 
     async def redeem_code(
@@ -173,8 +174,8 @@ class Provider:
             UnauthenticatedError: The provider requires a new login.
         """
         form = {"grant_type": "refresh_token", "refresh_token": refresh_token}
-        claims, following = await self._redeem(form, None)
-        return claims, following or refresh_token
+        claims, new_refresh_token = await self._redeem(form, None)
+        return claims, new_refresh_token or refresh_token
 
     async def _redeem(self, form: dict[str, Any], nonce: str | None) -> tuple[dict[str, Any], str]:
         async with self._limit():
@@ -183,13 +184,13 @@ class Provider:
                 token = await client.fetch_token(url, **form)
                 claims = await verify(token.get("id_token"), self._keys, self.config, nonce)
                 # Several providers have groups only in UserInfo, to keep the ID token small.
-                has_more = "access_token" in token and "userinfo_endpoint" in self._description
-                if has_more and not has_roles_claim(self.config, claims):
+                has_user_info = "access_token" in token and "userinfo_endpoint" in self._description
+                if has_user_info and not has_roles_claim(self.config, claims):
                     url = await self._endpoint("userinfo_endpoint")
-                    more = (await client.get(url, auth=client.token_auth)).json()
-                    if more.get("sub") != claims["sub"]:
-                        raise self._broken("it does not describe the person")
-                    claims = {**more, **claims}
+                    user_info = (await client.get(url, auth=client.token_auth)).json()
+                    if user_info.get("sub") != claims["sub"]:
+                        raise self._provider_error("it does not describe the person")
+                    claims = {**user_info, **claims}
         refresh_token = token.get("refresh_token")
         return claims, refresh_token if isinstance(refresh_token, str) else ""
 
@@ -209,19 +210,19 @@ class Provider:
             with open(path, encoding="utf-8") as file:
                 return file.read(_SECRET_LENGTH_MAX).strip()
         except (OSError, ValueError):
-            raise self._broken(f"{path}, the client's secret, cannot be read") from None
+            raise self._provider_error(f"{path}, the client's secret, cannot be read") from None
 
     # ── The description and the keys of the provider ─────────────────────────────────────────
 
-    def _is_described(self) -> bool:
+    def _has_fresh_discovery(self) -> bool:
         return time.monotonic() - self._described_s <= _DESCRIPTION_VALID_S
 
-    async def _describe(self) -> dict[str, Any]:
-        if not self._is_described():
+    async def _discover(self) -> dict[str, Any]:
+        if not self._has_fresh_discovery():
             url = f"{self.config.issuer.rstrip('/')}/.well-known/openid-configuration"
             found = await self._get(url)
             if found.get("issuer") != self.config.issuer:
-                raise self._broken(
+                raise self._provider_error(
                     f"its issuer is {str(found.get('issuer'))[:200]!r}, and not "
                     f"{self.config.issuer!r} as in --login-config"
                 )
@@ -229,11 +230,11 @@ class Provider:
         return self._description
 
     async def _endpoint(self, name: str) -> str:
-        url = (await self._describe()).get(name)
+        url = (await self._discover()).get(name)
         try:
             return check_url(str(url), name)
         except InvalidArgumentError as error:
-            raise self._broken(error.message) from None
+            raise self._provider_error(error.message) from None
 
     async def _fetch_keys(self) -> dict[str, Any]:
         return await self._get(await self._endpoint("jwks_uri"))
@@ -249,17 +250,17 @@ class Provider:
         """Limit the time and the number of calls that wait for the provider.
 
         Raises:
-            TooManyCallsError: Too many wait already.
+            TooManyCallsError: Too many calls are waiting already.
             IdentityProviderError: The provider does not answer, or its answer is invalid.
             PendingError: The person has not entered the code yet.
             UnauthenticatedError: The provider refuses.
         """
-        async with self._turns.take(caller.client.get(), caller.http_client()):
+        async with self._call_queue.take(caller.client.get(), caller.http_client()):
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
                     yield
             except TimeoutError:
-                raise self._broken(f"no answer within {_TIMEOUT_S:g} s") from None
+                raise self._provider_error(f"no answer within {_TIMEOUT_S:g} s") from None
             except OAuthError as error:
                 if error.error in _PENDING:
                     raise PendingError(_PENDING[error.error]) from None
@@ -267,10 +268,10 @@ class Provider:
                 text = f"{self.config.name} refuses the login: {reason}"
                 raise UnauthenticatedError(text) from None
             except httpx2.HTTPError as error:
-                raise self._broken(str(error) or type(error).__name__) from None
+                raise self._provider_error(str(error) or type(error).__name__) from None
             except (ValueError, TypeError, AttributeError, OverflowError):
                 # Authlib does not check the types of fields, such as `expires_in`.
-                raise self._broken("its answer has an invalid field") from None
+                raise self._provider_error("its answer has an invalid field") from None
 
-    def _broken(self, problem: str) -> IdentityProviderError:
+    def _provider_error(self, problem: str) -> IdentityProviderError:
         return IdentityProviderError(f"the identity provider {self.config.name} fails: {problem}")

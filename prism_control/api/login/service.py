@@ -33,13 +33,13 @@ logger = logging.getLogger(__name__)
 _TEXT_LENGTH_MAX: Final = 16 * 1024
 _VERIFIER: Final = re.compile(r"[A-Za-z0-9._~-]{43,128}")
 _CHALLENGE: Final = re.compile(r"[A-Za-z0-9_-]{43}")
-_WEB: Final = re.compile(r"https?://[^\s#]{1,2000}")
+_HTTP_URL: Final = re.compile(r"https?://[^\s#]{1,2000}")
 #: Maximum devices and browsers in which one person is logged in. Each has a row in the replicated
 #: state.
 _LOGINS_MAX: Final = 10
-#: Expired tokens that one login removes.
+#: Maximum number of old tokens that one login removes.
 _REMOVED_MAX: Final = 100
-#: RFC 8628, section 3.2.
+#: Default polling interval of a device login (RFC 8628, section 3.2).
 _INTERVAL_S: Final = 5
 
 
@@ -75,7 +75,7 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
         """Return the page on which the person logs in."""
         provider = self._find_provider()
         if request.redirect_uri:
-            _check(request.redirect_uri, _WEB, "redirect_uri")
+            _check(request.redirect_uri, _HTTP_URL, "redirect_uri")
             _check(request.code_challenge, _CHALLENGE, "code_challenge")
             _check_text(request.state, "state")
             url = await provider.make_url(
@@ -140,15 +140,17 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
         )
 
     async def _remove_old_tokens(self, person: str) -> None:
-        """Remove the expired tokens of all logins, and the oldest of a person who has too many."""
+        """Remove the expired tokens of all logins, and a person's oldest tokens above the limit."""
         now_ms = time.time_ns() // 1_000_000
         logins = [row for row in self._api.machine().tokens.rows.values() if row.is_login]
-        old = [row for row in logins if row.expire_ms <= now_ms]
-        own = [row for row in logins if row.expire_ms > now_ms and row.holder == person]
-        own.sort(key=lambda row: row.create_ms)
-        old += own[: max(0, len(own) - _LOGINS_MAX + 1)]
-        if old:
-            await self._api.submit_all([(RemoveToken(row.id), 50) for row in old[-_REMOVED_MAX:]])
+        to_remove = [row for row in logins if row.expire_ms <= now_ms]
+        active = [row for row in logins if row.expire_ms > now_ms and row.holder == person]
+        active.sort(key=lambda row: row.create_ms)
+        to_remove += active[: max(0, len(active) - _LOGINS_MAX + 1)]
+        if to_remove:
+            await self._api.submit_all(
+                [(RemoveToken(row.id), 50) for row in to_remove[-_REMOVED_MAX:]]
+            )
 
     def _find_provider(self) -> Provider:
         """Return the identity provider, as the file describes it now.
@@ -156,7 +158,7 @@ class LoginServicer(login_pb2_grpc.LoginServiceServicer):
         Raises:
             NotServedError: There is none.
             WrongStateError: The cluster needs no tokens.
-            IdentityProviderError: Its authorities cannot be read.
+            IdentityProviderError: The provider's CA file cannot be read.
         """
         if self._config is None:
             raise NotServedError("a login without a token (see `prismd --login-config`)")
@@ -195,7 +197,7 @@ def _check_proof(request: pb.FinishLoginRequest) -> None:
     if kind == "authorization":
         _check_text(request.authorization.code, "authorization.code")
         _check(request.authorization.code_verifier, _VERIFIER, "authorization.code_verifier")
-        _check(request.authorization.redirect_uri, _WEB, "authorization.redirect_uri")
+        _check(request.authorization.redirect_uri, _HTTP_URL, "authorization.redirect_uri")
     else:
         _check_text(getattr(request, kind), kind)
 

@@ -14,12 +14,12 @@ from prism_control.state.nodes import IMAGE_LABEL
 from prism_control.state.specs import Pairs
 
 #: How long the image of a create counts towards the quota while its sandbox does not exist yet.
-_CREATE_S: Final = 60.0
+_CREATE_GRACE_S: Final = 60.0
 #: States of sandboxes that may still need their image or snapshot.
 WAITING: Final = frozenset({SandboxState.PENDING, SandboxState.SCHEDULED, SandboxState.STARTING})
 
-#: The creates that need an image: the ids of their sandboxes, and until when each one counts
-#: although there is no such sandbox yet.
+#: The creates that need an image: the ids of their sandboxes, each with the monotonic time until
+#: which the create counts even if its sandbox does not exist yet.
 _Creates: TypeAlias = deque[tuple[str, float]]
 
 
@@ -27,7 +27,7 @@ class ExpectedImages:
     """The expected images of all projects."""
 
     def __init__(self) -> None:
-        #: By project and image.
+        #: The creates that need each image, by project and image.
         self._creates: dict[str, dict[str, _Creates]] = {}
         #: By node id: the labels in its row, and the same ones as a set. A search in the row itself
         #: takes so long that a batch with hundreds of images would stop the leader for seconds.
@@ -44,7 +44,7 @@ class ExpectedImages:
         """Record that a new sandbox needs an image, if the image counts."""
         creates = self._creates.get(project, {}).get(image)
         if creates is not None:
-            creates.append((sandbox_id, time.monotonic() + _CREATE_S))
+            creates.append((sandbox_id, time.monotonic() + _CREATE_GRACE_S))
 
     def has(self, machine: Machine, project: str, image: str) -> bool:
         """Return whether an image counts, because a sandbox may still pull it."""
@@ -57,10 +57,10 @@ class ExpectedImages:
         if machine.catalogue.reference_of(name):
             return True
         for node in machine.nodes():
-            known = self._labels.get(node.id)
-            if known is None or known[0] is not node.labels:
-                known = self._labels[node.id] = node.labels, frozenset(node.labels)
-            if (IMAGE_LABEL + name, "") in known[1]:
+            cached = self._labels.get(node.id)
+            if cached is None or cached[0] is not node.labels:
+                cached = self._labels[node.id] = node.labels, frozenset(node.labels)
+            if (IMAGE_LABEL + name, "") in cached[1]:
                 return True
         return False
 
@@ -72,13 +72,13 @@ class ExpectedImages:
         """Forget the images that a node has now, or that no sandbox may pull any more."""
         for removed in self._labels.keys() - {node.id for node in machine.nodes()}:
             del self._labels[removed]
-        left = {
+        still_expected = {
             image: creates
             for image, creates in self._creates.pop(project, {}).items()
             if _may_pull(machine, creates) and not self.is_on_node(machine, image)
         }
-        if left:
-            self._creates[project] = left
+        if still_expected:
+            self._creates[project] = still_expected
 
     def count(self, project: str) -> int:
         """Return the number of expected images since the last `update`."""
@@ -86,13 +86,14 @@ class ExpectedImages:
 
 
 def _may_pull(machine: Machine, creates: _Creates) -> bool:
-    """Return whether a sandbox may still pull its image; forget those that do not."""
+    """Return whether a sandbox may still pull its image; forget the creates that no longer do."""
     now_s = time.monotonic()
     while creates:
         sandbox_id, end_s = creates[0]
         row = machine.sandbox_by_id(sandbox_id)
         if end_s > now_s if row is None else row.state in WAITING:
-            creates.rotate(-1)  # otherwise the ones behind it would stay as long as it waits
+            # Rotate. Otherwise the finished creates behind this one would stay as long as it waits.
+            creates.rotate(-1)
             return True
         creates.popleft()
     return False

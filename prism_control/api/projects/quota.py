@@ -65,7 +65,7 @@ class RemainingQuota:
 
 @dataclass(slots=True)
 class StoredAmounts:
-    """What nodes store for a project. Each image and snapshot counts once."""
+    """The data that nodes store for a project. Each image and snapshot counts once."""
 
     #: Size of each image by its digest. Those that all projects share do not count.
     images: dict[str, int] = field(default_factory=dict)
@@ -80,7 +80,8 @@ class StoredAmounts:
     #: Size of each image that has no name but is still used, by its digest.
     unnamed: dict[str, int] = field(default_factory=dict)
 
-    #: What nodes have measured as the new data of snapshots, by reference without `snapshot://`.
+    #: The size of each snapshot's new data as nodes have measured it, by reference without
+    #: `snapshot://`.
     measured: dict[str, int] = field(default_factory=dict)
     #: The `content_digest` of each snapshot that was counted, and the ids of their layers.
     _counted: set[str] = field(default_factory=set)
@@ -100,7 +101,8 @@ class StoredAmounts:
 
     def add(self, row: SavedRow) -> None:
         """Count an object; add the oldest first. Unnamed objects count only for the size limits."""
-        if row.kind is Kind.PAUSED:  # the disk quota pays for it
+        # A paused sandbox counts towards the disk quota instead.
+        if row.kind is Kind.PAUSED:
             return
         if row.kind is Kind.HISTORY or row.kind is Kind.STEP:
             self.history_bytes += self._new_bytes(row)
@@ -116,12 +118,12 @@ class StoredAmounts:
 
     @property
     def image_bytes(self) -> int:
-        """What counts for the size limit of images."""
+        """The bytes that count towards the size limit of images."""
         return sum((self.unnamed | self.images).values())
 
     @property
     def snapshot_bytes(self) -> int:
-        """What counts for the size limit of snapshots."""
+        """The bytes that count towards the size limit of snapshots."""
         return sum(self.snapshots.values()) + self.removed_bytes + self.history_bytes
 
 
@@ -135,8 +137,8 @@ class StoredQuota:
         self._new_snapshots: Counter[str] = Counter()
         self._expected = ExpectedImages()
         #: By project: a lock that is held while a call checks the limits again, and commits.
-        self._checking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
-        #: Checks that go on although their clients have cancelled the calls.
+        self._project_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        #: Checks that continue although their clients have cancelled the calls.
         self._checks: set[asyncio.Task[None]] = set()
 
     async def measure(
@@ -153,13 +155,13 @@ class StoredQuota:
         Objects in `new` count as if they were committed. An image that they replace makes room.
         """
         catalogue = machine.catalogue
-        owner, found = image_owner(machine, project), StoredAmounts()
+        owner, stored = image_owner(machine, project), StoredAmounts()
 
         rows, kept_bytes = [*catalogue.of_owner(owner), *new], [0]
-        counting = (row for row in rows if row.is_snapshot and row.kind is not Kind.PAUSED)
+        counted_rows = (row for row in rows if row.is_snapshot and row.kind is not Kind.PAUSED)
         request = snapshot_pb2.ListSnapshotsRequest(
             measured_owner=owner,
-            measured=[row.reference.removeprefix(SNAPSHOT) for row in counting if snapshots],
+            measured=[row.reference.removeprefix(SNAPSHOT) for row in counted_rows if snapshots],
         )
 
         async def ask(node: NodeRow) -> None:
@@ -172,32 +174,32 @@ class StoredQuota:
                     names = map(split_owner, filter(None, map(catalogue.name_of, others)))
                     own = [name for each, name in names if each == owner]
                     if own:
-                        found.images[image.digest] = image.size_bytes
-                        found.references |= dict.fromkeys(own, image.digest)
+                        stored.images[image.digest] = image.size_bytes
+                        stored.references |= dict.fromkeys(own, image.digest)
             if snapshots:
                 list_snapshots = snapshot_pb2_grpc.SnapshotServiceStub(channel).ListSnapshots
                 answer = await call_agent(list_snapshots(request, **options), node.name)
                 kept_bytes.append(answer.kept_bytes)
-                # A node that lacks some of the earlier snapshots counts too much.
+                # A node that lacks some of the earlier snapshots reports too large a size.
                 for name, size_bytes in answer.new_bytes.items():
-                    found.measured[name] = min(size_bytes, found.measured.get(name, size_bytes))
+                    stored.measured[name] = min(size_bytes, stored.measured.get(name, size_bytes))
                 for each in answer.snapshots:
                     is_unknown = catalogue.status(SNAPSHOT + each.name) is Status.UNKNOWN
                     if is_unknown and each.name.rpartition("/")[0] == owner:
-                        found.snapshots[each.name] = each.data_bytes
+                        stored.snapshots[each.name] = each.data_bytes
 
         await ask_nodes(machine, "", ask)
         # The forks on several nodes keep the same data.
-        found.removed_bytes += max(kept_bytes)
+        stored.removed_bytes += max(kept_bytes)
         rows = [*catalogue.of_owner(owner), *new]
-        left_out = uncounted(rows)
+        excluded = uncounted(rows)
         for row in rows:
-            if row.reference not in left_out:
-                found.add(row)
+            if row.reference not in excluded:
+                stored.add(row)
         if new:
-            named = set(found.references.values())
-            found.images = {key: size for key, size in found.images.items() if key in named}
-        return found
+            named = set(stored.references.values())
+            stored.images = {key: size for key, size in stored.images.items() if key in named}
+        return stored
 
     @asynccontextmanager
     async def image(
@@ -209,7 +211,7 @@ class StoredQuota:
             machine: The replicated state.
             project: The project.
             reference: The reference that the image gets; empty: that is not known. If the project
-                has an image with it, the new one takes its place.
+                has an image with this reference, the new image replaces it.
 
         Raises:
             QuotaExceededError: The quota has no room, or other calls have used it meanwhile.
@@ -218,24 +220,24 @@ class StoredQuota:
         if not quota.images and not quota.image_bytes:
             yield RemainingQuota()
             return
-        found = await self.measure(machine, project, snapshots=False)
+        stored = await self.measure(machine, project, snapshots=False)
         self._expected.update(machine, project)
-        left, replaced = self._find_room(machine, project, reference, found)
+        bytes_left, replaced = self._find_room(machine, project, reference, stored)
         self._new_images[project] += not replaced
-        room = RemainingQuota(left)
+        room = RemainingQuota(bytes_left)
         try:
             yield room
         finally:
             self._new_images[project] -= not replaced
             # A client that cancels its call cannot stop the check.
-            check = self._check_pulled(project, room.pulled - found.images.keys())
-            checked = asyncio.get_running_loop().create_task(check)
-            self._checks.add(checked)
-            checked.add_done_callback(self._finish_check)
-        await asyncio.shield(checked)
+            check = self._check_pulled(project, room.pulled - stored.images.keys())
+            check_task = asyncio.get_running_loop().create_task(check)
+            self._checks.add(check_task)
+            check_task.add_done_callback(self._finish_check)
+        await asyncio.shield(check_task)
 
     def _find_room(
-        self, machine: Machine, project: str, reference: str, found: StoredAmounts
+        self, machine: Machine, project: str, reference: str, stored: StoredAmounts
     ) -> tuple[int, str]:
         """Return the size limit for another image, and the digest of the image that it replaces.
 
@@ -243,15 +245,15 @@ class StoredQuota:
             QuotaExceededError: The quota has no room.
         """
         quota = _quota_of(machine, project)
-        replaced = found.references.get(str(parse_image(reference)) if reference else "", "")
-        count = len(found.images) + self._new_images[project] + self._expected.count(project)
+        replaced = stored.references.get(str(parse_image(reference)) if reference else "", "")
+        count = len(stored.images) + self._new_images[project] + self._expected.count(project)
         if quota.images and count >= quota.images and not replaced:
-            raise _full(project, count, quota.images, "images")
-        used = found.image_bytes
-        left = quota.image_bytes - used + found.images.get(replaced, 0)
-        if quota.image_bytes and left <= 0:
-            raise _full(project, used, quota.image_bytes, "images", is_size=True)
-        return (left if quota.image_bytes else 0), replaced
+            raise _quota_error(project, count, quota.images, "images")
+        used = stored.image_bytes
+        bytes_left = quota.image_bytes - used + stored.images.get(replaced, 0)
+        if quota.image_bytes and bytes_left <= 0:
+            raise _quota_error(project, used, quota.image_bytes, "images", is_size=True)
+        return (bytes_left if quota.image_bytes else 0), replaced
 
     @asynccontextmanager
     async def snapshot(self, machine: Machine, project: str) -> AsyncIterator[RemainingQuota]:
@@ -260,13 +262,15 @@ class StoredQuota:
         if not quota.snapshots and not quota.snapshot_bytes:
             yield RemainingQuota()
             return
-        found = await self.measure(machine, project, images=False)
-        count = len(found.snapshots) + self._new_snapshots[project]
+        stored = await self.measure(machine, project, images=False)
+        count = len(stored.snapshots) + self._new_snapshots[project]
         if quota.snapshots and count >= quota.snapshots:
-            raise _full(project, count, quota.snapshots, "snapshots")
-        used = found.snapshot_bytes
+            raise _quota_error(project, count, quota.snapshots, "snapshots")
+        used = stored.snapshot_bytes
         if quota.snapshot_bytes and used >= quota.snapshot_bytes:
-            raise _full(project, used, quota.snapshot_bytes, _snapshots(found), is_size=True)
+            raise _quota_error(
+                project, used, quota.snapshot_bytes, _describe_snapshots(stored), is_size=True
+            )
         self._new_snapshots[project] += 1
         room = RemainingQuota(quota.snapshot_bytes - used if quota.snapshot_bytes else 0)
         try:
@@ -301,20 +305,25 @@ class StoredQuota:
         if not (images or snapshots):
             yield
             return
-        async with self._checking.setdefault(project, asyncio.Lock()):
-            found = await self.measure(
+        async with self._project_locks.setdefault(project, asyncio.Lock()):
+            stored = await self.measure(
                 machine, project, images=images, snapshots=snapshots, new=new
             )
-            if snapshots and 0 < quota.snapshots < len(found.snapshots):
-                raise _full(project, len(found.snapshots) - 1, quota.snapshots, "snapshots")
-            if snapshots and 0 < quota.snapshot_bytes < (used := found.snapshot_bytes):
-                raise _full(project, used, quota.snapshot_bytes, _snapshots(found), is_size=True)
-            # `image` has checked the number for the first one, unless it is from another region.
-            is_more = len(save.rows) > 1 or (first.origin and not first.is_snapshot)
-            if images and is_more and 0 < quota.images < len(found.images):
-                raise _full(project, len(found.images) - 1, quota.images, "images")
-            if images and 0 < quota.image_bytes < found.image_bytes:
-                raise _full(project, found.image_bytes, quota.image_bytes, "images", is_size=True)
+            if snapshots and 0 < quota.snapshots < len(stored.snapshots):
+                raise _quota_error(project, len(stored.snapshots) - 1, quota.snapshots, "snapshots")
+            if snapshots and 0 < quota.snapshot_bytes < (used := stored.snapshot_bytes):
+                raise _quota_error(
+                    project, used, quota.snapshot_bytes, _describe_snapshots(stored), is_size=True
+                )
+            # The method `image` has checked the count for the first image, unless that image is
+            # from another region.
+            must_check_count = len(save.rows) > 1 or (first.origin and not first.is_snapshot)
+            if images and must_check_count and 0 < quota.images < len(stored.images):
+                raise _quota_error(project, len(stored.images) - 1, quota.images, "images")
+            if images and 0 < quota.image_bytes < stored.image_bytes:
+                raise _quota_error(
+                    project, stored.image_bytes, quota.image_bytes, "images", is_size=True
+                )
             yield
 
     def _finish_check(self, task: asyncio.Task[None]) -> None:
@@ -337,12 +346,12 @@ class StoredQuota:
             for digest in digests:
                 await records.drop_copy(self._api, node, add_owner(owner, digest))
 
-        async with self._checking.setdefault(project, asyncio.Lock()):
+        async with self._project_locks.setdefault(project, asyncio.Lock()):
             used = (await self.measure(machine, project, snapshots=False)).image_bytes
             if used > limit:
                 for each in (await ask_nodes(machine, "", remove))[1]:
                     logger.warning("node %s still has too much: %s", each.node_name, each.message)
-                raise _full(project, used, limit, "images", is_size=True)
+                raise _quota_error(project, used, limit, "images", is_size=True)
 
     async def check_creates(
         self, items: Sequence[tuple[Command, int] | PrismError]
@@ -353,12 +362,12 @@ class StoredQuota:
         have room for it.
 
         Args:
-            items: Commands with their sizes, and errors of others.
+            items: Commands with their sizes, and the errors of invalid requests.
         """
         machine = self._api.machine()
         refusals: dict[tuple[str, str], PrismError | None] = {}
         measured: dict[str, StoredAmounts] = {}
-        found: list[tuple[Command, int] | PrismError] = []
+        results: list[tuple[Command, int] | PrismError] = []
         for item in items:
             refusal = None
             if isinstance(item, tuple) and isinstance(create := item[0], CreateSandbox):
@@ -371,8 +380,8 @@ class StoredQuota:
                 # A repeated request gets the answer to the first one.
                 if refusal and machine.is_answered(create.request_id, create.project):
                     refusal = None
-            found.append(refusal or item)
-        return found
+            results.append(refusal or item)
+        return results
 
     async def _check_pull(
         self, project: str, image: str, measured: dict[str, StoredAmounts]
@@ -382,7 +391,7 @@ class StoredQuota:
         Args:
             project: The project.
             image: The image.
-            measured: What the nodes store for projects, as far as this call has asked them.
+            measured: A cache of the amounts that this call has measured, by project.
         """
         machine = self._api.machine()
         quota = _quota_of(machine, project)
@@ -398,7 +407,8 @@ class StoredQuota:
         if project not in measured:
             measured[project] = await self.measure(machine, project, snapshots=False)
             self._expected.update(machine, project)
-            if self._expected.has(machine, project, image):  # another call was faster
+            # A concurrent call may have added the image meanwhile.
+            if self._expected.has(machine, project, image):
                 return None
         try:
             self._find_room(machine, project, split_owner(image)[1], measured[project])
@@ -413,18 +423,20 @@ def _quota_of(machine: Machine, project: str) -> Quota:
     return NO_QUOTA if row is None else row.quota
 
 
-def _snapshots(found: StoredAmounts) -> str:
+def _describe_snapshots(stored: StoredAmounts) -> str:
     """Return the word "snapshots" for an error, with the sizes that no list of snapshots shows."""
-    if found.history_bytes:
-        return f"snapshots ({format_amount(found.history_bytes)} of them in histories)"
-    if not found.removed_bytes:
+    if stored.history_bytes:
+        return f"snapshots ({format_amount(stored.history_bytes)} of them in histories)"
+    if not stored.removed_bytes:
         return "snapshots"
     return (
-        f"snapshots ({format_amount(found.removed_bytes)} of them removed, but kept by sandboxes)"
+        f"snapshots ({format_amount(stored.removed_bytes)} of them removed, but kept by sandboxes)"
     )
 
 
-def _full(project: str, used: int, limit: int, what: str, *, is_size: bool = False) -> PrismError:
+def _quota_error(
+    project: str, used: int, limit: int, what: str, *, is_size: bool = False
+) -> PrismError:
     """Return the error if a quota has no room."""
     if is_size:
         text = f"{format_amount(used)} of {format_amount(limit)} of {what} in use"

@@ -59,7 +59,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
 
     Args:
         api: The replicated state and the leader.
-        quota: Knows what the nodes store for projects.
+        quota: Measures the images and snapshots of projects.
         has_logins: Returns whether the identity provider's groups get roles in a project.
     """
 
@@ -188,11 +188,11 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
     async def ListUsage(
         self, request: pb.ListUsageRequest, context: Context
     ) -> pb.ListUsageResponse:
-        """Return what the projects that the caller may see have used, by day."""
+        """Return the daily usage of the projects that the caller may see."""
         machine = await latest_machine(self._api, context)
-        asked = caller.identity.get().project
+        requested_project = caller.identity.get().project
         return list_usage(
-            machine, request, current_project() if asked or not _is_operator() else None
+            machine, request, current_project() if requested_project or not _is_operator() else None
         )
 
 
@@ -200,13 +200,13 @@ def _check_no_snapshots(machine: Machine, project: str) -> None:
     """Check that a project has no snapshots, because nobody could remove them later.
 
     Raises:
-        WrongStateError: It has some.
+        WrongStateError: The project has snapshots.
     """
     owner = image_owner(machine, project)
     prefix, rows = add_owner(owner, SNAPSHOT), machine.catalogue.of_owner(owner)
-    found = {row.name for row in rows if row.kind is Kind.SNAPSHOT and row.is_named}
-    if found := found | set(map(unknown_name, unknown_snapshots(machine, owner))):
-        names = ", ".join(sorted(key.removeprefix(prefix) for key in found)[:_NAMED_MAX])
+    snapshots = {row.name for row in rows if row.kind is Kind.SNAPSHOT and row.is_named}
+    if snapshots := snapshots | set(map(unknown_name, unknown_snapshots(machine, owner))):
+        names = ", ".join(sorted(key.removeprefix(prefix) for key in snapshots)[:_NAMED_MAX])
         raise WrongStateError(f"project {project!r} has snapshots: remove {names} first")
 
 

@@ -23,7 +23,7 @@ def list_usage(
 
     Args:
         machine: The replicated state.
-        request: Which days.
+        request: The range of days, and the page.
         project: Only this project; None: all.
 
     Raises:
@@ -38,16 +38,14 @@ def list_usage(
         row = machine.project(project)
         created = datetime.fromtimestamp(0 if row is None else row.create_ms / 1000, UTC)
         first = max(first, (created.date() - _EPOCH).days)
-    found = sorted(
+    keys = sorted(
         key
         for key in machine.usage.days
         if first <= key[0] <= last and key > after and project in (None, key[1])
     )
-    page = pb.ListUsageResponse(
-        days=[_proto(*key, machine.usage.days[key]) for key in found[:size]]
-    )
-    if len(found) > size:
-        day, name = found[size - 1]
+    page = pb.ListUsageResponse(days=[_proto(*key, machine.usage.days[key]) for key in keys[:size]])
+    if len(keys) > size:
+        day, name = keys[size - 1]
         page.next_page_token = validation.page_token_after(f"{day} {name}")
     return page
 

@@ -40,7 +40,7 @@ _RETURN_SANDBOX: Final = frozenset(
 _FORK: Final = f"/{_SANDBOXES.full_name}/ForkSandbox"
 #: For this time, clients are told to retry if no control node of a region responds, because the
 #: control nodes may be restarting. After that, the calls fail at once.
-_PATIENCE_S: Final = 5.0
+_RETRY_WINDOW_S: Final = 5.0
 _RETRY_AFTER_S: Final = 0.2
 
 
@@ -53,8 +53,8 @@ class RegionCalls:
 
     def __init__(self, peers: ChannelPool) -> None:
         self._peers = peers
-        #: By the id of the cluster: which of its control nodes is asked.
-        self._turns: dict[str, int] = {}
+        #: By the id of the cluster: the index of the control node to call.
+        self._address_indexes: dict[str, int] = {}
         #: By the id of the cluster: monotonic time of the first failure after the last answer.
         self._silent_since_s: dict[str, float] = {}
 
@@ -65,18 +65,19 @@ class RegionCalls:
 
         Raises:
             RemoteError: The region has reported an error.
-            RegionUnreachableError: It does not answer.
+            RegionUnreachableError: The region does not answer.
         """
-        turn = self._turns.get(row.cluster_id, 0)
-        call = self._open(row, turn, path, request, timeout_s)
+        address_index = self._address_indexes.get(row.cluster_id, 0)
+        call = self._open(row, address_index, path, request, timeout_s)
         end = CallEnd(call)
         try:
             answer: bytes = await call
         except grpc.aio.AioRpcError as error:
             remote = from_rpc_error(await end.error() or error)
-            raise self._note_failure(row, turn, remote) from None
+            raise self._note_failure(row, address_index, remote) from None
         self._silent_since_s.pop(row.cluster_id, None)
-        if path in _RETURN_SANDBOX:  # two messages after each other are read as one
+        # Protobuf merges two concatenated messages into one.
+        if path in _RETURN_SANDBOX:
             return answer + sandbox_pb2.Sandbox(region=row.name).SerializeToString()
         if path == _FORK:
             forks = sandbox_pb2.ForkSandboxResponse.FromString(answer)
@@ -149,46 +150,50 @@ class RegionCalls:
         self, row: RegionRow, path: str, request: Any, context: ServerCall
     ) -> AsyncIterator[bytes]:
         """Yield the responses to a streaming call. Raises the same errors as `answer`."""
-        turn = self._turns.get(row.cluster_id, 0)
-        call = self._open(row, turn, path, request, context.time_remaining())
+        address_index = self._address_indexes.get(row.cluster_id, 0)
+        call = self._open(row, address_index, path, request, context.time_remaining())
         end = CallEnd(call)
         try:
             if (failure := await early_failure(call)) is not None:
-                raise self._note_failure(row, turn, failure)
+                raise self._note_failure(row, address_index, failure)
             async for response in call:
                 self._silent_since_s.pop(row.cluster_id, None)
                 yield response
         except grpc.aio.AioRpcError:
             if (error := await end.error()) is not None:
-                raise self._note_failure(row, turn, from_rpc_error(error)) from None
+                raise self._note_failure(row, address_index, from_rpc_error(error)) from None
         finally:
             call.cancel()
 
     def _open(
-        self, row: RegionRow, turn: int, path: str, request: Any, timeout_s: float | None
+        self, row: RegionRow, address_index: int, path: str, request: Any, timeout_s: float | None
     ) -> Any:
-        channel = self._peers.get(row.api[turn % len(row.api)])
+        channel = self._peers.get(row.api[address_index % len(row.api)])
         call = getattr(channel, method_kind(path))(path, request_serializer=encode)
         metadata = regional_metadata(row.name)
         return start_call(
             channel, request, lambda: call(request, timeout=timeout_s, metadata=metadata)
         )
 
-    def _note_failure(self, row: RegionRow, turn: int, error: RemoteError) -> PrismError:
+    def _note_failure(self, row: RegionRow, address_index: int, error: RemoteError) -> PrismError:
         """Switch to another control node if that may help. Return the error for the client."""
-        is_silent = error.reason == "UNAVAILABLE"  # without ErrorInfo, the connection has failed
+        # UNAVAILABLE without ErrorInfo means that the connection has failed.
+        is_silent = error.reason == "UNAVAILABLE"
         # A control node that responds may still be cut off from its leader. Many calls fail
         # together, and only the first failure switches to the next control node.
         if is_silent or error.reason in SAFE_TO_RESEND:
-            self._turns[row.cluster_id] = max(turn + 1, self._turns.get(row.cluster_id, 0))
+            self._address_indexes[row.cluster_id] = max(
+                address_index + 1, self._address_indexes.get(row.cluster_id, 0)
+            )
         if not is_silent:
             self._silent_since_s.pop(row.cluster_id, None)
             return error
-        # This connects to all at once, because each attempt can take seconds.
+        # Connect to all control nodes of the region concurrently, because each attempt can take
+        # seconds.
         states = {self._peers.get(each).get_state(try_to_connect=True) for each in row.api}
         now_s = time.monotonic()
-        is_new = now_s - self._silent_since_s.setdefault(row.cluster_id, now_s) < _PATIENCE_S
-        may_answer = is_new or states != {grpc.ChannelConnectivity.TRANSIENT_FAILURE}
+        is_recent = now_s - self._silent_since_s.setdefault(row.cluster_id, now_s) < _RETRY_WINDOW_S
+        may_answer = is_recent or states != {grpc.ChannelConnectivity.TRANSIENT_FAILURE}
         return RegionUnreachableError(
             f"the region {row.name} does not answer: see `prismctl region info {row.name}`",
             retry_after_s=_RETRY_AFTER_S if may_answer else None,

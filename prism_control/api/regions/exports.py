@@ -75,7 +75,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         snapshot = from_row(self._api.machine(), row)
         if request.with_content_digest:
             snapshot.content_digest = (await self._describe(row)).content_digest
-        # The rest has a meaning only in this region.
+        # Set the origin, and remove the fields that have a meaning only in this region.
         snapshot.origin = self._api.region()
         snapshot.ClearField("copies")
         snapshot.ClearField("redundancy")
@@ -88,7 +88,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         """Return the project's object with this digest, or with this name if there is no digest.
 
         Raises:
-            PrismError: There is none, or the calling region may not have it.
+            PrismError: There is no such object, or the calling region may not have it.
         """
         check_digest(digest)
         if not (digest or snapshot_name(name)):

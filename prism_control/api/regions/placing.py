@@ -114,10 +114,10 @@ class RegionPlacer:
         row = machine.project(project)
         placement = Placement.HERE if row is None else row.placement
         must_stay = requested in (here, HERE)
-        is_free = (
+        may_leave = (
             requested or placement is not Placement.HERE or not machine.may_be_in(project, here)
         )
-        candidates = self._candidates(requested) if is_free and not must_stay else []
+        candidates = self._candidates(requested) if may_leave and not must_stay else []
         regions: list[str | None] = []
         choices: dict[int, PassOn] = {}
         isolation = machine.isolation(project)
@@ -126,19 +126,19 @@ class RegionPlacer:
                 # Set the runtime here: the other region may not know the project's isolation yet,
                 # and its default project is a different one.
                 request.spec.runtime = isolation
-            known = machine.answer_to(request.request_id, project)
-            regions.append(_passed_on_to(known))
+            earlier_answer = machine.answer_to(request.request_id, project)
+            regions.append(_passed_on_to(earlier_answer))
             if regions[-1] and must_stay:
                 raise RequestIdReusedError(
                     f"the request_id {request.request_id!r} was passed on to the region "
                     f"{regions[-1]} before: repeat the request there",
                     field="request_id",
                 )
-            if known is None and is_gang and position:
+            if earlier_answer is None and is_gang and position:
                 if first := regions[0]:
                     _check_runtime(request, isolation)
                     choices[position] = _pass_on(_parse(request), first)
-            elif known is None and candidates:
+            elif earlier_answer is None and candidates:
                 count = len(requests) if is_gang else 1
                 if choice := self._choose(request, candidates, placement, count):
                     choices[position], regions[position] = choice, choice.region
@@ -161,29 +161,29 @@ class RegionPlacer:
     def _candidates(self, patterns: str) -> list[Candidate]:
         """Return the regions that fit some patterns, and that the project may use."""
         machine, leader, project = self._api.machine(), self._exchange(), current_project()
-        wanted = [row for row in machine.regions() if matches(row.name, patterns)]
-        if not wanted:
+        matching = [row for row in machine.regions() if matches(row.name, patterns)]
+        if not matching:
             text = f"no region is called {patterns}: see `prismctl region ls`"
             raise NotFoundError(text, field="region")
-        found = []
-        for row in wanted:
+        candidates = []
+        for row in matching:
             contact = None if leader is None else leader.contacts.get(row.cluster_id)
             if not machine.may_be_in(project, row.name) or machine.has_other_project(row, project):
                 continue
             if row.name == self._api.region():
-                found.append(Candidate(row.name, 0.0, self._own.summary()[0].offers))
+                candidates.append(Candidate(row.name, 0.0, self._own.summary()[0].offers))
             elif contact is None or contact.problem or not contact.seen_ms:
-                found.append(Candidate(row.name, math.inf, None))
+                candidates.append(Candidate(row.name, math.inf, None))
             else:
                 round_trip_s = contact.round_trip_s or math.inf
-                found.append(Candidate(row.name, round_trip_s, contact.summary.offers))
-        if not found:
+                candidates.append(Candidate(row.name, round_trip_s, contact.summary.offers))
+        if not candidates:
             raise WrongStateError(
                 f"project {project or 'default'!r} may use none of these regions: "
-                f"{shorten(', '.join(row.name for row in wanted))}; see `prismctl project info`",
+                f"{shorten(', '.join(row.name for row in matching))}; see `prismctl project info`",
                 reason="REGION_NOT_ALLOWED",
             )
-        return found
+        return candidates
 
     def _choose(
         self,
@@ -197,9 +197,11 @@ class RegionPlacer:
         try:
             command = _parse(request)
         except PrismError:
-            return None  # this region reports the error
+            # The request is invalid. This region serves it, and reports the error.
+            return None
         if not is_isolated(command.spec.runtime, machine.isolation(project)):
-            return None  # the same
+            # This region reports the wrong runtime too.
+            return None
         # A name that is taken here must not create a second sandbox in another region.
         is_taken = request.name and machine.sandbox(request.name, project) is not None
         if request.near or is_taken or is_tied(command.spec):

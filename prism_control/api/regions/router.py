@@ -1,7 +1,8 @@
 """Finds the region that serves a call. Any control node takes calls for any region.
 
-The first of these decides: the region before the name of a sandbox (`west/web`), the region in its
-id, the metadata `prism-region`. If a create names no single region, `placing` chooses one.
+The region is taken from the first of these that is present: the prefix of the name of a sandbox
+(`west/web`), the region in its id, the metadata `prism-region`. If a create names no single region,
+`placing` chooses one.
 """
 
 from collections.abc import Awaitable, Callable
@@ -27,8 +28,8 @@ from prism_daemon_base.grpc_server.call import ServerCall
 _EXCHANGE: Final = "/prism.region.v1.RegionExchange"
 _SANDBOXES: Final = "/prism.sandbox.v1.SandboxService/"
 _BATCH_DELETE: Final = f"{_SANDBOXES}BatchDeleteSandboxes"
-#: Calls that leave data of a project in a region. Creates are checked when their region is chosen.
-_STORING: Final = frozenset(
+#: Calls that store data of a project in a region. Creates are checked when their region is chosen.
+_STORING_CALLS: Final = frozenset(
     {
         f"{_SANDBOXES}ForkSandbox",
         "/prism.volume.v1.VolumeService/CreateVolume",
@@ -46,7 +47,7 @@ class RegionRouter:
     Args:
         machine: Returns the replicated state.
         read_barrier: Returns when `machine` contains all writes that were acknowledged before.
-        here: Returns the name of this region; empty: this cluster is none.
+        here: Returns the name of this region; empty if this cluster is not a region.
         calls: Passes calls on.
     """
 
@@ -89,12 +90,12 @@ class RegionRouter:
         if path == _BATCH_DELETE and here and not is_passed_on:
             return request, partial(self._delete_everywhere, name, serve_here)
         if not is_passed_on:
-            first, request = await _look_at_first(path, request)
+            first, request = await _peek_first(path, request)
             if named := self._take_region(first):
                 name = named
                 _set_region(name)
         if name in ("", here):
-            if path in _STORING:
+            if path in _STORING_CALLS:
                 check_may_be_here(self._machine(), here)
             return request, serve_here
         row = await self._find(name, context)
@@ -116,7 +117,8 @@ class RegionRouter:
 
     async def _find(self, name: str, context: ServerCall) -> RegionRow:
         row = self._machine().region(name)
-        if row is None:  # it may have joined a moment ago
+        # The region may have joined a moment ago.
+        if row is None:
             await wait_for_writes(self._read_barrier, time_left_s(context))
             row = self._machine().region(name)
         if row is None:
@@ -140,7 +142,8 @@ class RegionRouter:
     def _region_of_id(self, reference: str) -> str:
         here = self._here()
         tag = here and tag_of_sandbox(reference)
-        # The id of a sandbox that is older than its region ends with random digits.
+        # If a sandbox was created before its cluster became a region, its id ends with random
+        # digits, which can look like the tag of another region.
         if not tag or self._machine().sandbox(reference, current_project()) is not None:
             return tag and here
         names = (row.name for row in self._machine().regions())
@@ -169,7 +172,7 @@ def check_may_be_here(machine: Machine, here: str) -> None:
     """Check that the project of the call may have sandboxes and data in this region.
 
     Raises:
-        WrongStateError: It may not. The reason is REGION_NOT_ALLOWED.
+        WrongStateError: The project's policy forbids it. The reason is REGION_NOT_ALLOWED.
     """
     row = machine.project(current_project())
     if here and row is not None and not machine.may_be_in(row.name, here):
@@ -182,7 +185,7 @@ def check_may_be_here(machine: Machine, here: str) -> None:
 
 
 def is_elsewhere(machine: Machine, here: str, sandbox_id: str) -> bool:
-    """Return whether an id is that of a sandbox in another region."""
+    """Return whether a sandbox id belongs to another region."""
     tag = tag_of_sandbox(sandbox_id)
     return (
         tag != tag_of_region(here)
@@ -197,7 +200,7 @@ def _set_region(name: str) -> None:
     caller.metadata.set(((REGION, name), *others))
 
 
-async def _look_at_first(path: str, request: Any) -> tuple[Message | None, Any]:
+async def _peek_first(path: str, request: Any) -> tuple[Message | None, Any]:
     """Peek at the first message, which can name a sandbox. Return it and the unconsumed request."""
     if isinstance(request, Message):
         return request, request

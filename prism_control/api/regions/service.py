@@ -54,7 +54,7 @@ logger = logging.getLogger(__name__)
 _ADDRESSES_MAX: Final = 7
 #: Advice for the user if the other cluster refuses a join, by error reason; empty: use the error's
 #: own message.
-_REFUSALS: Final = {
+_ADVICE_BY_REASON: Final = {
     "UNAUTHENTICATED": "add `--token` with a valid token of that cluster",
     "PERMISSION_DENIED": "the token in `--token` needs the role operator",
     "UNIMPLEMENTED": "this is not the API port of a control node, which is usually 8008",
@@ -70,7 +70,7 @@ _NOT_TRUSTED: Final = (
 )
 _CONNECT_TIMEOUT_S: Final = 3.0
 _WAIT_MAX_S: Final = 60.0
-_USUAL_SANDBOX: Final = Needs(
+_DEFAULT_SANDBOX: Final = Needs(
     frozenset(), {"memory": MEMORY_BYTES_DEFAULT // RESERVED_MEMORY_DIVISOR, "slots": 1}
 )
 #: Upper limit for the room that a region reports, so that it fits into the field.
@@ -104,8 +104,9 @@ class RegionServicer(
         self._exchange = exchange
         self._peers = peers
         self._own = own
-        #: Only one call looks at each change of the state, however many regions wait.
-        self._looking = asyncio.Lock()
+        #: A lock, so that only one call examines each change of the state, however many regions
+        #: wait.
+        self._watch_lock = asyncio.Lock()
 
     async def ListRegions(
         self, request: pb.ListRegionsRequest, context: Context
@@ -145,7 +146,7 @@ class RegionServicer(
             if region.problem:
                 region.lease_end_time.FromMilliseconds(access.confirm_ms + LEASE_MS)
         region.nodes, region.sandboxes = summary.nodes, summary.sandboxes
-        region.room = min(count_room(summary.offers, _USUAL_SANDBOX), _ROOM_MAX)
+        region.room = min(count_room(summary.offers, _DEFAULT_SANDBOX), _ROOM_MAX)
         return region
 
     async def JoinRegion(self, request: pb.JoinRegionRequest, context: Context) -> pb.Region:
@@ -170,7 +171,7 @@ class RegionServicer(
                     field="name",
                 )
             authority = await _authority_of(addresses, request.token)
-            await self._name_this(request.here)
+            await self._register_own_region(request.here)
             rows = encode_regions(self._api.machine().all_regions())
             hello = pb.ExchangeRegionRequest(
                 regions=rows, name=request.name, wants_regions=True,
@@ -181,10 +182,11 @@ class RegionServicer(
                 answer = await self._call_first(addresses, hello, metadata, authority)
             except PrismError as error:
                 # If the answer was lost, the other cluster may have this region's secret already.
-                if not was_region and error.reason in _REFUSALS:
+                if not was_region and error.reason in _ADVICE_BY_REASON:
                     await commit(self._api, LeaveRegions(), 50)
-                advice = _REFUSALS.get(error.reason) or error.message
-                if error.reason == "UNAVAILABLE":  # from gRPC, whose message helps few people
+                advice = _ADVICE_BY_REASON.get(error.reason) or error.message
+                # This error comes from gRPC, whose message is too technical for most users.
+                if error.reason == "UNAVAILABLE":
                     logger.warning("cannot call %s: %s", addresses[-1], error.message)
                     advice = _NOT_CONNECTED if authority is None else _NOT_TRUSTED
                 raise WrongStateError(f"{addresses[0]} has not joined: {advice}") from None
@@ -233,14 +235,15 @@ class RegionServicer(
                     raise
         return await call(addresses[-1])
 
-    async def _name_this(self, name: str, known: Iterable[RegionRow] = ()) -> None:
+    async def _register_own_region(self, name: str, known: Iterable[RegionRow] = ()) -> None:
         """Make this cluster a region with this name, or renew its row for a join.
 
-        The row becomes newer than those that are `known` elsewhere, where it may have been removed.
+        The row gets a later change time than the `known` rows from other regions, because those
+        regions may have marked it as removed.
 
         Raises:
             InvalidArgumentError: This cluster is not a region yet, and no name is given.
-            AlreadyExistsError: It has another name.
+            AlreadyExistsError: This cluster is already a region with another name.
         """
         cluster_id = self._cluster_id()
         own = self._api.machine().region_of(cluster_id)
@@ -274,13 +277,13 @@ class RegionServicer(
                 return empty_pb2.Empty()
             others = [each for each in machine.regions() if each is not row]
             # A region that does not respond learns of the removal from the other regions.
-            await asyncio.gather(*(self._tell(each, gone) for each in others))
+            await asyncio.gather(*(self._send_row(each, gone) for each in others))
             await commit(self._api, LeaveRegions(), 50)
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, remove, accept_missing)
 
-    async def _tell(self, region: RegionRow, row: RegionRow) -> None:
+    async def _send_row(self, region: RegionRow, row: RegionRow) -> None:
         request = pb.ExchangeRegionRequest(regions=encode_regions((row,)))
         try:
             metadata = proof(self._api.machine(), self._api.cipher)
@@ -312,7 +315,7 @@ class RegionServicer(
                     [*self._api.machine().all_regions(), *rows], request.name, self._cluster_id()
                 )
                 _check_authorities([*self._api.machine().all_regions(), *rows], self._cluster_id())
-                await self._name_this(validate_region_name(request.name, "name"), rows)
+                await self._register_own_region(validate_region_name(request.name, "name"), rows)
             await commit(self._api, PutRegions(rows), len(request.regions))
             if directory is not None:
                 await self._leader().store(directory, len(request.directory))
@@ -326,7 +329,7 @@ class RegionServicer(
         if version != self._own.directory().version:
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(min(request.wait_ms / 1000, _WAIT_MAX_S)), self._looking:
+            async with asyncio.timeout(min(request.wait_ms / 1000, _WAIT_MAX_S)), self._watch_lock:
                 while version == self._own.directory().version:
                     await self._api.changed.wait()
 
@@ -389,9 +392,11 @@ def _check_authorities(rows: Iterable[RegionRow], cluster_id: str) -> None:
         InvalidArgumentError: Two regions have the same authority.
     """
     latest = {row.cluster_id: row for row in sorted(rows, key=lambda row: row.change_ms)}
-    found = [row.authority for key, row in latest.items() if not row.is_gone and key != cluster_id]
-    found = [each for each in (*found, own_authority()) if each]
-    if len(set(found)) < len(found):
+    authorities = [
+        row.authority for key, row in latest.items() if not row.is_gone and key != cluster_id
+    ]
+    authorities = [each for each in (*authorities, own_authority()) if each]
+    if len(set(authorities)) < len(authorities):
         raise InvalidArgumentError(
             "two of the regions have the same certificate authority, so the agents of one could "
             "register in the other: give each region an authority of its own"

@@ -35,12 +35,12 @@ from prism_daemon_base import caller, tracing
 #: Size limit of a request. The response repeats each spec with its defaults filled in, and must fit
 #: into a message of 4 MiB.
 _REQUEST_BYTES_MAX: Final = 3 * limits.MIB
-#: Size limit of a response. A larger one is sent without the large fields of the specs.
+#: Size limit of a response. A larger response is sent without the large fields of the specs.
 _RESPONSE_BYTES_MAX: Final = 3 * limits.MIB
 #: Assumed size of a spec that all sandboxes of a gang share.
 _SPEC_BYTES: Final = 4096
 #: Time reserved at the end of a call to encode a thousand results.
-_ENCODING_S: Final = 0.2
+_ENCODING_MARGIN_S: Final = 0.2
 #: Items in a chunk: about a millisecond of work. Smaller chunks would delay a batch, because under
 #: load an iteration of the event loop takes some milliseconds.
 _CHUNK_ITEMS: Final = 200
@@ -76,7 +76,7 @@ class BatchHandler:
         self, request: sandbox_pb2.BatchCreateSandboxesRequest, left_s: float
     ) -> bytes:
         """Create sandboxes; return an encoded BatchCreateSandboxesResponse."""
-        deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_S
+        deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_MARGIN_S
         requests = list(request.requests)
         create = functools.partial(
             _create_commands, machine=self._api.machine(), region=self._api.region()
@@ -88,7 +88,8 @@ class BatchHandler:
             if not isinstance(each, PrismError) and isinstance(each[0], CreateSandbox)
         ]
         if tracing.is_enabled():
-            for each in valid:  # their starts become a part of the current trace
+            # The starts of these sandboxes become a part of the current trace.
+            for each in valid:
                 tracing.remember(each.sandbox_id)
         await free_names(self._api, self._waiter, valid, deadline_s)
         if request.all_or_nothing or request.spread:
@@ -118,7 +119,7 @@ class BatchHandler:
         self, request: sandbox_pb2.BatchDeleteSandboxesRequest, left_s: float
     ) -> bytes:
         """Delete sandboxes; return an encoded BatchDeleteSandboxesResponse."""
-        deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_S
+        deadline_s = asyncio.get_running_loop().time() + left_s - _ENCODING_MARGIN_S
         requests = list(request.requests)
         await self._deletes.admit_deletes(len(requests), current_project(), caller.client.get())
         outcomes = await self._submit(await _in_chunks(_delete_commands, requests))
@@ -140,10 +141,10 @@ class BatchHandler:
         request: sandbox_pb2.BatchCreateSandboxesRequest,
         items: Sequence[_SizedCommand | PrismError],
     ) -> list[_Outcome]:
-        """Create equal sandboxes: all or none.
+        """Create identical sandboxes atomically: all or none.
 
         Raises:
-            PrismError: None was created.
+            PrismError: No sandbox was created.
         """
         creates: list[CreateSandbox] = []
         for item in items:
@@ -282,7 +283,7 @@ def check_batch(
 
 
 def _encode_outcomes(outcomes: Iterable[_Outcome]) -> tuple[bytes]:
-    """Return the encoded results of some items. They fit into both batch responses."""
+    """Return the encoded results of some items. The encoding is valid for both batch responses."""
     return (encode_results(map(_encode_error, outcomes)),)
 
 

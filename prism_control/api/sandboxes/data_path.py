@@ -70,8 +70,8 @@ _USAGE_TIMEOUT_S: Final = 2.0
 #: How long UpdateSandbox waits for new network rules, and the first and the longest interval
 #: between its polls.
 _NETWORK_WAIT_MAX_S: Final = 20.0
-_NETWORK_FIRST_LOOK_S: Final = 0.02
-_NETWORK_LOOK_MAX_S: Final = 0.5
+_NETWORK_POLL_MIN_S: Final = 0.02
+_NETWORK_POLL_MAX_S: Final = 0.5
 #: States in which the agent has data of the sandbox, such as logs.
 _ON_NODE: Final = frozenset(
     {
@@ -95,7 +95,7 @@ _HAS_PROCESSES: Final = frozenset({SandboxState.READY, SandboxState.PAUSED})
 _HAS_FILES: Final = _HAS_PROCESSES | {SandboxState.STOPPED, SandboxState.QUEUED}
 
 
-def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
+def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
     """Return the implementation of a method that the agent of the sandbox serves.
 
     Only the first message of the client is decoded, because it names the sandbox. The table in
@@ -112,14 +112,16 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
         if method.client_streaming:
             request = await read_first(requests, context)
             requests = chain(request, requests)
-        named = getattr(request, "start", request)
-        me, port = caller.identity.get(), getattr(named, "port", 0)
-        me.check_port(named.sandbox, port)  # a ticket must not tell anything about other sandboxes
-        row = await self._locate(named.sandbox, states, context)
+        target = getattr(request, "start", request)
+        me, port = caller.identity.get(), getattr(target, "port", 0)
+        # Check before the lookup: a ticket must not reveal whether other sandboxes exist.
+        me.check_port(target.sandbox, port)
+        row = await self._locate(target.sandbox, states, context)
         if name == "AttachExec" and is_saved_or_saving(row):
-            row = await self._wake(row, context, only_waits=named.is_repeated)
-        me.check_port(row.id, port)  # a name can look like an id
-        named.sandbox = row.id
+            row = await self._wake(row, context, only_waits=target.is_repeated)
+        # Check again with the real id, because a name can look like an id.
+        me.check_port(row.id, port)
+        target.sandbox = row.id
         try:
             async for response in pass_on(self._call(row, name, requests, context), row.node_name):
                 yield response
@@ -137,25 +139,25 @@ def _passed_on(name: str, states: frozenset[SandboxState]) -> Any:
 class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
     """Implements the calls of SandboxService that are passed on to an agent."""
 
-    AttachExec = _passed_on("AttachExec", _ON_NODE)
-    ListExecs = _passed_on("ListExecs", _ON_NODE)
-    WatchExecs = _passed_on("WatchExecs", _ON_NODE)
-    GetExec = _passed_on("GetExec", _ON_NODE)
-    KillExec = _passed_on("KillExec", _RUNNING)
-    StreamLogs = _passed_on("StreamLogs", _ON_NODE)
-    ListConnections = _passed_on("ListConnections", _ON_NODE)
-    ForwardPort = _passed_on("ForwardPort", _RUNNING)
-    ReadFile = _passed_on("ReadFile", _HAS_FILES)
-    WriteFile = _passed_on("WriteFile", _HAS_PROCESSES)
-    ReadArchive = _passed_on("ReadArchive", _HAS_FILES)
-    WriteArchive = _passed_on("WriteArchive", _HAS_PROCESSES)
-    ListFiles = _passed_on("ListFiles", _HAS_FILES)
-    WatchFiles = _passed_on("WatchFiles", _HAS_PROCESSES)
-    StatFile = _passed_on("StatFile", _HAS_FILES)
-    MakeDirectory = _passed_on("MakeDirectory", _HAS_PROCESSES)
-    MakeLink = _passed_on("MakeLink", _HAS_PROCESSES)
-    MoveFile = _passed_on("MoveFile", _HAS_PROCESSES)
-    RemoveFile = _passed_on("RemoveFile", _HAS_PROCESSES)
+    AttachExec = _agent_method("AttachExec", _ON_NODE)
+    ListExecs = _agent_method("ListExecs", _ON_NODE)
+    WatchExecs = _agent_method("WatchExecs", _ON_NODE)
+    GetExec = _agent_method("GetExec", _ON_NODE)
+    KillExec = _agent_method("KillExec", _RUNNING)
+    StreamLogs = _agent_method("StreamLogs", _ON_NODE)
+    ListConnections = _agent_method("ListConnections", _ON_NODE)
+    ForwardPort = _agent_method("ForwardPort", _RUNNING)
+    ReadFile = _agent_method("ReadFile", _HAS_FILES)
+    WriteFile = _agent_method("WriteFile", _HAS_PROCESSES)
+    ReadArchive = _agent_method("ReadArchive", _HAS_FILES)
+    WriteArchive = _agent_method("WriteArchive", _HAS_PROCESSES)
+    ListFiles = _agent_method("ListFiles", _HAS_FILES)
+    WatchFiles = _agent_method("WatchFiles", _HAS_PROCESSES)
+    StatFile = _agent_method("StatFile", _HAS_FILES)
+    MakeDirectory = _agent_method("MakeDirectory", _HAS_PROCESSES)
+    MakeLink = _agent_method("MakeLink", _HAS_PROCESSES)
+    MoveFile = _agent_method("MoveFile", _HAS_PROCESSES)
+    RemoveFile = _agent_method("RemoveFile", _HAS_PROCESSES)
 
     def __init__(self, api: ApiContext) -> None:
         self._api = api
@@ -256,11 +258,11 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         """Wait until the node applies the network rules of a sandbox, or newer ones.
 
         Raises:
-            NodeUnreachableError: It has not done so in time.
+            NodeUnreachableError: The node has not applied the rules in time.
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + min(time_left_s(context) - _USAGE_TIMEOUT_S, _NETWORK_WAIT_MAX_S)
-        delay_s = _NETWORK_FIRST_LOOK_S
+        delay_s = _NETWORK_POLL_MIN_S
         while True:
             row = self._api.machine().sandbox_by_id(changed.id)
             # The copy of the state on this control node can be behind.
@@ -276,7 +278,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
                     "not applied them yet; repeat the call to wait for that"
                 )
             await asyncio.sleep(delay_s)
-            delay_s = min(delay_s * 1.5, _NETWORK_LOOK_MAX_S)
+            delay_s = min(delay_s * 1.5, _NETWORK_POLL_MAX_S)
 
     async def _usages(
         self, row: SandboxRow, *, with_history: bool = False
@@ -320,7 +322,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         sandbox does not move to another node within a generation, and its agent checks the state
         again. Otherwise the state is read again with a read barrier. A name always needs one,
         because it may belong to another sandbox by now. If the sandbox is being started, this call
-        waits, because clients get it at that moment.
+        waits, because a create returns the sandbox before it runs.
 
         Raises:
             NotFoundError: There is no such sandbox.
@@ -330,7 +332,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         """
         validation.check_reference(reference, "sandbox")
         row = self._api.machine().sandbox(reference, current_project())
-        # Calls that need its programs or its files wake a saved sandbox.
+        # A saved sandbox is woken by calls that need its programs or its files.
         wakes = SandboxState.SAVED not in states
         is_usable = (
             row is not None and row.state in states and not (wakes and is_saved_or_saving(row))
@@ -352,10 +354,12 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         if wakes and is_saved_or_saving(row):
             row = await self._wake(row, context)
         if is_recovering_from_history(row) and row.state not in states:
-            row = await self._wake(row, context)  # its next node says what has happened
+            # Wait for the sandbox's next node, which reports the recovery.
+            row = await self._wake(row, context)
         if row.state in _STARTING - states and states & _RUNNING:
             if await self._usages(row):
-                return row  # it runs already, but its agent's report is not committed yet
+                # The sandbox runs already, but its agent's report is not committed yet.
+                return row
             row = await self._waiter.wait_if_starting(row, time_left_s(context))
         if row.state not in states and not (row.state in RESTARTING_STATES and states >= _STARTING):
             needed = {each.public.name for each in states - _STARTING}
@@ -373,7 +377,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
             only_waits: The call began before the pause, and must not undo it.
 
         Raises:
-            WrongStateError: The caller may not wake it, or it has not started.
+            WrongStateError: The caller may not wake it, or the sandbox has not started.
             PrismError: As `SandboxWaiter.wait_ready`; or the quota has no room.
         """
         left_s = context.time_remaining()

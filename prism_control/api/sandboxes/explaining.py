@@ -27,16 +27,19 @@ from prism_control.state.placement_handlers import PREEMPTION_NOTICE_MS
 from prism_control.state.specs import NO_RESOURCES, plain_name
 from prism_daemon_base.capabilities import Capability
 
-#: Waiting sandboxes that one explanation looks at. If there are more, it estimates.
-_LOOKED_AT_MAX: Final = 10_000
+#: Maximum number of waiting sandboxes that one explanation examines. If there are more, the
+#: position in the queue is estimated.
+_EXAMINED_MAX: Final = 10_000
 #: Maximum recently deleted sandboxes from which the rate of freed capacity is estimated.
 _DELETED_MAX: Final = 1000
 _RECENT_MS: Final = 600_000
-_RUNS: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY})
+_ACTIVE_STATES: Final = frozenset(
+    {SandboxState.SCHEDULED, SandboxState.STARTING, SandboxState.READY}
+)
 
 
 def explain(machine: Machine, row: SandboxRow) -> list[str]:
-    """Return sentences about why a sandbox does not run, and about its place."""
+    """Return sentences about why a sandbox does not run, and about its placement."""
     sentences = list(_explain_cause(row))
     if is_waiting(row):
         sentences += _explain_wait(machine, row)
@@ -48,7 +51,7 @@ def explain(machine: Machine, row: SandboxRow) -> list[str]:
 
 
 def _explain_cause(row: SandboxRow) -> Iterator[str]:
-    if row.state in _RUNS:
+    if row.state in _ACTIVE_STATES:
         if row.reason == DATA_UNAVAILABLE:
             yield _sentence(row.message)
             yield (
@@ -107,18 +110,18 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
     if row.wait_reason == NODE_GROUP_CANNOT_GROW:
         yield "It starts when that changes, or when a node joins that can run it."
         return
-    before = _count_before(machine, row)
+    ahead = _count_ahead(machine, row)
     yield (
-        f"{before} waiting sandboxes are more important or older."
-        if before
+        f"{ahead} waiting sandboxes are more important or older."
+        if ahead
         else "No other waiting sandbox is more important or older."
     )
     freed = machine.deleted_since(machine.now_ms - _RECENT_MS, _DELETED_MAX)
     if not freed:
         yield "No sandbox was deleted in the last 10 minutes, so its start cannot be estimated."
         return
-    each_ms = max(1, machine.now_ms - freed[-1].end_ms) / len(freed)
-    minutes = round((before + 1) * each_ms / 60_000)
+    interval_ms = max(1, machine.now_ms - freed[-1].end_ms) / len(freed)
+    minutes = round((ahead + 1) * interval_ms / 60_000)
     duration = f"{minutes} minutes" if minutes > 1 else "a minute"
     yield (
         f"It may start in about {duration}, if places become free as fast as in the last 10 "
@@ -126,16 +129,17 @@ def _explain_wait(machine: Machine, row: SandboxRow) -> Iterator[str]:
     )
 
 
-def _count_before(machine: Machine, row: SandboxRow) -> int:
+def _count_ahead(machine: Machine, row: SandboxRow) -> int:
     """Return how many sandboxes are ahead in the queue; an estimate if there are very many."""
-    own = queue_entry(row)
+    own_entry = queue_entry(row)
     total = machine.counts[SandboxState.PENDING] + machine.counts[SandboxState.QUEUED]
-    looked_at = list(islice(machine.waiting(), _LOOKED_AT_MAX))
+    examined = list(islice(machine.waiting(), _EXAMINED_MAX))
     gang = row.spec.gang
-    before = sum(
-        queue_entry(each) < own and (gang is None or each.spec.gang != gang) for each in looked_at
+    ahead = sum(
+        queue_entry(each) < own_entry and (gang is None or each.spec.gang != gang)
+        for each in examined
     )
-    return before * total // len(looked_at) if looked_at else 0
+    return ahead * total // len(examined) if examined else 0
 
 
 def _explain_node(machine: Machine, row: SandboxRow) -> Iterator[str]:

@@ -70,11 +70,11 @@ class ForkHandler:
     ) -> pb.ForkSandboxResponse:
         """Create all forks or none. A retried request returns the forks of its first attempt."""
         machine = await latest_machine(self._api, context)
-        known = machine.answer_to(_request_id(request, 1), current_project())
-        if isinstance(known, Ok):
+        earlier_answer = machine.answer_to(_request_id(request, 1), current_project())
+        if isinstance(earlier_answer, Ok):
             # The state machine compares the requests, and creates nothing.
             members = [Member(*each, "", "") for each in _identities(request)]
-            command = CreateGang(tuple(members), known.sandbox.spec, current_project())
+            command = CreateGang(tuple(members), earlier_answer.sandbox.spec, current_project())
             rows = await self._commit(command, COMMAND_BYTES * len(members))
         else:
             original, node = await find_source_sandbox(
@@ -89,18 +89,20 @@ class ForkHandler:
         self, request: pb.ForkSandboxRequest, original: SandboxRow, node: NodeRow, context: Context
     ) -> Sequence[SandboxRow]:
         api, machine = self._api, self._api.machine()
-        # Each attempt has its own snapshot. The forks keep its name, which says what they are.
-        plain = fork_name(original.name)
+        # Each attempt has its own snapshot. The forks show its name as their image, so users can
+        # see where they come from.
+        snapshot_name = fork_name(original.name)
         inherited = pb.SandboxSpec() if request.only_disk else spec_proto(original.spec)
         spec = inherit(inherited, request.spec, is_near=bool(request.near))
-        spec.image = f"{SNAPSHOT}{plain}"
-        creates, size = self._commands(request, spec)  # before the copy, which can take long
+        spec.image = f"{SNAPSHOT}{snapshot_name}"
+        # Validate the request before the disk is saved, which can take a long time.
+        creates, size = self._commands(request, spec)
         deadline_s = asyncio.get_running_loop().time() + time_left_s(context)
         await free_names(api, self._waiter, creates, deadline_s)
         self._check_quota(creates)
 
-        wanted = snapshot_pb2.CreateSnapshotRequest(
-            name=plain,
+        snapshot_request = snapshot_pb2.CreateSnapshotRequest(
+            name=snapshot_name,
             kind=snapshot_pb2.SNAPSHOT_KIND_FORK,
             without_memory=request.without_memory or request.only_disk or spec.without_memory,
         )
@@ -108,8 +110,10 @@ class ForkHandler:
             self._quota.snapshot(machine, current_project()) as room,
             records.leased(api, original.id) as lease,
         ):
-            wanted.data_bytes_max = room.bytes_max
-            saved, save = await save_disk(api, lease, original, wanted, time_left_s(context))
+            snapshot_request.data_bytes_max = room.bytes_max
+            saved, save = await save_disk(
+                api, lease, original, snapshot_request, time_left_s(context)
+            )
             # `only_disk` inherits no limit, but a disk cannot shrink.
             has_grown = saved.disk_bytes > creates[0].spec.disk_bytes
             if has_grown and not request.spec.limits.disk_bytes:
@@ -120,11 +124,13 @@ class ForkHandler:
             members = [
                 Member(it.request_id, it.fingerprint, it.sandbox_id, it.name) for it in creates
             ]
-            common = with_memory_of(creates[0].spec, saved, api.machine())
-            common = replace(common, image_object=reference)
-            if common.reschedules:  # they need it without this node
+            shared_spec = with_memory_of(creates[0].spec, saved, api.machine())
+            shared_spec = replace(shared_spec, image_object=reference)
+            # The forks can restart on other nodes, so the snapshot must survive the loss of this
+            # node.
+            if shared_spec.reschedules:
                 save = replace(save, rows=(replace(save.rows[0], copies=api.copies_wanted),))
-            command = CreateGang(tuple(members), common, creates[0].project, save)
+            command = CreateGang(tuple(members), shared_spec, creates[0].project, save)
             async with self._quota.admitting(save):
                 return await self._commit(command, size + records.size_of(save))
 
@@ -138,11 +144,11 @@ class ForkHandler:
                 "forks in a call",
                 field="count",
             )
-        one, creates = pb.CreateSandboxRequest(spec=spec, near=request.near), []
+        create_request, creates = pb.CreateSandboxRequest(spec=spec, near=request.near), []
         for number, (request_id, fingerprint) in enumerate(_identities(request), 1):
             is_numbered = request.name and request.count > 1
-            one.name = f"{request.name}-{number}" if is_numbered else request.name
-            create, _ = create_command(one, self._api.machine(), self._api.region())
+            create_request.name = f"{request.name}-{number}" if is_numbered else request.name
+            create, _ = create_command(create_request, self._api.machine(), self._api.region())
             creates.append(replace(create, request_id=request_id, fingerprint=fingerprint))
         return creates, size + COMMAND_BYTES * request.count
 
@@ -150,7 +156,8 @@ class ForkHandler:
         """Raise QuotaExceededError early if the commit would, to avoid saving the disk in vain."""
         machine, (*others, last) = self._api.machine(), creates
         if machine.is_answered(last.request_id, last.project):
-            return  # another copy of the request has just made the forks
+            # A concurrent attempt of the same request has just created the forks.
+            return
         if refused := machine.quota_refusal(last.project, last.spec, (it.spec for it in others)):
             raise refused.error()
 

@@ -30,7 +30,7 @@ _PAGE_BYTES_MAX: Final = limits.MESSAGE_BYTES_MAX // 2
 #: Number of prepared pages. If a client stops before the last page, one prepared page is never
 #: used.
 _PREPARED_MAX: Final = 4
-#: After this time a search returns what it has found, so that people see the first results.
+#: After this time a search returns a partial page, so that people see the first results.
 _SEARCH_S_MAX: Final = 0.25
 _STATES: Final = frozenset(int(state.public) for state in SandboxState)
 
@@ -41,7 +41,7 @@ class _Query(NamedTuple):
     Attributes:
         after: Create revision of the last row on the previous page; 0 for the first page.
         size: Maximum number of rows.
-        wanted: Which sandboxes.
+        wanted: The filter that selects the sandboxes.
         newest_first: Whether the last created row comes first.
     """
 
@@ -97,16 +97,16 @@ class Listing:
         Raises:
             InvalidArgumentError: A field of the request is invalid.
         """
-        after, seen = _parse_token(request.page_token)
+        after, seen_revision = _parse_token(request.page_token)
         query = _query_of(request, after)
         machine = self._machine()
-        if not seen or machine.revision < seen:
+        if not seen_revision or machine.revision < seen_revision:
             machine = await read_machine()
         page = self._prepared.pop(query, None)
         if page is None or page.revision != machine.revision:
             page = await self._search(machine, query)
         # While the state changes, a prepared page would be outdated before the client requests it.
-        if page.last and seen == machine.revision:
+        if page.last and seen_revision == machine.revision:
             asyncio.get_running_loop().call_soon(self._prepare, query._replace(after=page.last))
         return page.data
 
@@ -131,7 +131,8 @@ class Listing:
         machine = self._machine()
         found = _find_rows(machine, query)
         if found.last and len(found.rows) < query.size:
-            return  # a longer search is left to the call itself
+            # This page needs a longer search, which is done when the client requests it.
+            return
         while len(self._prepared) >= _PREPARED_MAX:
             del self._prepared[next(iter(self._prepared))]
         self._prepared[query] = _encode_page(found, machine.revision)
@@ -179,7 +180,7 @@ def visible_project(*, all_projects: bool) -> str | None:
     """Return the project whose sandboxes a call shows; None for those of all projects.
 
     Raises:
-        PermissionDeniedError: The caller asks for all projects, and is no operator.
+        PermissionDeniedError: The caller asks for all projects, and is not an operator.
     """
     if not all_projects:
         return current_project()

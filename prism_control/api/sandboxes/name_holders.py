@@ -56,19 +56,20 @@ async def free_names(
         DeadlineError: The deadline passed. The sandboxes will be deleted.
     """
     machine = api.machine()
-    failed, leaving = [], []
+    failed, deleting = [], []
     for create in creates:
         row = machine.sandbox(create.name, create.project)
         if row is None or row.name != create.name:
             continue
         if machine.is_answered(create.request_id, create.project):
-            continue  # a repeated request, whose answer is this sandbox
+            # This is a repeated request, and its first attempt has created this sandbox.
+            continue
         if row.state is SandboxState.DELETING:
-            leaving.append(row)
+            deleting.append(row)
         elif _has_never_started(row):
             failed.append(row)
     await _delete(api, waiter, failed, deadline_s)
-    for row in leaving:
+    for row in deleting:
         await waiter.wait_deleted(row, deadline_s)
 
 

@@ -59,7 +59,8 @@ def create_command(
     Args:
         request: The request.
         machine: The state of the leader; None: the command will not be proposed.
-        region: Name of this region, which becomes a part of the id; empty: this cluster is none.
+        region: Name of this region, which becomes a part of the id; empty if this cluster is not a
+            region.
 
     Raises:
         InvalidArgumentError: A field is invalid.
@@ -100,7 +101,7 @@ def create_command(
         elif history_ms and not request.spec.HasField("history"):
             spec = replace(spec, history_ms=history_ms)
     if machine is not None and not spec.runtime and (isolation := machine.isolation(project)):
-        # A privileged sandbox needs the strongest one anyway.
+        # A privileged sandbox needs the strongest isolation anyway.
         spec = replace(spec, runtime=ISOLATIONS[-1] if spec.privileged else isolation)
     if machine is not None and spec.image.startswith(SNAPSHOT) and not request.spec.without_memory:
         saved = machine.catalogue.named(spec.image)
@@ -125,24 +126,26 @@ def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot, machine: Machine
         InvalidArgumentError: The spec's runtime cannot resume saved memory, so no new node would
             help.
     """
-    kind = agent_text(snapshot.memory_format, MEMORY_FORMAT_LENGTH_MAX)
-    if kind and spec.runtime not in ("", snapshot.spec.runtime):
+    memory_format = agent_text(snapshot.memory_format, MEMORY_FORMAT_LENGTH_MAX)
+    if memory_format and spec.runtime not in ("", snapshot.spec.runtime):
         runtimes = (each for node in machine.nodes() for each in node.runtimes)
-        able = {each.name for each in runtimes if each.memory_format}
-        if spec.runtime not in able and (right := snapshot.spec.runtime or min(able, default="")):
+        capable = {each.name for each in runtimes if each.memory_format}
+        if spec.runtime not in capable and (
+            suggestion := snapshot.spec.runtime or min(capable, default="")
+        ):
             raise InvalidArgumentError(
                 f"spec.runtime: the snapshot is of a machine, and cannot start in {spec.runtime}: "
-                f"use the runtime {names.shorten(right)}",
+                f"use the runtime {names.shorten(suggestion)}",
                 field="spec.runtime",
             )
-    return replace(spec, memory_format=kind) if kind else spec
+    return replace(spec, memory_format=memory_format) if memory_format else spec
 
 
 def _with_downloads(spec: Spec, project: str, machine: Machine) -> Spec:
     """Return a spec whose downloads have their owner, and the default of the project.
 
     Raises:
-        NotFoundError: The recording that it is to replay does not exist.
+        NotFoundError: The recording to replay does not exist.
     """
     row = machine.project(project)
     text = spec.downloads or ("" if row is None else row.downloads)
@@ -159,13 +162,14 @@ def _with_downloads(spec: Spec, project: str, machine: Machine) -> Spec:
 
 
 def _with_node(spec: Spec, near: str, project: str, machine: Machine) -> Spec:
-    """Return a spec with the id of the one node that the request asks for, if it does."""
+    """Return a spec that selects a node by its id, if the request asks for a specific node."""
     selector = dict(spec.node_selector)
     node_id = selector.get(NODE_LABEL)
     if node_id is not None:
         if (node := machine.node(node_id)) is not None:
             node_id = node.id
-        elif not node_id.startswith("nd-"):  # the scheduler says what was on a node that is gone
+        # Accept the id of a removed node: the scheduler explains what was on that node.
+        elif not node_id.startswith("nd-"):
             raise NotFoundError(f"no node is called {node_id!r}", field="node")
     if near:
         other = _find_neighbour(near, project, machine)
@@ -285,7 +289,8 @@ def update_command(request: sandbox_pb2.UpdateSandboxRequest) -> commands.Update
         project=current_project(),
         egress=specs.parse_new_network(request),
         added_egress=parse_added_rules(request),
-        kept=None,  # the batcher adds it
+        # The batcher fills in this field.
+        kept=None,
         **specs.parse_new_limits(request.limits),
     )
 

@@ -59,7 +59,8 @@ async def restore(
     row = await waiter.wait_restored(asked, deadline_s)
     failed = row.failed_restore
     if failed is not None and failed.revision != asked.revision:
-        failed = None  # it is about another restore
+        # The failure belongs to another restore.
+        failed = None
     if failed is not None or row.restored_revision < asked.revision:
         why = "" if failed is None else f": {failed.message}"
         raise WrongStateError(
@@ -75,7 +76,7 @@ def _find_snapshot(machine: Machine, name: str, row: SandboxRow) -> str:
 
     Raises:
         NotFoundError: This region has no such snapshot.
-        WrongStateError: It does not fit on the disk of the sandbox.
+        WrongStateError: The snapshot does not fit on the disk of the sandbox.
     """
     full_name = add_owner(image_owner(machine), SNAPSHOT + name)
     if (saved := machine.catalogue.named(full_name)) is None:

@@ -72,7 +72,7 @@ _Create: TypeAlias = Callable[[Any, float], Awaitable[bytes]]
 _PROGRESS_INTERVAL_S: Final = 10.0
 #: How often a watch of one sandbox sends its usage, if the client asks for it.
 _USAGE_INTERVAL_S: Final = 1.0
-#: Events that a watch reads from the state at a time.
+#: Maximum number of events that a watch reads from the state at a time.
 _EVENTS_PER_READ_MAX: Final = 500
 
 
@@ -121,7 +121,8 @@ class SandboxServicer(DataPath):
         """Create one sandbox."""
         await self._api.admission.admit_creates(1, current_project(), caller.client.get())
         if not self._api.forwarder.leads:
-            create_command(request)  # checks the request before it goes to the leader
+            # Validate the request before it is forwarded to the leader.
+            create_command(request)
         request.request_id = validation.check_request_id(request.request_id)
         return await self._api.forwarder.call(request, context, self._create)
 
@@ -207,7 +208,7 @@ class SandboxServicer(DataPath):
 
         adds_rules = bool(request.add_allow or request.add_allow_dns)
         if adds_rules and (row := self._api.machine().sandbox(request.sandbox, current_project())):
-            # A start that is under way would not have the rules yet.
+            # Wait for a start in progress, because it would not apply the new rules.
             await self._waiter.wait_if_starting(row, time_left_s(context))
         changed = await self._change(request, context, update_command, check)
         if request.HasField("network") or adds_rules:
@@ -375,9 +376,10 @@ class SandboxServicer(DataPath):
                         await self._api.changed.wait_batched()
 
     async def _measured(self, reference: str, revision: int) -> list[sandbox_pb2.Sandbox]:
-        """Return a sandbox with its usage; nothing if it has no processes.
+        """Return a sandbox with its usage, or an empty list if it has no processes.
 
-        Also nothing if it has changed after `revision`: a watch sends changes in their order.
+        The list is also empty if the sandbox has changed after `revision`, because a watch must
+        send changes in order.
         """
         row = self._api.machine().sandbox(reference, current_project())
         if row is None or row.revision > revision:

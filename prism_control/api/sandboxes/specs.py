@@ -33,7 +33,7 @@ _SPECS_MAX: Final = 64
 #: Twice as large as a spec whose fields all have their maximum size.
 _SPEC_BYTES_MAX: Final = 512 * limits.KIB
 
-#: Kinds of devices in one spec.
+#: Maximum number of device kinds in one spec.
 _DEVICE_KINDS_MAX: Final = 16
 
 #: Longer than any path in practice. The paths are a part of the replicated state.
@@ -75,7 +75,7 @@ def parse_new_ttl_ms(request: sandbox_pb2.UpdateSandboxRequest) -> int:
 
 
 def parse_new_limits(requested: sandbox_pb2.Limits) -> dict[str, int]:
-    """Return the limits and reservations of an update, by name; 0 for what does not change.
+    """Return the limits and reservations of an update, by name; 0 means no change.
 
     Raises:
         InvalidArgumentError: A limit is out of range, or cannot change after the create.
@@ -120,7 +120,7 @@ def parse_new_network(request: sandbox_pb2.UpdateSandboxRequest) -> Egress | Non
 
 @functools.lru_cache(maxsize=_SPECS_MAX)
 def _parse_encoded_spec(data: bytes) -> tuple[Spec, bytes]:
-    """Return an encoded spec, and the fingerprint of a create request that has no other field."""
+    """Parse an encoded spec. Also return the fingerprint of a request with only this spec."""
     proto = sandbox_pb2.SandboxSpec.FromString(data)
     return _convert_spec(proto), fingerprint(sandbox_pb2.CreateSandboxRequest(spec=proto))
 
@@ -230,13 +230,13 @@ def _check_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> list[sandbox_pb
         raise InvalidArgumentError(
             f"{field}: {len(proto.mounts)} mounts; use at most {limits.MOUNTS_MAX}", field=field
         )
-    used = {_parse_path(each.path, "spec.volumes") for each in proto.volumes}
-    found = []
+    used_paths = {_parse_path(each.path, "spec.volumes") for each in proto.volumes}
+    mounts = []
     for each in proto.mounts:
         path = _parse_path(each.path, field)
-        if path in used:
+        if path in used_paths:
             raise InvalidArgumentError(f"{field}: {path} is mounted twice", field=field)
-        used.add(path)
+        used_paths.add(path)
         if each.image:
             continue
         if each.subpath or each.digest:
@@ -248,14 +248,14 @@ def _check_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> list[sandbox_pb
             raise InvalidArgumentError(
                 f"{field}: {path}: a file must be sealed; other files need no mount", field=field
             )
-        found.append(
+        mounts.append(
             sandbox_pb2.Mount(path=path, seal=each.seal, no_copy=each.no_copy, file=each.file)
         )
-    return found
+    return mounts
 
 
 def _parse_image_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> tuple[ImageMount, ...]:
-    found: list[ImageMount] = []
+    mounts: list[ImageMount] = []
     for each in (it for it in proto.mounts if it.image):
         path, problem = _parse_path(each.path, field), ""
         if not snapshot_name(each.image, field):
@@ -272,12 +272,12 @@ def _parse_image_mounts(proto: sandbox_pb2.SandboxSpec, field: str) -> tuple[Ima
             problem = f"use at most {_PATH_LENGTH_MAX} printable characters for subpath and digest"
         elif path.count("/") > _MOUNT_DEPTH_MAX:
             problem = f"use a path of at most {_MOUNT_DEPTH_MAX} names"
-        elif len(found) == limits.IMAGE_MOUNTS_MAX:
+        elif len(mounts) == limits.IMAGE_MOUNTS_MAX:
             problem = f"mount at most {limits.IMAGE_MOUNTS_MAX} images and snapshots"
         if problem:
             raise InvalidArgumentError(f"{field}: {path}: {problem}", field=field)
-        found.append(ImageMount(each.image, path, each.subpath, each.digest))
-    return tuple(found)
+        mounts.append(ImageMount(each.image, path, each.subpath, each.digest))
+    return tuple(mounts)
 
 
 def _parse_devices(proto: sandbox_pb2.SandboxSpec) -> Counts:
@@ -324,7 +324,7 @@ def _check_start_command(
     return sandbox_pb2.StartCommand(args=args)
 
 
-#: Name of a limit → its minimum and maximum.
+#: The minimum and maximum of each limit, by name.
 _RANGES: Final = {
     "cpu_millicores": (1, limits.CPU_MILLICORES_MAX),
     "memory_bytes": (limits.MEMORY_BYTES_MIN, limits.MEMORY_BYTES_MAX),
@@ -345,7 +345,7 @@ def _limit(name: str, requested: sandbox_pb2.Limits, default: int) -> int:
 
 
 def _reserved(name: str, requested: sandbox_pb2.Limits, limit: int, default: int) -> int:
-    """Return what is reserved of a resource. It can never be more than the limit."""
+    """Return the reservation of a resource. It can never be more than the limit."""
     value = getattr(requested, f"reserved_{name}")
     return _amount(f"reserved_{name}", value, default, 1, limit, "spec.limits.")
 
@@ -393,16 +393,16 @@ def parse_volumes(mounts: Sequence[sandbox_pb2.VolumeMount], field: str) -> tupl
             f"{field}: {len(mounts)} volumes; use at most {limits.VOLUMES_PER_SANDBOX_MAX}",
             field=field,
         )
-    found: dict[str, VolumeMount] = {}
+    by_path: dict[str, VolumeMount] = {}
     for mount in mounts:
         name = names.validate_name(mount.name, field)
         path = _parse_path(mount.path, field)
-        if path in found:
+        if path in by_path:
             raise InvalidArgumentError(
-                f"{field}: {path} has the volume {found[path].name} already",
+                f"{field}: {path} has the volume {by_path[path].name} already",
                 field=field,
             )
-        found[path] = VolumeMount(
+        by_path[path] = VolumeMount(
             name,
             path,
             mount.read_only,
@@ -410,7 +410,7 @@ def parse_volumes(mounts: Sequence[sandbox_pb2.VolumeMount], field: str) -> tupl
             no_copy=mount.no_copy,
         )
     # A path inside another volume comes after that volume.
-    return tuple(found[path] for path in sorted(found))
+    return tuple(by_path[path] for path in sorted(by_path))
 
 
 def _parse_path(path: str, field: str) -> str:

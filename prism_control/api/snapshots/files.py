@@ -31,10 +31,10 @@ from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 
 _SERVICE: Final = files_pb2.DESCRIPTOR.services_by_name["SnapshotFileService"]
 #: The fields of requests with the name of a snapshot.
-_NAMES: Final = ("snapshot", "since")
+_SNAPSHOT_FIELDS: Final = ("snapshot", "since")
 
 
-def _passed_on(name: str) -> Any:
+def _agent_method(name: str) -> Any:
     """Return the implementation of a method. The responses of the agent stay encoded."""
     path = f"/{_SERVICE.full_name}/{name}"
 
@@ -52,12 +52,12 @@ def _passed_on(name: str) -> Any:
 class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
     """Implements SnapshotFileService on a control node."""
 
-    ListChanges = _passed_on("ListChanges")
-    ReadChanges = _passed_on("ReadChanges")
-    ReadSnapshotFile = _passed_on("ReadSnapshotFile")
-    ListSnapshotFiles = _passed_on("ListSnapshotFiles")
-    StatSnapshotFile = _passed_on("StatSnapshotFile")
-    ReadSnapshotArchive = _passed_on("ReadSnapshotArchive")
+    ListChanges = _agent_method("ListChanges")
+    ReadChanges = _agent_method("ReadChanges")
+    ReadSnapshotFile = _agent_method("ReadSnapshotFile")
+    ListSnapshotFiles = _agent_method("ListSnapshotFiles")
+    StatSnapshotFile = _agent_method("StatSnapshotFile")
+    ReadSnapshotArchive = _agent_method("ReadSnapshotArchive")
 
     def __init__(self, api: ApiContext, copies: CopyTable) -> None:
         self._api = api
@@ -81,8 +81,8 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
 
     async def _find(self, name: str) -> tuple[SavedRow, str]:
         """Return the object with a snapshot of the project, and the name to send to its node."""
-        whole = add_owner(image_owner(self._api.machine()), SNAPSHOT + name)
-        if (step := await find_step(self._api, whole)) is not None:
+        owned_name = add_owner(image_owner(self._api.machine()), SNAPSHOT + name)
+        if (step := await find_step(self._api, owned_name)) is not None:
             return step[0], f"{step[0].reference}{STEP_SEPARATOR}{step[1]}"
         row = _find(self._api.machine(), name)
         return row, row.reference
@@ -96,27 +96,27 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
         if not names and (own := machine.sandbox(request.sandbox, current_project())) is not None:
             request.since = start_before_recovery(machine, own)
             names = _check(request)
-        wanted = type(request)()
-        wanted.CopyFrom(request)
+        agent_request = type(request)()
+        agent_request.CopyFrom(request)
         rows = []
         for field, name in names.items():
             row, reference = await self._find(name)
             rows.append(row)
-            setattr(wanted, field, reference)
+            setattr(agent_request, field, reference)
         machine = self._api.machine()
         if "snapshot" in names:
             node = _choose(machine, rows)
         else:
             left_s = time_left_s(context)
             sandbox, node = await find_source_sandbox(self._api, machine, request.sandbox, left_s)
-            wanted.sandbox = sandbox.id
+            agent_request.sandbox = sandbox.id
         # A node asks the leader for the data that it lacks, so the leader must know that the node
         # may read it.
-        lacks = any(node.id not in machine.catalogue.holders(row) for row in rows)
-        if lacks and (leader := await self._api.forwarder.leader_channel(context)):
+        lacks_data = any(node.id not in machine.catalogue.holders(row) for row in rows)
+        if lacks_data and (leader := await self._api.forwarder.leader_channel(context)):
             responses = call_leader(leader, path, request, context)
         else:
-            responses = self._ask(node, path, wanted, rows, context)
+            responses = self._ask(node, path, agent_request, rows, context)
         async with contextlib.aclosing(responses):
             async for response in responses:
                 yield response
@@ -136,7 +136,7 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
 
 def _check(request: Any) -> dict[str, str]:
     """Return the names of the snapshots in a request, by their fields."""
-    names = {field: name for field in _NAMES if (name := getattr(request, field, ""))}
+    names = {field: name for field in _SNAPSHOT_FIELDS if (name := getattr(request, field, ""))}
     if getattr(request, "sandbox", ""):
         if "snapshot" in names:
             raise InvalidArgumentError("snapshot: must be empty with sandbox", field="snapshot")
@@ -151,9 +151,9 @@ def _check(request: Any) -> dict[str, str]:
 
 def _find(machine: Machine, name: str) -> SavedRow:
     """Return a snapshot of the current project whose files a node can read."""
-    whole = add_owner(image_owner(machine), SNAPSHOT + name)
-    if (row := machine.catalogue.named(whole)) is None:
-        raise not_found(whole)
+    owned_name = add_owner(image_owner(machine), SNAPSHOT + name)
+    if (row := machine.catalogue.named(owned_name)) is None:
+        raise not_found(owned_name)
     details = snapshot_pb2.Snapshot.FromString(row.details)
     if details.has_disk or details.is_machine:
         raise files_in_disk(f"snapshot {name}")

@@ -22,7 +22,7 @@ from prism_daemon_base.objects import known_as, object_reference
 async def find_source_sandbox(
     api: ApiContext, machine: Machine, reference: str, left_s: float
 ) -> tuple[SandboxRow, NodeRow]:
-    """Return a sandbox whose disk is to be saved, and its node. Wait if it still starts.
+    """Return a sandbox whose disk is to be saved, and its node. Wait if it is starting.
 
     Raises:
         NotFoundError: There is no such sandbox.
@@ -59,15 +59,15 @@ async def save_disk(
     machine = api.machine()
     node, owner = machine.find_node(sandbox.node_id), machine.image_owner(sandbox.project)
     name, catalogue = add_owner(owner, SNAPSHOT + request.name), machine.catalogue
-    wanted = pb.CreateSnapshotRequest()
-    wanted.CopyFrom(request)
-    wanted.sandbox = sandbox.id
-    wanted.ClearField("labels")
-    wanted.name = object_reference(owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
-    call = snapshots_of(api, node).CreateSnapshot(wanted, **call_options(timeout_s))
+    agent_request = pb.CreateSnapshotRequest()
+    agent_request.CopyFrom(request)
+    agent_request.sandbox = sandbox.id
+    agent_request.ClearField("labels")
+    agent_request.name = object_reference(owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
+    call = snapshots_of(api, node).CreateSnapshot(agent_request, **call_options(timeout_s))
     with known_as(name):
         snapshot = await call_agent(call, node.name)
-    if snapshot.name != wanted.name:
+    if snapshot.name != agent_request.name:
         raise WrongAnswerError(f"node {node.name} has stored the snapshot under another name")
 
     # Trust the node only to describe the data. The leader sets all other fields.

@@ -87,7 +87,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         key = f"{image_owner(machine)} {given.sandbox} {given.request_id}"
         snapshot_id = "" if given.name else f"snap-{hashlib.sha256(key.encode()).hexdigest()[:20]}"
         request.name = given.name or snapshot_id
-        if (first := self._first_answer(request)) is not None:
+        if (first := self._earlier_result(request)) is not None:
             return first
         try:
             async with self._quota.snapshot(machine, current_project()) as room:
@@ -101,13 +101,13 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
                     )
                     await self._quota.record(save)
         except AlreadyExistsError:
-            if (first := self._first_answer(request)) is None:
+            if (first := self._earlier_result(request)) is None:
                 raise
             return first
         saved.redundancy.wanted, saved.redundancy.reachable = save.rows[0].copies, 1
         return without_owners(saved)
 
-    def _first_answer(self, request: pb.CreateSnapshotRequest) -> pb.Snapshot | None:
+    def _earlier_result(self, request: pb.CreateSnapshotRequest) -> pb.Snapshot | None:
         """Return the snapshot of an earlier attempt of this request; None if the name is free.
 
         Raises:
@@ -139,19 +139,19 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
             return [_as_unknown(each) for each in snapshots if SNAPSHOT + each.name in unknown]
 
         machine, owner = await self._read(context)
-        found = {
+        by_name = {
             each.name: each
             for row in machine.catalogue.of_owner(owner)
             if row.is_snapshot and row.is_listed
             if (each := without_owners(from_row(machine, row)))
         }
         unknown = records.unknown_snapshots(machine, owner)
-        answers, failures = await ask_some(_reporting(machine, unknown), ask)
+        answers, failures = await ask_some(_reporting_nodes(machine, unknown), ask)
         for each in (snapshot for answer in answers for snapshot in answer):
-            found.setdefault(each.name, each)
-        for each in found.values():
+            by_name.setdefault(each.name, each)
+        for each in by_name.values():
             each.ClearField("spec")
-        matching = (each for each in found.values() if labels <= dict(each.labels).items())
+        matching = (each for each in by_name.values() if labels <= dict(each.labels).items())
         snapshots = sorted((each for each in matching if position(each) > after), key=position)
         page, token = validation.cut_page(snapshots, size, position)
         return pb.ListSnapshotsResponse(snapshots=page, next_page_token=token, failures=failures)
@@ -166,14 +166,15 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         if (step := await find_step(self._api, name)) is not None:
             return without_owners(describe_step(step[0], name))
         unknown = machine.catalogue.unknown(name)
-        for node in _reporting(machine, {unknown})[:1]:
+        for node in _reporting_nodes(machine, {unknown})[:1]:
             wanted = pb.GetSnapshotRequest(name=unknown.removeprefix(SNAPSHOT))
             call = snapshots_of(self._api, node).GetSnapshot(
                 wanted, **call_options(AGENT_TIMEOUT_S)
             )
             snapshot = await call_agent(call, node.name)
             snapshot.name = wanted.name
-            snapshot.spec.node_selector[NODE_LABEL] = node.id  # no other node gets it
+            # Other nodes cannot fetch a snapshot that is not in the catalogue.
+            snapshot.spec.node_selector[NODE_LABEL] = node.id
             return _as_unknown(snapshot)
         if request.here_only:
             raise not_found(name)
@@ -201,16 +202,17 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         machine, owner = await self._read(context)
         name = add_owner(owner, SNAPSHOT + request.name)
         if (row := machine.catalogue.named(name)) is not None:
-            having = [node.name for node in records.holders(machine, row)]
-            with contextlib.suppress(NotFoundError):  # another call was faster
+            holder_names = [node.name for node in records.holders(machine, row)]
+            # A concurrent call may have removed the name already.
+            with contextlib.suppress(NotFoundError):
                 await records.remove_names(self._api, [row])
-                return pb.DeleteSnapshotResponse(node_names=having)
+                return pb.DeleteSnapshotResponse(node_names=holder_names)
         unknown = machine.catalogue.unknown(name)
-        if not (nodes := _reporting(machine, {unknown})):
+        if not (nodes := _reporting_nodes(machine, {unknown})):
             raise not_found(name)
         for node in nodes:
             await records.drop_copy(self._api, node, unknown)
-        await records.wait_for_report(self._api, lambda it: not _reporting(it, {unknown}))
+        await records.wait_for_report(self._api, lambda it: not _reporting_nodes(it, {unknown}))
         return pb.DeleteSnapshotResponse(node_names=[node.name for node in nodes])
 
     async def _read(self, context: Context) -> tuple[Machine, str]:
@@ -224,10 +226,10 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         return machine, image_owner(machine)
 
 
-def _reporting(machine: Machine, references: set[str]) -> list[NodeRow]:
-    """Return the READY nodes that report any of some objects."""
-    having = {each for it in references for each in machine.catalogue.reporters(it)}
-    return [node for node in ready_nodes(machine) if node.id in having]
+def _reporting_nodes(machine: Machine, references: set[str]) -> list[NodeRow]:
+    """Return the READY nodes that report at least one of these objects."""
+    reporter_ids = {each for it in references for each in machine.catalogue.reporters(it)}
+    return [node for node in ready_nodes(machine) if node.id in reporter_ids]
 
 
 def _as_unknown(snapshot: pb.Snapshot) -> pb.Snapshot:

@@ -47,8 +47,9 @@ from prism_gateway.e2b.volumes.names import find_volume
 
 #: Key of the metadata that chooses the region, since E2B's SDKs have no option for it.
 _REGION: Final = "prism-region"
-#: Reasons for which a sandbox starts from the image of its template, although it has a snapshot.
-_NOT_PREPARED: Final = frozenset({"NO_SUITABLE_NODE", "SNAPSHOT_NOT_FOUND", "START_FAILED"})
+#: If the start from a template's snapshot fails with one of these error reasons, the sandbox starts
+#: from the template's image instead.
+_FALLBACK_REASONS: Final = frozenset({"NO_SUITABLE_NODE", "SNAPSHOT_NOT_FOUND", "START_FAILED"})
 #: Release 1 of E2B's packages. They send no token with `run_code`, unlike release 2.
 _FIRST_RELEASE: Final = re.compile(r"e2b-(js|python)-sdk/1\.")
 
@@ -99,13 +100,15 @@ async def create(
     if network:
         request.spec.network.CopyFrom(network)
     # A snapshot has the labels of its sandbox, with the user and the directory of the template.
-    before = read_record(request.spec.labels)
+    inherited = read_record(request.spec.labels)
     record = replace(
-        record, user=before.user or program.user, directory=before.directory or program.directory
+        record,
+        user=inherited.user or program.user,
+        directory=inherited.directory or program.directory,
     )
-    others = without_record(request.spec.labels)
+    other_labels = without_record(request.spec.labels)
     request.spec.labels.clear()
-    request.spec.labels.update({**others, **record.to_labels()})
+    request.spec.labels.update({**other_labels, **record.to_labels()})
     prepared = prepared_name(program, request.spec)
     if prepared and (resumed := await _start_prepared(connection, request, prepared)):
         return resumed
@@ -143,7 +146,7 @@ async def _start_prepared(
     try:
         return (await start_sandbox(connection, resuming))[1]
     except PrismError as error:
-        if error.reason not in _NOT_PREPARED:
+        if error.reason not in _FALLBACK_REASONS:
             raise
         return None
 
@@ -157,39 +160,55 @@ async def _find_start(
     In a registry, the same name could be an unrelated, untrusted image.
 
     Raises:
-        InvalidArgumentError: The client has chosen other regions than that of the template.
+        InvalidArgumentError: The client has chosen regions that do not include the template's
+            region.
         NotFoundError: The project has no such template.
     """
     template = record.template
-    first = region if region and not is_choice(region) else HERE
-    named = record.metadata.get(settings.image_key, "") if settings.image_key else ""
+    first_region = region if region and not is_choice(region) else HERE
+    named_image = record.metadata.get(settings.image_key, "") if settings.image_key else ""
     if template in OWN_TEMPLATES:
-        image = named or settings.image
+        image = named_image or settings.image
         return (
             connect(region),
             image,
             "",
-            await find_program(connect(first), image) or TemplateProgram(),
+            await find_program(connect(first_region), image) or TemplateProgram(),
         )
-    if named:
+    if named_image:
         raise InvalidArgumentError(
             f"metadata.{settings.image_key}: name either an image or a template", field="metadata"
         )
     name = "" if ":" in template or "/" in template else to_snapshot(template)
-    if name and await has_snapshot(connect(first), name):
-        return await _keep_in(connect, region, template, first), HOST_IMAGE, name, TemplateProgram()
-    for place in dict.fromkeys((first, HERE)):
+    if name and await has_snapshot(connect(first_region), name):
+        return (
+            await _connect_to_template_region(connect, region, template, first_region),
+            HOST_IMAGE,
+            name,
+            TemplateProgram(),
+        )
+    for template_region in dict.fromkeys((first_region, HERE)):
         with suppress(NotFoundError):
-            program = await find_template(connect(place), template)
+            program = await find_template(connect(template_region), template)
             break
     else:
-        if not name or not (place := await find_snapshot(connect(""), name)):
+        if not name or not (template_region := await find_snapshot(connect(""), name)):
             raise unknown_template(template)
-        return await _keep_in(connect, region, template, place), HOST_IMAGE, name, TemplateProgram()
-    return await _keep_in(connect, region, template, place), program.reference, "", program
+        return (
+            await _connect_to_template_region(connect, region, template, template_region),
+            HOST_IMAGE,
+            name,
+            TemplateProgram(),
+        )
+    return (
+        await _connect_to_template_region(connect, region, template, template_region),
+        program.reference,
+        "",
+        program,
+    )
 
 
-async def _keep_in(
+async def _connect_to_template_region(
     connect: Callable[[str], Connection], wanted: str, template: str, place: str
 ) -> Connection:
     """Return the connection to the region of a template, if the client's choice allows it."""
@@ -209,11 +228,11 @@ async def _find_volumes(connection: Connection, fields: Mapping[str, Any]) -> di
     mounts = fields.get("volumeMounts") or []
     if not isinstance(mounts, list) or not all(isinstance(each, dict) for each in mounts):
         raise InvalidArgumentError("volumeMounts: must be a list of objects", field="volumeMounts")
-    found = {get_text(each, "name"): get_text(each, "path") for each in mounts}
-    for name in found:
+    paths = {get_text(each, "name"): get_text(each, "path") for each in mounts}
+    for name in paths:
         # Prism itself would create a missing volume.
         await find_volume(connection, name)
-    return found
+    return paths
 
 
 async def _give_to_user(
@@ -232,9 +251,9 @@ def _get_timeout(fields: Mapping[str, Any]) -> int:
 
 def _make_record(fields: Mapping[str, Any], headers: Mapping[str, str]) -> Record:
     network, secure = get_object(fields, "network"), get_flag(fields, "secure")
-    is_paused = get_flag(fields, "autoPause")
+    pauses_at_timeout = get_flag(fields, "autoPause")
     wakes = bool(get_flag(get_object(fields, "autoResume"), "enabled"))
-    if wakes and not is_paused:
+    if wakes and not pauses_at_timeout:
         raise InvalidArgumentError("autoResume: needs autoPause; set that too", field="autoResume")
     return Record(
         metadata=get_texts(fields, "metadata"),
@@ -243,7 +262,7 @@ def _make_record(fields: Mapping[str, Any], headers: Mapping[str, str]) -> Recor
         has_open_interpreter=secure is None
         and bool(_FIRST_RELEASE.match(headers.get("user-agent", ""))),
         is_private=get_flag(network, "allowPublicTraffic") is False,
-        pause_s=_get_timeout(fields) if is_paused else 0,
+        pause_s=_get_timeout(fields) if pauses_at_timeout else 0,
         retention_s=get_retention(fields),
         keeps_memory=get_flag(fields, "autoPauseMemory") is not False,
         host=get_text(network, "maskRequestHost"),

@@ -25,12 +25,12 @@ _STATES: Final = {"running": (pb.SANDBOX_STATE_READY,), "paused": PAUSED_STATES}
 
 @dataclass(frozen=True, slots=True)
 class Query:
-    """What to list.
+    """The filters and the page of a list request.
 
     Attributes:
         metadata: Only sandboxes with all these metadata.
         states: Only sandboxes in one of these states.
-        template: Only sandboxes of this template; empty: of all.
+        template: Only sandboxes of this template; empty: all templates.
         started_after: Only sandboxes that were created at this time or later.
         is_ascending: Whether the oldest sandbox comes first.
         limit: Size of a page.
@@ -47,7 +47,7 @@ class Query:
 
 
 def parse_query(parameters: Mapping[str, str]) -> Query:
-    """Return what the parameters of a URL ask for.
+    """Parse the query parameters of a list request.
 
     Raises:
         InvalidArgumentError: One of them is invalid.

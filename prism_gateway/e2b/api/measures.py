@@ -8,7 +8,7 @@ from prism_client.aio.connection import Connection
 from prism_gateway.cluster import get_sandbox
 from prism_gateway.e2b.fields import format_time
 
-#: Time between the two measurements from which the CPU load follows.
+#: Time between the two measurements from which the CPU load is computed.
 _INTERVAL_S: Final = 0.2
 
 
@@ -27,7 +27,9 @@ async def measure(connection: Connection, sandbox_id: str) -> list[dict[str, Any
         return []
     usage, limits = second.usage, second.spec.limits
     cpu_s = (usage.cpu_time.ToNanoseconds() - first.usage.cpu_time.ToNanoseconds()) / 1e9
-    passed_s = (usage.measure_time.ToNanoseconds() - first.usage.measure_time.ToNanoseconds()) / 1e9
+    elapsed_s = (
+        usage.measure_time.ToNanoseconds() - first.usage.measure_time.ToNanoseconds()
+    ) / 1e9
     cores = limits.cpu_millicores / 1000
     now = datetime.now(UTC)
     return [
@@ -35,7 +37,7 @@ async def measure(connection: Connection, sandbox_id: str) -> list[dict[str, Any
             "timestamp": format_time(now),
             "timestampUnix": int(now.timestamp()),
             "cpuCount": -(-limits.cpu_millicores // 1000),
-            "cpuUsedPct": round(100 * cpu_s / passed_s / cores, 2) if passed_s > 0 else 0.0,
+            "cpuUsedPct": round(100 * cpu_s / elapsed_s / cores, 2) if elapsed_s > 0 else 0.0,
             "memUsed": usage.memory_bytes,
             "memTotal": limits.memory_bytes,
             "memCache": 0,

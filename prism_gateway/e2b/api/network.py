@@ -41,7 +41,8 @@ def make_network(network: Mapping[str, Any], *, has_internet: bool) -> pb.Networ
         return None
     names = [each for each in allowed if any(part.isalpha() for part in each) and ":" not in each]
     addresses = [each for each in allowed if each not in names]
-    if not denied:  # private addresses need rules of their own
+    # Keep the given rules too, because EVERYWHERE does not include private addresses.
+    if not denied:
         addresses, names = [*addresses, EVERYWHERE], [*names, "*"]
     # Without rules, the sandbox reaches nothing, but can get rules later.
     return parse_network(list(dict.fromkeys(addresses)), list(dict.fromkeys(names)))

@@ -53,8 +53,8 @@ from prism_gateway.e2b.volumes.service import Volumes
 from prism_gateway.responses import RefusedError, http_status
 
 _FORKS_MAX: Final = 100
-#: A client that asks for measurements until now may have a slow clock.
-_CLOCK_ERROR_S: Final = 30
+#: Allowed clock skew of a client that asks for the measurements up to the present.
+_CLOCK_SKEW_S: Final = 30
 
 
 class SandboxApi:
@@ -73,7 +73,7 @@ class SandboxApi:
 
     def router(self) -> Router:
         """Return an ASGI application."""
-        one = "/sandboxes/{id}"
+        sandbox_path = "/sandboxes/{id}"
         snapshots = Snapshots(self._connect)
         # All gateways of this region must find the sandboxes of builds (docs/adr/0080).
         connect_here = partial(self._connect, region=HERE)
@@ -85,18 +85,18 @@ class SandboxApi:
                 route("POST /v2/sandboxes", self._create),
                 route("GET /sandboxes", self._list),
                 route("GET /v2/sandboxes", self._list),
-                route(f"GET {one}", self._get),
-                route(f"DELETE {one}", self._delete),
-                route(f"POST {one}/connect", self._resume),
-                route(f"POST /v2{one}/connect", self._resume),
-                route(f"POST {one}/resume", self._resume),
-                route(f"POST {one}/timeout", self._set_timeout),
-                route(f"POST {one}/refreshes", self._refresh),
-                route(f"POST {one}/pause", self._pause),
-                route(f"PUT {one}/paused-retention", self._set_retention),
-                route(f"PUT {one}/network", self._change_network),
-                route(f"POST {one}/fork", self._fork),
-                route(f"GET {one}/metrics", self._measure),
+                route(f"GET {sandbox_path}", self._get),
+                route(f"DELETE {sandbox_path}", self._delete),
+                route(f"POST {sandbox_path}/connect", self._resume),
+                route(f"POST /v2{sandbox_path}/connect", self._resume),
+                route(f"POST {sandbox_path}/resume", self._resume),
+                route(f"POST {sandbox_path}/timeout", self._set_timeout),
+                route(f"POST {sandbox_path}/refreshes", self._refresh),
+                route(f"POST {sandbox_path}/pause", self._pause),
+                route(f"PUT {sandbox_path}/paused-retention", self._set_retention),
+                route(f"PUT {sandbox_path}/network", self._change_network),
+                route(f"POST {sandbox_path}/fork", self._fork),
+                route(f"GET {sandbox_path}/metrics", self._measure),
                 *snapshots.routes(),
                 *templates.routes(),
                 *Volumes(connect_here, self._settings).routes(),
@@ -150,11 +150,11 @@ class SandboxApi:
         connection = self._connect(request)
         fields = await read_fields(request)
         timeout_s = get_number(fields, "timeout", 0, TTL_S_MAX) or TIMEOUT_DEFAULT_S
-        keeps_memory, is_watched = get_flag(fields, "memory"), get_flag(fields, "autoPause")
+        keeps_memory, auto_pause = get_flag(fields, "memory"), get_flag(fields, "autoPause")
         if not await may_run_programs(connection):
             raise RefusedError(403, "connecting to a sandbox needs a token with the role user")
         sandbox = await get_sandbox(connection, request.path_params["id"])
-        if is_watched not in (None, bool(read_record(sandbox.spec.labels).pause_s)):
+        if auto_pause not in (None, bool(read_record(sandbox.spec.labels).pause_s)):
             raise InvalidArgumentError(
                 "autoPause: cannot change; choose it when you create a sandbox", field="autoPause"
             )
@@ -163,7 +163,8 @@ class SandboxApi:
             sandbox.state == pb.SANDBOX_STATE_READY,
         )
         if sandbox.has_saved_memory and keeps_memory is False:
-            await handle.stop()  # saved programs cannot get other limits
+            # Stop the sandbox first, because the limits of saved programs cannot change.
+            await handle.stop()
         if "cpuCount" in fields or "memoryMB" in fields:
             program = (
                 await find_program(connection.to(sandbox), sandbox.spec.image) or TemplateProgram()
@@ -239,24 +240,27 @@ class SandboxApi:
         if (record := read_record(sandbox.spec.labels)).pause_s:
             ttl_s = min(timeout_s + record.retention_s, TTL_S_MAX)
             options = {"ttl": ttl_s, "labels": timeout_labels(timeout_s)}
-        wanted = make_request(HOST_IMAGE, options)
-        wanted.request_id = request_id_of(request.headers)
-        wanted.spec.history.CopyFrom(sandbox.spec.history)  # also if the original has none
+        fork_request = make_request(HOST_IMAGE, options)
+        fork_request.request_id = request_id_of(request.headers)
+        # Copy the history setting even if it is empty, so that no default applies.
+        fork_request.spec.history.CopyFrom(sandbox.spec.history)
         regional = connection.to(sandbox)
         try:
-            batch = fork_sandbox(regional, sandbox.id, wanted, count)
+            batch = fork_sandbox(regional, sandbox.id, fork_request, count)
             forks = await start_all(regional, batch, start_timeout_s(options))
         except PrismError as error:
             return JSONResponse([_fork_failure(error)] * count, 201)
         body = []
         for fork in (AsyncSandbox(regional, each) for each in forks):
             try:
-                await fork.info()  # waits for its start
-                made = await get_sandbox(connection, fork.id)
-                body.append({"sandbox": await describe_access(connection, made, self._settings)})
+                # This waits until the fork has started.
+                await fork.info()
+                started = await get_sandbox(connection, fork.id)
+                body.append({"sandbox": await describe_access(connection, started, self._settings)})
             except PrismError as error:
                 body.append(_fork_failure(error))
-                with suppress(PrismError):  # then it ends at its timeout
+                # If the delete fails, the fork ends at its timeout.
+                with suppress(PrismError):
                     await fork.delete()
         return JSONResponse(body, 201)
 
@@ -265,8 +269,8 @@ class SandboxApi:
         start, end = (parse_count(request.query_params, name) for name in ("start", "end"))
         measured = await measures.measure(connection, request.path_params["id"])
         now_s = time.time()
-        if (start or 0) > now_s + _CLOCK_ERROR_S or (
-            end is not None and end < now_s - _CLOCK_ERROR_S
+        if (start or 0) > now_s + _CLOCK_SKEW_S or (
+            end is not None and end < now_s - _CLOCK_SKEW_S
         ):
             measured = []  # there are only measurements of the present
         return JSONResponse(measured)

@@ -23,7 +23,7 @@ _PAUSE_MODES: Final = {
 }
 PAUSED_STATES: Final = tuple(_PAUSE_MODES)
 TEMPLATE_DEFAULT: Final = "base"
-#: For a sandbox without an expiration time. E2B's SDKs need a time.
+#: The lifetime that is reported for a sandbox that never expires. E2B's SDKs need an end time.
 _FOREVER: Final = timedelta(days=36_500)
 
 

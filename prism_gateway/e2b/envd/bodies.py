@@ -1,4 +1,4 @@
-"""The bodies of uploads: several files in one, and gzip."""
+"""Parses the bodies of uploads: multipart forms and gzip."""
 
 import asyncio
 import zlib
@@ -11,10 +11,11 @@ from python_multipart.multipart import MultipartParser, parse_options_header
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.limits import CHUNK_BYTES_MAX, KIB, MIB
 
-#: Size of the headers of one file in a multipart body.
+#: Maximum size of the headers of one file in a multipart body.
 _PART_HEADERS_BYTES_MAX: Final = 16 * KIB
 _FILES_MAX: Final = 1000
-#: Parts of a multipart body that are not files, and their size. They are ignored, but still read.
+#: Limits for the number and total size of the parts that are not files. They are ignored, but still
+#: read.
 _FIELDS_MAX: Final = 1000
 _FIELDS_BYTES_MAX: Final = 1 * MIB
 
@@ -24,8 +25,8 @@ async def read_files(
 ) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
     """Yield the name and the content of each file in a multipart body, as it arrives.
 
-    The caller must read all of a content before it asks for the next file. A `path` replaces
-    the names in the body.
+    The caller must read the whole content of a file before it asks for the next file. A `path`
+    replaces the names in the body.
 
     Raises:
         InvalidArgumentError: The body is malformed or incomplete, or has too many files.
@@ -71,7 +72,7 @@ def _decode(name: bytes) -> str:
 
 
 class _PartEvents:
-    """Collects what the parser has found in a chunk.
+    """Collects the parser's events in a chunk.
 
     Attributes:
         is_open: Whether the body has not ended yet.
@@ -92,7 +93,7 @@ class _PartEvents:
         return events
 
     def callbacks(self) -> dict[str, Any]:
-        """Return what the parser calls."""
+        """Return the callbacks for the parser."""
         return {
             "on_part_begin": self._begin,
             "on_header_field": self._add_name,

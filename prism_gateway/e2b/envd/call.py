@@ -24,9 +24,10 @@ class SandboxCall:
     Attributes:
         connection: The connection to the cluster.
         sandbox: Id of the sandbox.
-        user: Name of the user; empty: that of the image.
+        user: Name of the user; empty: the image's user.
         timeout_s: Limit for the call that the client has set; None: no limit.
-        directory: What an empty path means; empty: the home directory of the user.
+        directory: The directory that an empty path refers to; empty: the home directory of the
+            user.
     """
 
     connection: Connection
@@ -55,8 +56,8 @@ class SandboxCall:
     async def resolve(self, path: str) -> str:
         """Return an absolute path without "..", and without a slash at its end.
 
-        As in E2B, an empty one is the working directory of the template, but a relative one begins
-        in the home directory of the user.
+        As in E2B, an empty path is the working directory of the template, but a relative path
+        begins in the home directory of the user.
         """
         path = path or self.directory
         if not path.startswith("/"):

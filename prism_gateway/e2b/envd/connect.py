@@ -79,7 +79,8 @@ async def read_messages(chunks: AsyncIterator[bytes]) -> AsyncIterator[dict[str,
                     break
                 message = parse_object(bytes(buffer[_PREFIX.size : end]))
                 del buffer[:end]
-                memory.resize(len(buffer))  # the next message may never be read
+                # Update the size before the yield, because the caller may never read on.
+                memory.resize(len(buffer))
                 yield message
             memory.resize(len(buffer))
     if buffer:
@@ -93,7 +94,7 @@ def frame(message: Mapping[str, Any], flags: int = 0) -> bytes:
 
 
 async def frame_all(messages: AsyncIterator[Mapping[str, Any]]) -> AsyncIterator[bytes]:
-    """Yield the messages of a response with their prefixes, and how the stream ended."""
+    """Yield the messages of a response with their prefixes, and then the end-of-stream message."""
     try:
         async for message in messages:
             yield frame(message)

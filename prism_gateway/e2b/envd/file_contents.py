@@ -44,16 +44,16 @@ async def _read_file_of_kernel(call: SandboxCall, path: str) -> bytes:
     # Some of these files have no end, or wait for an event.
     command = ["head", "-c", str(_KERNEL_FILE_BYTES_MAX), "--", path]
     try:
-        found = await sandbox.exec(
+        result = await sandbox.exec(
             command, user=call.user, timeout=_KERNEL_FILE_TIMEOUT_S, helper=True
         )
     except ExecTimeoutError:
         raise RefusedError(504, f"{path} has no contents yet; read it with a command") from None
-    if found.exit_code:
-        raise InvalidArgumentError(found.stderr.strip())
-    if len(found.stdout_bytes) == _KERNEL_FILE_BYTES_MAX:
+    if result.exit_code:
+        raise InvalidArgumentError(result.stderr.strip())
+    if len(result.stdout_bytes) == _KERNEL_FILE_BYTES_MAX:
         raise RefusedError(413, f"{path} is too large; read it with a command")
-    return found.stdout_bytes
+    return result.stdout_bytes
 
 
 async def upload(
@@ -95,15 +95,15 @@ async def _write(
     path = await call.resolve(path)
     directory = await make_directories(call, posixpath.dirname(path))
     # Where only root may write, the file gets its owner afterwards.
-    is_foreign = not await may_write(call, path, directory)
+    needs_root = not await may_write(call, path, directory)
     first = pb.WriteFileRequest(
         sandbox=call.sandbox,
         path=path,
-        user="" if is_foreign else call.user,
+        user="" if needs_root else call.user,
         attributes={METADATA + key: value for key, value in metadata.items()},
     )
     info = await write_file(call.connection, first, chunks)
-    if is_foreign:
+    if needs_root:
         await give_to_user(call, info.path)
     written = {"path": info.path, "name": posixpath.basename(info.path), "type": "file"}
     return {**written, "metadata": metadata} if metadata else written

@@ -30,7 +30,7 @@ from prism_gateway.e2b.fields import format_time, get_flag, get_text
 #: Metadata of a file are its extended attributes `user.e2b.KEY`.
 METADATA: Final = "e2b."
 _Message = Mapping[str, Any]
-#: Entries that a recursive listing returns at most, as a single directory can have.
+#: Maximum number of entries in a recursive listing. A single directory has the same limit.
 _ENTRIES_MAX: Final = 10_000
 #: Limit for the total size of their descriptions. Each entry can have 64 KiB of attributes.
 _ENTRIES_BYTES_MAX: Final = 16 * MIB
@@ -64,19 +64,19 @@ async def list_directory(call: SandboxCall, request: _Message) -> _Message:
     depth = request.get("depth") or 1
     if isinstance(depth, bool) or not isinstance(depth, int) or depth < 1:
         raise InvalidArgumentError("depth: must be at least 1", field="depth")
-    found: list[pb.FileInfo] = []
+    entries: list[pb.FileInfo] = []
     size = 0
     #: A stack of the remaining entries, each with the number of levels to list below it.
-    waiting = [(each, depth - 1) for each in reversed(await _list(call, path))]
-    while waiting:
-        entry, left = waiting.pop()
-        found.append(entry)
+    stack = [(each, depth - 1) for each in reversed(await _list(call, path))]
+    while stack:
+        entry, levels_left = stack.pop()
+        entries.append(entry)
         size += entry.ByteSize()
-        if len(found) + len(waiting) > _ENTRIES_MAX or size > _ENTRIES_BYTES_MAX:
+        if len(entries) + len(stack) > _ENTRIES_MAX or size > _ENTRIES_BYTES_MAX:
             raise WrongStateError(f"{path} has too many entries; use a lower depth")
-        if left and entry.type == pb.FILE_TYPE_DIRECTORY:
-            waiting += [(each, left - 1) for each in reversed(await _list(call, entry.path))]
-    return {"entries": [await _describe(call, each) for each in found]}
+        if levels_left and entry.type == pb.FILE_TYPE_DIRECTORY:
+            stack += [(each, levels_left - 1) for each in reversed(await _list(call, entry.path))]
+    return {"entries": [await _describe(call, each) for each in entries]}
 
 
 async def _list(call: SandboxCall, path: str) -> list[pb.FileInfo]:
@@ -125,10 +125,10 @@ async def watch(call: SandboxCall, request: _Message) -> AsyncGenerator[_Message
     """Stream the changes in a directory."""
     path = await call.resolve(get_text(request, "path"))
     wants_entry = get_flag(request, "includeEntry")
-    watching = pb.WatchFilesRequest(
+    watch_request = pb.WatchFilesRequest(
         sandbox=call.sandbox, path=path, recursive=bool(get_flag(request, "recursive"))
     )
-    stream = FileEventStream(call.connection, watching)
+    stream = FileEventStream(call.connection, watch_request)
     try:
         await stream.receive()
         yield {"start": {}}
@@ -145,9 +145,9 @@ async def watch(call: SandboxCall, request: _Message) -> AsyncGenerator[_Message
                     with suppress(NotFoundError):
                         entry = {"entry": await _describe(call, await _stat(call, event.path))}
                 for name, kind in _translate(event, path):
-                    is_there = entry and posixpath.join(path, name) == event.path
+                    has_entry = entry and posixpath.join(path, name) == event.path
                     yield {
-                        "filesystem": {"name": name, "type": kind, **(entry if is_there else {})}
+                        "filesystem": {"name": name, "type": kind, **(entry if has_entry else {})}
                     }
     finally:
         await stream.close()

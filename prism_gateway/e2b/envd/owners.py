@@ -1,7 +1,7 @@
 """Creates files and directories for the user in places where only root may write.
 
-E2B's own `envd` runs as root, and gives what it creates to the user of the request. So its clients
-write to paths such as `/app/main.py`.
+E2B's own `envd` runs as root, and makes the user of the request the owner of new files. So its
+clients write to paths such as `/app/main.py`.
 """
 
 import stat
@@ -15,7 +15,7 @@ from prism_gateway.e2b.envd.call import SandboxCall
 
 _DENIED: Final = "FILE_EACCES"
 #: Creates the directory $1 with its parents, for the owner $0.
-_MAKE: Final = """\
+_MAKE_DIRECTORY_SCRIPT: Final = """\
 make() { [ -d "$1" ] || { make "$(dirname -- "$1")" && mkdir -- "$1" && chown -h -- "$0" "$1"; }; }
 make "$1"
 """
@@ -28,31 +28,31 @@ async def make_directories(call: SandboxCall, path: str) -> pb.FileInfo:
         call: The call.
         path: The path, as `resolve` has returned it.
     """
-    made: pb.FileInfo
+    info: pb.FileInfo
     # Usually the directory exists, and a call that writes would be a step in the history.
-    look = pb.StatFileRequest(sandbox=call.sandbox, path=path, user=call.user)
+    stat_request = pb.StatFileRequest(sandbox=call.sandbox, path=path, user=call.user)
     try:
-        made = await call.connection.call(lambda stubs: stubs.sandboxes.StatFile, look)
-        if made.type == pb.FILE_TYPE_DIRECTORY:
-            return made
+        info = await call.connection.call(lambda stubs: stubs.sandboxes.StatFile, stat_request)
+        if info.type == pb.FILE_TYPE_DIRECTORY:
+            return info
     except PrismError as error:
         if not error.reason.startswith("FILE_"):
             raise
     request = pb.MakeDirectoryRequest(sandbox=call.sandbox, path=path, parents=True, user=call.user)
     try:
-        made = await call.connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+        info = await call.connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
     except PrismError as error:
         if error.reason != _DENIED:
             raise
         # If this fails, the next call says why.
-        await _run_as_root(call, "/bin/sh", "-c", _MAKE, _owner(call.user), path)
+        await _run_as_root(call, "/bin/sh", "-c", _MAKE_DIRECTORY_SCRIPT, _owner(call.user), path)
         request.user = ""
-        made = await call.connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
-    return made
+        info = await call.connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+    return info
 
 
 async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> bool:
-    """Return whether the user may surely create or replace a file.
+    """Return whether the user is certainly allowed to create or replace a file.
 
     Args:
         call: The call.
@@ -61,7 +61,8 @@ async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> boo
     """
     if call.user in ("", "root"):
         return True
-    if directory.type != pb.FILE_TYPE_DIRECTORY:  # a link to one
+    # The parent is a symbolic link to a directory.
+    if directory.type != pb.FILE_TYPE_DIRECTORY:
         return False
     if directory.owner == call.user or not directory.mode & stat.S_IWOTH:
         return directory.owner == call.user

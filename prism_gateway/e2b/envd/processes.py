@@ -127,7 +127,8 @@ async def stream_input(call: SandboxCall, requests: AsyncIterator[_Message]) -> 
                 raise InvalidArgumentError("start: must be in the first message", field="start")
             data = _input_of(get_object(get_object(request, "data"), "input"))
             await _send(call, exec_id, data)
-        get_object(request, "keepalive")  # it is empty
+        # A keepalive has no fields, so only its type is checked.
+        get_object(request, "keepalive")
     return {}
 
 
@@ -180,13 +181,13 @@ async def _find(call: SandboxCall, request: _Message) -> pb.ExecInfo:
     """Return the running command that a request selects.
 
     Raises:
-        NotFoundError: There is none with this number.
+        NotFoundError: No running command has this pid.
     """
     selector = get_object(request, "process")
-    number = get_number(selector, "pid", 0, 2**32)
-    found = [each for each in await _running(call) if each.pid == number]
+    pid = get_number(selector, "pid", 0, 2**32)
+    found = [each for each in await _running(call) if each.pid == pid]
     if len(found) != 1:
-        raise NotFoundError(f"no command with the pid {shorten(str(number))} is running")
+        raise NotFoundError(f"no command with the pid {shorten(str(pid))} is running")
     return found[0]
 
 

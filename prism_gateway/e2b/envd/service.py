@@ -75,7 +75,7 @@ class Envd:
     Args:
         cluster: Access to the cluster.
         settings: The settings of the E2B API.
-        guard: Knows the sandboxes.
+        guard: Caches the records of sandboxes.
     """
 
     def __init__(self, cluster: Cluster, settings: Settings, guard: Guard) -> None:
@@ -91,7 +91,7 @@ class Envd:
         }
         self._urls = UrlSearch(cluster, settings)
 
-    def to(self, sandbox_id: str) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
+    def app_for(self, sandbox_id: str) -> Callable[[Scope, Receive, Send], Awaitable[None]]:
         """Return the service of one sandbox, as an ASGI application."""
         return partial(self._answer, sandbox_id)
 
@@ -112,7 +112,7 @@ class Envd:
             with self._cluster.charge(connection):
                 await self._serve(connection, sandbox_id, scope, receive, send)
         except PrismError as error:
-            if gone := await _find_end(connection, sandbox_id, error):
+            if gone := await _find_unavailable_reason(connection, sandbox_id, error):
                 await _answer_gone(send, name, gone)
             elif path in self._calls or path in _STREAMS or path == _STREAM_INPUT:
                 await send_json(send, *connect.describe_error(error))
@@ -199,8 +199,10 @@ class Envd:
                         await _check_running(call.connection, call.sandbox)
                     yield message
             except PrismError as error:
-                if gone := await _find_end(call.connection, call.sandbox, error):
-                    was_ended = has_begun and not gone.retry  # otherwise the cluster is the cause
+                if gone := await _find_unavailable_reason(call.connection, call.sandbox, error):
+                    # If the error allows a retry, the cluster has caused it, and nobody killed the
+                    # sandbox.
+                    was_ended = has_begun and not gone.retry
                     text = f"{_KILLED}: {gone.message}" if was_ended else gone.message
                     raise RefusedError(502, text) from None
                 raise
@@ -265,7 +267,7 @@ async def _check_running(connection: Connection, sandbox_id: str) -> None:
         raise not_running(sandbox)
 
 
-async def _find_end(
+async def _find_unavailable_reason(
     connection: Connection, sandbox_id: str, error: PrismError
 ) -> PrismError | None:
     """Return why a sandbox cannot be used, if this is the cause of an error."""

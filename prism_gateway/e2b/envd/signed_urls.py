@@ -22,16 +22,16 @@ from prism_gateway.e2b.records import CREATED_BY_E2B
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.responses import RefusedError
 
-#: Time between two lists of the sandboxes.
-_LIST_S: Final = 1.0
-#: Searches that wait, of all clients.
+#: Minimum interval between two listings of the sandboxes.
+_LIST_INTERVAL_S: Final = 1.0
+#: Maximum number of waiting searches, for all clients together.
 _WAITING_MAX: Final = 32
 #: Number of signatures that are computed in one batch. A batch takes about a millisecond.
 _SIGNATURES_AT_ONCE: Final = 200
 #: After each batch, the search sleeps for this multiple of the time that the batch took.
-_REST: Final = 4
+_SLEEP_FACTOR: Final = 4
 #: Size of the cache that maps URLs to sandboxes. Clients read a file in several parts.
-_FOUND_MAX: Final = 1000
+_CACHE_SIZE: Final = 1000
 
 
 class UrlSearch:
@@ -48,10 +48,10 @@ class UrlSearch:
         #: The sandboxes, the latest first: project, id and public id.
         self._sandboxes: list[tuple[str, str, str]] = []
         self._listed_s = float("-inf")
-        self._found: OrderedDict[SignedUrl, str] = OrderedDict()
-        #: Searches by the addresses of the clients.
+        self._cache: OrderedDict[SignedUrl, str] = OrderedDict()
+        #: The number of waiting searches, by client address.
         self._waiting: Counter[str] = Counter()
-        self._turn, self._listing = asyncio.Lock(), asyncio.Lock()
+        self._search_lock, self._list_lock = asyncio.Lock(), asyncio.Lock()
 
     async def find(self, url: SignedUrl, client: str) -> str:
         """Return the public id of the sandbox. The caller must check the signature again.
@@ -64,8 +64,8 @@ class UrlSearch:
             RefusedError: No sandbox has a token that makes this signature.
             QueueFullError: There are too many requests.
         """
-        if (known := self._found.get(url)) is not None:
-            self._found.move_to_end(url)
+        if (known := self._cache.get(url)) is not None:
+            self._cache.move_to_end(url)
             return known
         if not is_within_share(self._waiting[client], self._waiting.total(), _WAITING_MAX):
             raise QueueFullError(
@@ -76,7 +76,8 @@ class UrlSearch:
         self._waiting[client] += 1
         try:
             found = await self._search(url)
-            if not found and await self._list(asked_s):  # the sandbox may be new
+            # The sandbox may be newer than the cached list.
+            if not found and await self._list(asked_s):
                 found = await self._search(url)
         finally:
             self._waiting[client] -= 1
@@ -84,18 +85,18 @@ class UrlSearch:
                 del self._waiting[client]
         if not found:
             raise RefusedError(401, "the signature of the URL is not valid")
-        self._found[url] = found
-        if len(self._found) > _FOUND_MAX:
-            self._found.popitem(last=False)
+        self._cache[url] = found
+        if len(self._cache) > _CACHE_SIZE:
+            self._cache.popitem(last=False)
         return found
 
     async def _list(self, after_s: float) -> bool:
         """Refresh the list of sandboxes. Return False if it is already newer than a given time."""
         if self._listed_s >= after_s:
             return False
-        async with self._listing:
+        async with self._list_lock:
             if self._listed_s < after_s:
-                await asyncio.sleep(self._listed_s + _LIST_S - time.monotonic())
+                await asyncio.sleep(self._listed_s + _LIST_INTERVAL_S - time.monotonic())
                 request = pb.ListSandboxesRequest(label_selector=CREATED_BY_E2B, all_projects=True)
                 request.states.append(pb.SANDBOX_STATE_READY)
                 began_s = time.monotonic()
@@ -106,19 +107,20 @@ class UrlSearch:
         return True
 
     async def _search(self, url: SignedUrl) -> str:
-        async with self._turn:
+        async with self._search_lock:
             return await self._try_all(url)
 
     async def _try_all(self, url: SignedUrl) -> str:
         keys = await self._settings.keys.by_project()
-        made, began_s = 0, time.monotonic()
+        signatures, began_s = 0, time.monotonic()
         for project, sandbox_id, name in self._sandboxes:
-            # A sandbox is used with tokens of its project, or of operators, who have none.
+            # A sandbox is used with tokens of its project, or with tokens of operators, which have
+            # no project.
             candidates = keys.get("", []) + (keys.get(project, []) if project else [])
             if self._settings.access.find_signer(sandbox_id, url, candidates) is not None:
                 return name
-            made += len(candidates)
-            if made >= _SIGNATURES_AT_ONCE:
-                await asyncio.sleep(_REST * (time.monotonic() - began_s))
-                made, began_s = 0, time.monotonic()
+            signatures += len(candidates)
+            if signatures >= _SIGNATURES_AT_ONCE:
+                await asyncio.sleep(_SLEEP_FACTOR * (time.monotonic() - began_s))
+                signatures, began_s = 0, time.monotonic()
         return ""

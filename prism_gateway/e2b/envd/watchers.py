@@ -30,11 +30,11 @@ _EVENTS_MAX: Final = 10_000
 #: file, with up to 64 KiB.
 _EVENTS_BYTES_MAX: Final = 64 * MIB
 #: How long a client waits if there are no events.
-_WAIT_S: Final = 0.5
+_POLL_TIMEOUT_S: Final = 0.5
 #: Events of the same change arrive within this time.
 _BATCH_S: Final = 0.05
 #: A watch ends if nobody has fetched its events for this time.
-_UNUSED_S: Final = 600.0
+_IDLE_TIMEOUT_S: Final = 600.0
 
 
 class Events:
@@ -114,7 +114,7 @@ class _Watcher:
         if not self.events:
             self._changed.clear()
             with suppress(TimeoutError):
-                await wait_for(self._changed.wait(), _WAIT_S)
+                await wait_for(self._changed.wait(), _POLL_TIMEOUT_S)
         if self.events:
             await asyncio.sleep(_BATCH_S)
 
@@ -127,7 +127,7 @@ class _Watcher:
                     elif "filesystem" in message:
                         self.events.add(message["filesystem"])
                         self._changed.set()
-                    if time.monotonic() - self.used_at_s > _UNUSED_S:
+                    if time.monotonic() - self.used_at_s > _IDLE_TIMEOUT_S:
                         return
         except PrismError as error:
             if self._started.done():
@@ -157,11 +157,11 @@ class Watchers:
         """
         now_s = time.monotonic()
         for name, old in list(self._watchers.items()):
-            if now_s - old.used_at_s > _UNUSED_S:
+            if now_s - old.used_at_s > _IDLE_TIMEOUT_S:
                 self._watchers.pop(name).stop()
         project = call.connection.config.project
-        own = sum(each.project == project for each in self._watchers.values())
-        if not is_within_share(own, len(self._watchers), _WATCHERS_MAX):
+        project_count = sum(each.project == project for each in self._watchers.values())
+        if not is_within_share(project_count, len(self._watchers), _WATCHERS_MAX):
             raise QueueFullError("too many directories are watched", retry_after_s=5.0)
         watcher_id = secrets.token_hex(16)
         self._watchers[watcher_id] = watcher = _Watcher(call, request, self._sizes)

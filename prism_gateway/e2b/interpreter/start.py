@@ -31,9 +31,9 @@ _PROGRAMS: Final = {
 }
 _DIGEST: Final = hashlib.sha256(b"\0".join(_PROGRAMS.values())).hexdigest()
 _DIRECTORY: Final = f"/opt/prism/interpreter-{_DIGEST[:12]}"
-#: Requests that come at the same time start one program. A later one can start it again, because
-#: the first may have ended.
-_SAME_START_S: Final = 10
+#: Requests within this time window share one start of the interpreter. A later request can start it
+#: again, because the first process may have ended.
+_START_WINDOW_S: Final = 10
 _START_TIMEOUT_S: Final = 30.0
 #: Minimum and maximum backoff between two attempts to connect.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.2
@@ -57,18 +57,18 @@ async def start_interpreter(connection: Connection, sandbox_id: str) -> None:
         PrismError: The sandbox does not run.
     """
     sandbox = await get_sandbox(connection, sandbox_id)
-    has_users = read_record(sandbox.spec.labels).user == USER
+    has_e2b_user = read_record(sandbox.spec.labels).user == USER
     files = AsyncFiles(connection, sandbox_id)
     await files.make_directory(_DIRECTORY)
     writes = (files.write(f"{_DIRECTORY}/{name}", each) for name, each in _PROGRAMS.items())
     await asyncio.gather(*writes)
     command = pb.ExecStart(
         sandbox=sandbox_id,
-        request_id=f"interpreter-{int(time.time() / _SAME_START_S)}",
+        request_id=f"interpreter-{int(time.time() / _START_WINDOW_S)}",
         argv=["python3", f"{_DIRECTORY}/server.py"],
-        cwd=HOME if has_users else "/",
-        # As in E2B, so code can install packages.
-        user="root" if has_users else "",
+        cwd=HOME if has_e2b_user else "/",
+        # Run as root, as in E2B, so that code can install packages.
+        user="root" if has_e2b_user else "",
         helper=True,
     )
     stream = ExecStream(connection, sandbox_id, command)

@@ -29,17 +29,17 @@ from prism_gateway.e2b.templates.workers import BuildJob, Message, Workers
 
 logger = logging.getLogger(__name__)
 
-#: Builds that run, or wait until the gateway has a process for them.
+#: Maximum number of builds that run, or wait until the gateway has a process for them.
 _RUNNING_MAX: Final = 50
 #: The interval between updates of a build's record, and the time without an update after which its
 #: gateway counts as dead.
-_RECORD_S, _SILENCE_MAX_S = 2.0, 60.0
-#: Lines of output. The process of the build limits their length.
+_UPDATE_INTERVAL_S, _SILENCE_MAX_S = 2.0, 60.0
+#: Maximum number of output lines. The process of the build limits their length.
 _LINES_MAX: Final = 10_000
 _PAGE_MAX: Final = 100
 #: Label of the sandboxes of a build.
-_BUILD: Final = "e2b/build"
-_CLEANUP_S: Final = 10.0
+_BUILD_LABEL: Final = "e2b/build"
+_CLEANUP_TIMEOUT_S: Final = 10.0
 
 
 class Entry(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ class Build(msgspec.Struct):
     time_s: float = 0.0
 
     def to_state(self) -> bytes:
-        """Return what the record of the build contains."""
+        """Return the state to store in the build's record."""
         self.time_s = time.time()
         return msgspec.json.encode(self)
 
@@ -104,7 +104,7 @@ class Build(msgspec.Struct):
         return build
 
     def receive(self, message: Message) -> None:
-        """Record what the process of the build reports."""
+        """Apply a message from the build's process."""
         self.is_complete = message.is_ready or bool(message.failure)
         if message.is_ready:
             self.status = "ready"
@@ -183,12 +183,13 @@ class Builds:
             QueueFullError: There are too many builds.
         """
         record = await records.find_record(connection, build.id)
-        own = sum(project == record.project for project, _ in self._running.values())
-        if not is_within_share(own, len(self._running), _RUNNING_MAX):
+        project_count = sum(project == record.project for project, _ in self._running.values())
+        if not is_within_share(project_count, len(self._running), _RUNNING_MAX):
             raise QueueFullError("too many builds run at this gateway", retry_after_s=30.0)
         if record.id in self._running:
             raise WrongStateError("the build was started already")
-        self._running[record.id] = record.project, build  # before other requests are counted
+        # Register the build before the next await, so that concurrent requests count it.
+        self._running[record.id] = record.project, build
         try:
             await records.claim(connection, record)
             build.status = "building"
@@ -196,11 +197,11 @@ class Builds:
         except BaseException:
             del self._running[record.id]
             raise
-        stages = {**options, "labels": {_BUILD: build.id}}
-        job = BuildJob(build.id, build.template, build.images, recipe, stages)
-        self._tasks.create_task(self._record(connection, record, build, job))
+        stage_options = {**options, "labels": {_BUILD_LABEL: build.id}}
+        job = BuildJob(build.id, build.template, build.images, recipe, stage_options)
+        self._tasks.create_task(self._run_and_record(connection, record, build, job))
 
-    async def _record(
+    async def _run_and_record(
         self, connection: Connection, record: pb.Sandbox, build: Build, job: BuildJob
     ) -> None:
         """Run a build, and write its state to its record, for clients of other gateways."""
@@ -214,7 +215,7 @@ class Builds:
                         if time.monotonic() - renewed_s > records.KEPT_S / 4:
                             await records.renew(connection, record)
                             renewed_s = time.monotonic()
-                    await asyncio.wait((running,), timeout=_RECORD_S)
+                    await asyncio.wait((running,), timeout=_UPDATE_INTERVAL_S)
             with suppress(PrismError):
                 await records.write_state(connection, record, build.to_state())
                 await records.renew(connection, record, records.KEPT_AFTER_S)
@@ -245,9 +246,9 @@ class Builds:
 
 async def _remove_sandboxes(connection: Connection, build_id: str) -> None:
     """Delete the sandboxes of a build whose process was killed."""
-    request = pb.ListSandboxesRequest(label_selector={_BUILD: build_id})
+    request = pb.ListSandboxesRequest(label_selector={_BUILD_LABEL: build_id})
     with suppress(PrismError, TimeoutError):
-        async with asyncio.timeout(_CLEANUP_S):
+        async with asyncio.timeout(_CLEANUP_TIMEOUT_S):
             found, _ = await list_sandboxes(connection, request)
             for each in found:
                 await delete_sandbox(connection, each.id)

@@ -30,13 +30,13 @@ from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference, to_i
 from prism_gateway.e2b.templates.programs import nodes_are_away
 
 #: Size of the cache of image settings. The settings never change.
-_KNOWN_MAX: Final = 2000
+_CACHE_SIZE: Final = 2000
 #: The length of a UUID.
 _BUILD_LENGTH_MAX: Final = 36
-#: Images whose settings are requested at the same time.
+#: Maximum number of concurrent requests for the settings of images.
 _REQUESTS_MAX: Final = 8
 #: A placeholder for the settings of an image whose nodes are unreachable.
-_AWAY: Final = Details()
+_UNREACHABLE: Final = Details()
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class Catalog:
     def __init__(self) -> None:
         #: A cache of the template labels of images, by digest, without commands. The entry of an
         #: ordinary image is empty.
-        self._known: OrderedDict[str, Details | None] = OrderedDict()
+        self._cache: OrderedDict[str, Details | None] = OrderedDict()
         self._requests = asyncio.Semaphore(_REQUESTS_MAX)
 
     async def find(
@@ -91,15 +91,15 @@ class Catalog:
             _make_tag(image, name, found)
             for (image, names), found in zip(named, details, strict=True)
             for name in names
-            if found and found is not _AWAY
+            if found and found is not _UNREACHABLE
         ]
         for (_, names), found in zip(named, details, strict=True):
-            if found is _AWAY and (needs_all or (template and not tags)):
+            if found is _UNREACHABLE and (needs_all or (template and not tags)):
                 raise nodes_are_away(to_image(*names[0]))
         return sorted(tags, key=lambda tag: tag.time, reverse=True)
 
     async def _read(self, connection: Connection, image: image_pb2.Image) -> Details | None:
-        if image.digest not in self._known:
+        if image.digest not in self._cache:
             request = image_pb2.GetImageRequest(image=image.digest)
             try:
                 async with self._requests:
@@ -107,16 +107,16 @@ class Catalog:
             except NotFoundError:  # removed meanwhile
                 return None
             if not found.config_json:
-                return _AWAY
+                return _UNREACHABLE
             details = read_image(found.config_json).details
             if details is not None:
                 details = msgspec.structs.replace(
                     details, build=details.build[:_BUILD_LENGTH_MAX], start="", ready=""
                 )
-            self._known[image.digest] = details
-            if len(self._known) > _KNOWN_MAX:
-                self._known.popitem(last=False)
-        return self._known[image.digest]
+            self._cache[image.digest] = details
+            if len(self._cache) > _CACHE_SIZE:
+                self._cache.popitem(last=False)
+        return self._cache[image.digest]
 
 
 async def copy_image(

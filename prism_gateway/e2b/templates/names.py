@@ -4,7 +4,7 @@ from typing import Final
 
 from prism_contract.image_names import DOCKER_HUB, parse_image
 
-#: The tag of a template without a tag, in E2B and of images.
+#: The default tag of a template in E2B, and the default tag of an image.
 DEFAULT_TAG: Final = "default"
 _IMAGE_TAG: Final = "latest"
 
@@ -19,7 +19,7 @@ def to_image(template: str, tag: str = "") -> str:
 
     Args:
         template: Its name, which can have a tag.
-        tag: Another tag; empty: that of the name.
+        tag: Another tag; empty: the tag in the name.
 
     Raises:
         InvalidArgumentError: This cannot be the name of an image.

@@ -1,7 +1,7 @@
 """Checkpoints of templates: snapshots in which the start command already runs.
 
-The first sandbox of a template makes one, if its runtime can save programs. Later ones start from
-it.
+The first sandbox of a template creates the checkpoint, if its runtime can save programs. Later
+sandboxes start from the checkpoint.
 """
 
 import hashlib
@@ -25,9 +25,9 @@ logger = logging.getLogger(__name__)
 
 #: The snapshot is a cache with this TTL, so a template that is replaced or removed leaves no
 #: snapshot behind.
-_KEPT_S: Final = 86_400
+_SNAPSHOT_TTL_S: Final = 86_400
 #: TTL of the sandbox from which the snapshot is taken, in case the gateway does not delete it.
-_MAKER_TTL_S: Final = 600
+_SOURCE_TTL_S: Final = 600
 
 
 def prepared_name(program: TemplateProgram, spec: pb.SandboxSpec) -> str:
@@ -61,15 +61,16 @@ async def prepare(
             image=first.spec.image,
             limits=first.spec.limits,
             network=first.spec.network,
-            ttl=to_duration(_MAKER_TTL_S),
+            ttl=to_duration(_SOURCE_TTL_S),
             history=to_duration(0),
         )
         request = pb.CreateSandboxRequest(request_id=new_request_id(), spec=spec)
-        async with AsyncSandbox(*await start_sandbox(connection, request)) as maker:
-            await add_user(connection, maker.id)
-            await program.start(maker)
-            await _save(connection, maker.id, name)
-    except PrismError as error:  # each sandbox then starts the program itself
+        async with AsyncSandbox(*await start_sandbox(connection, request)) as source:
+            await add_user(connection, source.id)
+            await program.start(source)
+            await _save(connection, source.id, name)
+    # Without the snapshot, each sandbox starts the program itself.
+    except PrismError as error:
         logger.info("the template %s gets no snapshot: %s", program.reference, error)
 
 
@@ -78,7 +79,7 @@ async def _save(connection: Connection, sandbox_id: str, name: str) -> None:
         sandbox=sandbox_id,
         name=name,
         request_id=new_request_id(),
-        ttl=to_duration(_KEPT_S),
+        ttl=to_duration(_SNAPSHOT_TTL_S),
         kind=snapshot_pb2.SNAPSHOT_KIND_TEMPLATE,
     )
     await connection.call(lambda stubs: stubs.snapshots.CreateSnapshot, request, COPY_TIMEOUT_S)

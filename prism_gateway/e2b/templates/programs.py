@@ -28,7 +28,7 @@ _READY_TIMEOUT_S: Final = 50.0
 #: Minimum and maximum backoff between two attempts.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.05, 1.0
 #: TTL of the sandbox that makes a node group scale up, in case the gateway does not delete it.
-_WAKER_TTL_S: Final = 600
+_SCALE_UP_TTL_S: Final = 600
 
 
 class TemplateProgram:
@@ -81,16 +81,16 @@ class TemplateProgram:
             RefusedError: It is not ready in time.
         """
         start, ready = self._details.start, self._details.ready
-        where: dict[str, Any] = {"user": self.user, "cwd": self._start_directory}
+        exec_options: dict[str, Any] = {"user": self.user, "cwd": self._start_directory}
         if start:
-            process = await sandbox.start_exec(["/bin/bash", "-l", "-c", start], **where)
+            process = await sandbox.start_exec(["/bin/bash", "-l", "-c", start], **exec_options)
             process.disconnect()
         if not ready:
             return
         probe, delay_s = ["/bin/bash", "-l", "-c", ready], _PROBE_MIN_S
         with suppress(TimeoutError):
             async with asyncio.timeout(_READY_TIMEOUT_S):
-                while (await sandbox.exec(probe, helper=True, **where)).exit_code:
+                while (await sandbox.exec(probe, helper=True, **exec_options)).exit_code:
                     await asyncio.sleep(delay_s)
                     delay_s = min(2 * delay_s, _PROBE_MAX_S)
                 return
@@ -106,7 +106,7 @@ def sizes_of(details: Details) -> SandboxOptions:
         options["cpu"] = details.cpu
     if details.memory:
         options["memory"] = details.memory * MIB
-    # The files of the image take no space of the disk.
+    # The files of the image do not count towards the disk limit.
     if details.disk and details.disk * MIB > DISK_BYTES_DEFAULT:
         options["disk"] = details.disk * MIB
     return options
@@ -129,7 +129,7 @@ async def find_program(connection: Connection, image: str) -> TemplateProgram | 
     if not found.config_json and found.redundancy.in_object_store:
         # No node can read the image in the object store. A node group scales up from zero only for
         # a pending sandbox.
-        options: SandboxOptions = {"ttl": _WAKER_TTL_S, "history": 0}
+        options: SandboxOptions = {"ttl": _SCALE_UP_TTL_S, "history": 0}
         async with AsyncSandbox(*await create_sandbox(connection, image, options)):
             found = await connection.call(lambda stubs: stubs.images.GetImage, request)
     if not found.config_json:

@@ -15,7 +15,7 @@ from prism_gateway.e2b.fields import get_flag, get_list, get_text
 from prism_gateway.e2b.templates.labels import LABEL, Details, write_label
 from prism_gateway.e2b.users import HOME, LOCKED, SUDOERS, USER
 
-#: The files of a build are there until it ends. Images do not get this directory.
+#: The directory for uploaded files during a build. Images do not get this directory.
 _UPLOADS: Final = "/.prism-build/e2b"
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
@@ -23,7 +23,7 @@ _MODE: Final = re.compile(r"[0-7]{3,4}")
 _OWNER: Final = re.compile(r"[A-Za-z0-9._-]{1,64}(:[A-Za-z0-9._-]{1,64})?")
 _STEPS_MAX: Final = 1000
 _TITLE_MAX: Final = 200
-#: Adds the user, unless the image has it, with the first number that is free.
+#: Adds the user, unless the image has it, with the first free user id.
 _ADD_USER: Final = f"""\
 grep -q '^{USER}:' /etc/passwd && exit
 id=1000
@@ -72,7 +72,7 @@ class Recipe:
         steps: The number of the step for each line of the Dockerfile. 0 is the base image.
         titles: The title of each step in the build's output.
         files: Hashes of the archives that it needs.
-        uses_cache: Whether steps of earlier builds may be skipped.
+        uses_cache: Whether cached results of earlier builds may be reused.
     """
 
     dockerfile: str
@@ -94,7 +94,7 @@ def make_recipe(
     Args:
         image: The image to start from.
         fields: The request of E2B's SDK, with the steps.
-        details: What the label of the new image contains.
+        details: The properties for the label of the new image.
         directory: The working directory of the template to start from; empty: it has none.
 
     Raises:
@@ -114,7 +114,8 @@ def make_recipe(
         try:
             if not isinstance(step, dict):
                 raise InvalidArgumentError("must be an object")
-            if get_flag(step, "force"):  # the builder has no switch for single steps
+            # The builder cannot disable the cache for a single step.
+            if get_flag(step, "force"):
                 uses_cache = False
             arguments = get_list(step, "args")
             title = " ".join([get_text(step, "type"), *arguments])
@@ -170,7 +171,7 @@ class _Writer:
             case "ENV", [_, _, *_] if len(arguments) % 2 == 0:
                 for name, value in zip(arguments[::2], arguments[1::2], strict=True):
                     if not _VARIABLE.fullmatch(name):
-                        raise InvalidArgumentError(f"{shorten(name)} is no name of a variable")
+                        raise InvalidArgumentError(f"{shorten(name)} is not a valid variable name")
                     self.add(step, "ENV", f"{name}={_with_variables(value)}")
             case "WORKDIR", [path]:
                 self.add(step, "WORKDIR", _with_variables(path))
@@ -209,5 +210,5 @@ class _Writer:
 
 
 def _with_variables(text: str) -> str:
-    """Return a word for a Dockerfile, which replaces the variables in it as E2B does."""
+    """Quote text for a Dockerfile, but let $variables expand, as in E2B."""
     return quote(text).replace("\\$", "$")

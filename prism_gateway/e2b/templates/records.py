@@ -29,7 +29,7 @@ from prism_contract.names import shorten
 from prism_gateway.e2b.file_streams import read_file, write_file
 from prism_gateway.responses import RefusedError
 
-#: Label with the digest of the template's name, because a label cannot have any name.
+#: Label with the digest of the template's name, because not every name is a valid label value.
 _TEMPLATE: Final = "e2b/build-of"
 _STATE: Final = "/build/state.json"
 _FILES: Final = "/build/files"
@@ -179,16 +179,16 @@ async def fetch_uploads(
         InvalidArgumentError: One of them was not uploaded.
         RefusedError: They are too large.
     """
-    left = set(hashes)
+    missing = set(hashes)
     size = 0
     for record in records:
-        if not left:
+        if not missing:
             break
         files = AsyncFiles(connection, record.id)
         if not await files.exists(_FILES):
             continue
         for entry in await files.list(_FILES):
-            if entry.name not in left:
+            if entry.name not in missing:
                 continue
             request = pb.ReadFileRequest(sandbox=record.id, path=entry.path)
             with (directory / entry.name).open("wb") as file:
@@ -201,6 +201,6 @@ async def fetch_uploads(
                             413, "the files of the build are too large for the gateway"
                         )
                     file.write(data)
-            left.remove(entry.name)
-    if left:
+            missing.remove(entry.name)
+    if missing:
         raise InvalidArgumentError("the files of the build are missing; build again")

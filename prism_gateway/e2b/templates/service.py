@@ -50,7 +50,7 @@ _TAGS_MAX: Final = 10
 _BUILD_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 #: Whether a level of the log includes the output of builds.
 _LEVELS: Final = {"debug": True, "info": True, "warn": False, "error": False}
-#: E2B's own base image, which has more than its users need.
+#: E2B's own base image. The gateway replaces it with the operator's image.
 _BASE_IMAGE: Final = "e2bdev/base"
 
 
@@ -79,23 +79,23 @@ class Templates:
 
     def routes(self) -> list[Route]:
         """Return the paths with their handlers."""
-        one = "/templates/{name:path}"
+        template_path = "/templates/{name:path}"
         return [
             route("POST /v3/templates", self._create),
             route("GET /templates/aliases/{name:path}", self._get_alias),
-            route(f"GET {one}/files/{{hash}}", self._expect_file),
+            route(f"GET {template_path}/files/{{hash}}", self._expect_file),
             route("PUT /template-files/{sandbox}/{token}", self._write_file),
             route("POST /templates/tags", self._assign_tags),
             route("DELETE /templates/tags", self._remove_tags),
-            route(f"GET {one}/tags", self._list_tags),
+            route(f"GET {template_path}/tags", self._list_tags),
             route("GET /templates", self._list),
             route("GET /v2/templates", self._list),
-            route(f"POST /v2{one}/builds/{{build}}", self._start),
-            route(f"GET {one}/builds/{{build}}/status", self._get_status),
-            route(f"GET {one}/builds", self._list_builds),
-            route(f"GET /v2{one}", self._get),
-            route(f"GET {one}", self._get_with_builds),
-            route(f"DELETE {one}", self._delete),
+            route(f"POST /v2{template_path}/builds/{{build}}", self._start),
+            route(f"GET {template_path}/builds/{{build}}/status", self._get_status),
+            route(f"GET {template_path}/builds", self._list_builds),
+            route(f"GET /v2{template_path}", self._get),
+            route(f"GET {template_path}", self._get_with_builds),
+            route(f"DELETE {template_path}", self._delete),
         ]
 
     async def _authorize(self, request: Request) -> Connection:
@@ -112,7 +112,7 @@ class Templates:
         tag = given.removeprefix(name).removeprefix(":")
         tags = list(dict.fromkeys([*([tag] if tag else []), *_get_tags(fields)])) or [DEFAULT_TAG]
         build_id = str(uuid.uuid4())
-        # With its id as a tag, a build stays when a later one takes its other tags.
+        # The build's id is a tag too, so its image stays when a later build takes the other tags.
         images = (to_image(name, build_id), *(_new_image(name, each) for each in tags))
         build = Build(name, images, _get_sizes(fields), build_id)
         await self._builds.add(connection, build)
@@ -183,8 +183,8 @@ class Templates:
                 )
         if image:
             return str(parse_image(image, "fromImage")), ""
-        below = await find_template(connection, template)
-        return below.reference, below.directory
+        base = await find_template(connection, template)
+        return base.reference, base.directory
 
     async def _get_status(self, request: Request) -> Response:
         parameters = request.query_params
@@ -207,7 +207,7 @@ class Templates:
         """Return the tags of the template in the path of a request.
 
         Raises:
-            NotFoundError: The sandbox has no history.
+            NotFoundError: There is no such template.
         """
         name = without_tag(request.path_params["name"])
         tags = await self._catalog.find(self._connect(request), name) if name else []
@@ -272,7 +272,8 @@ class Templates:
         if await has_snapshot(connection, name):
             await delete_snapshot(connection, name)
             return Response(status_code=204)
-        if without_tag(given) == given:  # with all its tags
+        # A name without a tag deletes all tags of the template.
+        if without_tag(given) == given:
             tags = await self._catalog.find(connection, given, needs_all=True)
             images = [to_image(given, tag.name) for tag in tags]
         else:

@@ -32,13 +32,13 @@ from prism_gateway.e2b.templates.workers import (
     Setup,
 )
 
-#: Characters of one line, and of all lines of a build.
+#: Maximum length of one line, and of the whole output of a build.
 _LINE_LENGTH_MAX: Final = 8192
 _OUTPUT_LENGTH_MAX: Final = 1024 * 1024
 LINES_MAX: Final = 10_000
 #: If the machine has no memory left, the kernel ends a worker, and not the gateway.
 _OOM_SCORE: Final = "1000"
-#: Requests to the gateway come first.
+#: The gateway's requests get CPU time before builds.
 _NICENESS: Final = 10
 _LINE: Final = re.compile(r"line (\d{1,9}): ")
 #: Matches the builder's output about Dockerfile instructions, which clients do not know.
@@ -113,7 +113,7 @@ async def _build(connection: Connection, job: BuildJob, output: Output) -> None:
     root = Path.cwd()
     (root / "Dockerfile").write_text(job.recipe.dockerfile, encoding="utf-8")
     if job.recipe.files:
-        # Files that a client has uploaded for another build of the template will do.
+        # Files that a client has uploaded for another build of the template can be used too.
         own = await records.find_record(connection, job.build)
         others = await records.find_records(connection, job.template)
         await records.fetch_uploads(connection, [own, *others], job.recipe.files, root)

@@ -22,11 +22,11 @@ from prism_daemon_base.fairness import SharedSlots
 from prism_daemon_base.process import NOBODY
 from prism_gateway.e2b.templates.recipes import Recipe
 
-#: Memory of a worker. Ordinary builds need 50 to 80 MiB, and a file of `xz -9` 65 MiB more.
+#: Memory limit of a worker. Ordinary builds need 50 to 80 MiB, and a file of `xz -9` 65 MiB more.
 MEMORY_BYTES: Final = 256 * MIB
-#: CPU time of a worker. It mainly waits for sandboxes. To send 1 GiB of files takes 10 s.
+#: CPU time limit of a worker. It mainly waits for sandboxes. To send 1 GiB of files takes 10 s.
 CPU_S: Final = 600
-#: Time of a whole build, which other builds may wait for.
+#: Timeout for a whole build. Other builds may be waiting for its slot.
 TIME_S: Final = 4 * 3600.0
 #: Size limit for one message: a line of output, in which each character can take 12 bytes.
 _MESSAGE_BYTES_MAX: Final = 256 * 1024
@@ -35,13 +35,13 @@ PROGRAM: Final = "prism_gateway.e2b.templates.worker"
 _START: Final = 'ulimit -Ss 2048 && exec "$0" "$@"'
 #: The variables of the gateway's environment that a worker gets. The others can contain secrets.
 _VARIABLES: Final = ("LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYTHONPATH", "TZ")
-_MEMORY: Final = f"it needed more than {MEMORY_BYTES // MIB} MiB of memory in the gateway"
+_OUT_OF_MEMORY: Final = f"it needed more than {MEMORY_BYTES // MIB} MiB of memory in the gateway"
 #: Why a signal has ended a worker. Python and gRPC abort it if they get no more memory.
-_ENDS: Final[dict[int, str]] = {
+_REASONS_BY_SIGNAL: Final[dict[int, str]] = {
     signal.SIGXCPU: f"it needed more than {CPU_S // 60} minutes of CPU time in the gateway",
     signal.SIGKILL: "the gateway's machine had no memory left for it",
-    signal.SIGABRT: _MEMORY,
-    signal.SIGSEGV: _MEMORY,
+    signal.SIGABRT: _OUT_OF_MEMORY,
+    signal.SIGSEGV: _OUT_OF_MEMORY,
 }
 
 
@@ -116,7 +116,7 @@ class Workers:
             PrismError: The process has ended before the build, for example at a limit.
         """
         async with self._slots.turn(project):
-            # The process cannot remove it if it is killed.
+            # The gateway owns the directory, because a killed process could not remove it.
             directory = TemporaryDirectory(prefix="prism-build-", ignore_cleanup_errors=True)
             try:
                 async with asyncio.timeout(TIME_S):
@@ -157,7 +157,7 @@ async def _run(
             await process.wait()
     if not message.is_ready and not message.failure:
         unknown = f"its process ended with status {status}; see the log of the gateway"
-        raise _failed(_ENDS.get(-status, unknown))
+        raise _failed(_REASONS_BY_SIGNAL.get(-status, unknown))
 
 
 def _failed(reason: str) -> PrismError:

@@ -29,7 +29,7 @@ _TYPES: Final = {
     pb.FILE_TYPE_DIRECTORY: "directory",
     pb.FILE_TYPE_SYMLINK: "symlink",
 }
-#: Entries that a listing of several levels returns at most.
+#: Maximum number of entries in a recursive listing.
 _ENTRIES_MAX: Final = 10_000
 _ID_MAX: Final = 65_535
 _MODE_MAX: Final = 0o7777
@@ -110,7 +110,8 @@ class VolumeContents:
         refused = RefusedError(401, "the token of the volume is not valid; connect to it again")
         try:
             volume = await find_volume(connection, volume_id)
-        except NotFoundError:  # nobody learns which volumes exist
+        # Use the same error as for a wrong token, so that nobody learns which volumes exist.
+        except NotFoundError:
             raise refused from None
         if not await self._settings.access.admit(volume.id, token, "volume"):
             raise refused
@@ -144,19 +145,19 @@ class VolumeContents:
     async def _list(self, request: Request) -> Response:
         file = await self._open(request)
         depth = _get_fields(request).get("depth", 1)
-        found: list[pb.FileInfo] = []
+        entries: list[pb.FileInfo] = []
         waiting = [(file.path, depth)]
         while waiting:
-            path, left = waiting.pop(0)
+            path, levels_left = waiting.pop(0)
             listing = pb.ListFilesRequest(sandbox=file.sandbox.id, path=path)
             listed = await file.connection.call(lambda stubs: stubs.sandboxes.ListFiles, listing)
-            found += listed.files
-            if len(found) > _ENTRIES_MAX:
+            entries += listed.files
+            if len(entries) > _ENTRIES_MAX:
                 raise RefusedError(400, f"more than {_ENTRIES_MAX} entries; use a lower depth")
-            if left > 1:
+            if levels_left > 1:
                 directories = (each for each in listed.files if each.type == pb.FILE_TYPE_DIRECTORY)
-                waiting += [(each.path, left - 1) for each in directories]
-        return JSONResponse([_describe(each) for each in found])
+                waiting += [(each.path, levels_left - 1) for each in directories]
+        return JSONResponse([_describe(each) for each in entries])
 
     async def _make_directory(self, request: Request) -> Response:
         file, fields = await self._open(request), _get_fields(request)

@@ -43,9 +43,9 @@ class Volumes:
     async def _create(self, request: Request) -> Response:
         connection = self._connect(request)
         fields = await read_fields(request)
-        wanted = pb.CreateVolumeRequest(name=get_text(fields, "name"))
-        made = await connection.call(lambda stubs: stubs.volumes.CreateVolume, wanted)
-        return JSONResponse(await self._describe(connection, made), 201)
+        create_request = pb.CreateVolumeRequest(name=get_text(fields, "name"))
+        volume = await connection.call(lambda stubs: stubs.volumes.CreateVolume, create_request)
+        return JSONResponse(await self._describe(connection, volume), 201)
 
     async def _list(self, request: Request) -> Response:
         connection = self._connect(request)

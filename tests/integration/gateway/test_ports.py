@@ -93,7 +93,7 @@ async def setup(
         async with sandbox.forward(port):
             pass
     # Unused connections to programs stay open, however slow the machine is.
-    prelude = "from prism_gateway.ports import programs; programs._IDLE_S = 600"
+    prelude = "from prism_gateway.ports import programs; programs._IDLE_TIMEOUT_S = 600"
     with run_gateway(node.api, token=operator, prelude=prelude) as client:
         yield Setup(node, client, connection, sandbox, operator, user, stranger)
     await sandbox.delete()

@@ -24,7 +24,7 @@ from tests.integration.gateway.conftest import run_gateway
 _PATIENT = """
 from prism_gateway.ports import direct
 from prism_gateway.rest import calls
-direct._CONNECT_S = calls._BEGIN_S = 60
+direct._CONNECT_TIMEOUT_S = calls._BEGIN_S = 60
 """
 
 

@@ -90,7 +90,7 @@ def _needs_all(original: Any, self: CopyTable, machine: Any, node_id: str, **mor
     return everything | original(self, machine, node_id, **more)
 
 
-@known_bug("data: a sync does not wait for a second replica", 20, service, "_is_safe")
+@known_bug("data: a sync does not wait for a second replica", 20, service, "_is_replicated")
 def _always_safe(original: Any, *_: object) -> bool:
     return True
 

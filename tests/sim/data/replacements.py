@@ -51,7 +51,7 @@ def _replacements(
         "prism_contract.names": {"os": Fake(urandom=random.randbytes)},
         "prism_contract.image_names": {"secrets": VirtualSecrets(random)},
         "prism_control.api.leader_memory": {"secrets": VirtualSecrets(random)},
-        "prism_control.api.histories.steps": {"_STEP_KEPT_MS": 5000},
+        "prism_control.api.histories.steps": {"_STEP_SNAPSHOT_TTL_MS": 5000},
         "prism_control.node.replicator": {
             "uuid": Fake(uuid4=lambda: Fake(hex=random.randbytes(16).hex()))
         },

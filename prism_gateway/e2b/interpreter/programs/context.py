@@ -1,7 +1,7 @@
 """Runs code for the code interpreter, in a process of its own that keeps the variables.
 
 `server.py` starts it, and describes the protocol. If the image has a Jupyter kernel for the
-language, that runs the code. Without one, Python and bash have simple replacements.
+language, the kernel runs the code. Without one, Python and bash have simple replacements.
 """
 
 import ast
@@ -18,7 +18,7 @@ import tempfile
 import textwrap
 import traceback
 
-#: As in server.py.
+#: Marks the end of an execution in stdout and stderr. It must be equal to MARK in server.py.
 MARK = b"\0prism-end\0"
 SHELL_LINE = re.compile(r"^([ \t]*)!(.*)$", re.MULTILINE)
 #: Runs a cell of shell code. The arguments are the file with the variables, functions and directory
@@ -100,8 +100,8 @@ class BashRunner:
     def run(self, code, environment):
         """Run code with bash."""
         self.count += 1
-        own = ["{}={}".format(*pair) for pair in environment.items()]
-        command = ["bash", "-c", SHELL, self.state, code, *own]
+        assignments = ["{}={}".format(*pair) for pair in environment.items()]
+        command = ["bash", "-c", SHELL, self.state, code, *assignments]
         status = subprocess.call(command, stdin=subprocess.DEVNULL)
         if status:
             value = f"exit status {status}"

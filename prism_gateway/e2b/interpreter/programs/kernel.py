@@ -17,9 +17,9 @@ from jupyter_client import BlockingKernelClient
 from jupyter_client.connect import write_connection_file
 from jupyter_client.kernelspec import KernelSpecManager
 
-CHECK_S = 0.5
+POLL_INTERVAL_S = 0.5
 #: Kernels need a second or two, but longer on a busy node.
-START_S = 120
+START_TIMEOUT_S = 120
 COLORS = re.compile(r"\x1b\[[0-9;]*m")
 SETUP = os.path.join(os.path.dirname(os.path.abspath(__file__)), "setup_ipython.py")
 NODE = ("process.env[{}] = {}", "delete process.env[{}]")
@@ -31,7 +31,7 @@ VARIABLES = {
     "r": ("do.call(Sys.setenv, setNames(list({1}), {0}))", "Sys.unsetenv({})"),
 }
 #: Types of results, and their names in the responses.
-FORMS = {
+RESULT_FORMATS = {
     "text/plain": "text",
     "text/html": "html",
     "text/markdown": "markdown",
@@ -49,10 +49,10 @@ FORMS = {
 
 def find_kernel(language):
     """Return the image's kernel for a language, or the kernel with this name; else None."""
-    found = KernelSpecManager().get_all_specs()
+    specs = KernelSpecManager().get_all_specs()
     # Kernels for TypeScript also run JavaScript.
     for wanted in (language, *(["typescript"] if language == "javascript" else ())):
-        for name, each in found.items():
+        for name, each in specs.items():
             if wanted in (name, each["spec"]["language"].lower()):
                 return each["spec"]
     return None
@@ -66,8 +66,10 @@ def to_literal(text):
 def to_result(data, is_main):
     """Return a result for the client."""
     result = {"type": "result", "is_main_result": is_main}
-    result.update({FORMS[kind]: value for kind, value in data.items() if kind in FORMS})
-    extra = {kind: value for kind, value in data.items() if kind not in FORMS}
+    result.update(
+        {RESULT_FORMATS[kind]: value for kind, value in data.items() if kind in RESULT_FORMATS}
+    )
+    extra = {kind: value for kind, value in data.items() if kind not in RESULT_FORMATS}
     if extra:
         result["extra"] = extra
     if "text" in result:
@@ -112,7 +114,7 @@ class KernelRunner:
         self.client = BlockingKernelClient(connection_file=path)
         self.client.load_connection_file()
         self.client.start_channels(hb=False)  # a busy kernel would miss heartbeats
-        end_s = time.monotonic() + START_S
+        end_s = time.monotonic() + START_TIMEOUT_S
         while not self.has_answered():
             if time.monotonic() > end_s:
                 self.process.kill()
@@ -127,7 +129,7 @@ class KernelRunner:
     def receive(self):
         """Return the next message of the kernel; None: there is none yet."""
         try:
-            return self.client.get_iopub_msg(timeout=CHECK_S)
+            return self.client.get_iopub_msg(timeout=POLL_INTERVAL_S)
         except queue.Empty:
             if self.process.poll() is not None:
                 sys.exit("the kernel has ended")
@@ -135,7 +137,8 @@ class KernelRunner:
 
     def run(self, code, environment):
         """Run code with additional environment variables."""
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # this is for the kernel
+        # SIGINT is meant for the kernel, which is in the same process group.
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
         self.set_variables(environment)
         has_failed = False
         for kind, content in self.execute(code, silent=False):

@@ -127,13 +127,15 @@ class Context:
         words = [code, *(word for pair in environment.items() for word in pair)]
         with self.lock:
             if self.process.poll() is not None:
-                self.start()  # the last code has ended the process
+                # The previous execution has ended the process, so start a new one.
+                self.start()
             self.requests.write(" ".join(to_base64(str(word)) for word in words) + "\n")
             self.requests.flush()
-            left = 3  # the ends of stdout, stderr and the results
+            # Wait for three end marks: in stdout, in stderr and in the results.
+            marks_left = 3
             last = None
             sent_s = time.monotonic()
-            while left:
+            while marks_left:
                 try:
                     event = self.events.get(timeout=CLIENT_CHECK_S)
                 except queue.Empty:
@@ -154,11 +156,11 @@ class Context:
                 elif event["type"] != "mark":
                     yield event
                     continue
-                left -= 1
+                marks_left -= 1
             yield last
 
     def interrupt(self):
-        """Interrupt what the process runs."""
+        """Interrupt the code that the process runs."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGINT)
 
@@ -177,7 +179,7 @@ class Contexts:
     def __init__(self):
         self.all = {}
         self.defaults = {}
-        #: One for each language: a kernel that starts does not delay the others.
+        #: One lock for each language, so that a kernel that starts does not delay the others.
         self.locks = collections.defaultdict(threading.Lock)
 
     def create(self, language, cwd):
@@ -199,7 +201,7 @@ class Contexts:
             return self.defaults[name]
 
     def list(self):
-        """Return all contexts, beginning with that of Python."""
+        """Return all contexts, beginning with the default Python context."""
         first = self.find(None, "python")
         return [first, *(each for each in list(self.all.values()) if each is not first)]
 

@@ -1,6 +1,6 @@
 """Runs in each Jupyter kernel for Python when it starts.
 
-Results then have their data too: those of tables, charts, lists and dictionaries. Images are shown
+It adds structured data to results that are tables, charts, lists and dictionaries. Images are shown
 when code shows or saves them.
 """
 
@@ -77,13 +77,14 @@ def show_images():
             display(self)
 
     Image.Image.save = save_and_display
-    ImageShow.register(ImageShow.IPythonViewer, 0)  # before the programs of a desktop
+    # This viewer takes precedence over desktop image viewers.
+    ImageShow.register(ImageShow.IPythonViewer, 0)
 
 
 formatter = get_ipython().display_formatter
 for kind in (DataFormatter, ChartFormatter, DictionaryFormatter):
-    made = kind(parent=formatter)
-    formatter.formatters[made.format_type] = made
+    instance = kind(parent=formatter)
+    formatter.formatters[instance.format_type] = instance
 formatter.formatters["text/plain"].max_seq_length = 0
 with contextlib.suppress(ImportError):
     show_images()

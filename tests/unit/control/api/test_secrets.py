@@ -5,7 +5,7 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_client.spec_texts import describe_secret, parse_secret
 from prism_contract.errors import InvalidArgumentError
-from prism_control.api.secrets import add_hosts, parse_hosts, parse_secrets
+from prism_control.api.secrets import add_hosts, normalize_secret, parse_secrets
 from prism_control.state.secrets import SecretRow
 from prism_control.state.specs import SecretUse
 from tests.unit.control.state.builders import create
@@ -67,7 +67,7 @@ def secret(
 )
 def test_invalid_secrets_for_hosts_are_refused(given: SecretRow, field: str) -> None:
     with pytest.raises(InvalidArgumentError) as refused:
-        parse_hosts(given)
+        normalize_secret(given)
     assert refused.value.field == field
     assert given.value not in str(refused.value)
 

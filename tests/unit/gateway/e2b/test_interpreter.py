@@ -107,7 +107,7 @@ def test_a_kernel_gets_any_characters_and_is_ended_if_it_does_not_answer(
     spec = {"argv": ["sleep", "60"], "language": "slow"}
     kernel.KernelSpecManager().get_all_specs.return_value = {"slow": {"spec": spec}}
     kernel.BlockingKernelClient().get_iopub_msg.side_effect = queue.Empty
-    monkeypatch.setattr(kernel, "START_S", 0)
+    monkeypatch.setattr(kernel, "START_TIMEOUT_S", 0)
     with pytest.raises(SystemExit, match="does not answer"):
         kernel.KernelRunner("slow", print)
 

@@ -75,7 +75,7 @@ class Setup:
 
 @pytest_asyncio.fixture
 async def setup(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Setup]:
-    monkeypatch.setattr("prism_gateway.ports.direct._CONNECT_S", 60.0)
+    monkeypatch.setattr("prism_gateway.ports.direct._CONNECT_TIMEOUT_S", 60.0)
     control = ControlNode()
     server = grpc.aio.server()
     sandbox_pb2_grpc.add_SandboxServiceServicer_to_server(control, server)
