@@ -14,7 +14,7 @@ _LOCAL = re.compile(r"(127(\.[0-9]+){3}|localhost|\[::1\]):[0-9]+")
 
 @dataclass(frozen=True, slots=True)
 class Address:
-    """A host (a name, or an IP address without brackets) and a port. Port 0: the system chooses."""
+    """A host (a name, or an IP address without brackets) and a port (0: the system chooses)."""
 
     host: str
     port: int

@@ -11,11 +11,12 @@ from prism_contract.errors import RECREATE, REPEAT, PrismError, SandboxRestoredE
 
 Error = TypeVar("Error", bound=PrismError)
 
-#: Cause if a user has paused, stopped or deleted the sandbox.
+#: The cause if a user has paused, stopped or deleted the sandbox.
 REQUESTED: Final = "REQUESTED"
-#: Reason of a sandbox, a command or a call if the node could not fetch image data in time.
+#: The reason for a failed sandbox, command or call if the node could not fetch image data in time.
 DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
-#: Reason of a sandbox or a call if the node received files that do not match the image's digests.
+#: The reason for a failed sandbox or call if the node received files that do not match the image's
+#: digests.
 IMAGE_FORGED: Final = "IMAGE_FORGED"
 #: Causes that are faults of the cluster, and not of the sandbox's programs or settings.
 _CLUSTER_FAULTS: Final = frozenset(
@@ -28,7 +29,7 @@ _CLUSTER_FAULTS: Final = frozenset(
 #: A STOPPING sandbox with one of these reasons starts again by itself.
 _RESTARTING: Final = frozenset({"PREEMPTED", "NODE_DRAINED"})
 _STARTING: Final = frozenset({"PENDING", "QUEUED", "SCHEDULED", "STARTING"})
-#: Reasons that report a problem of a sandbox, but are not the cause of its end.
+#: Reasons that report a problem of a sandbox, but do not explain why it stopped running.
 _NOT_CAUSES: Final = frozenset({"LIMITS_NOT_HELD", "PAUSE_FAILED", "RESUME_FAILED"})
 _REPEAT_AFTER_S: Final = 1.0
 
@@ -59,8 +60,8 @@ class Condition:
         """The kind of retry that can help, as in `PrismError.retry`."""
         if self.reason == "NO_SUITABLE_NODE":
             return None
-        returns = self.state == "STOPPING" and self.reason in _RESTARTING
-        if returns or self.state in _STARTING or self.state == "READY":
+        restarts = self.state == "STOPPING" and self.reason in _RESTARTING
+        if restarts or self.state in _STARTING or self.state == "READY":
             return REPEAT
         return RECREATE if self.reason in _CLUSTER_FAULTS else None
 
@@ -106,7 +107,8 @@ def restored(
 ) -> SandboxRestoredError:
     """Return the error for a sandbox that was restored to a step, for the `count`th time.
 
-    `earlier` has the steps of the earlier recoveries, which a client may have missed.
+    `earlier` has the steps to which earlier recoveries restored the sandbox. A client may have
+    missed those recoveries.
     """
     return SandboxRestoredError(
         f"sandbox {name} has the files of step {step} now, and its programs have started again, "

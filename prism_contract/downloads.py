@@ -28,7 +28,8 @@ class Downloads(NamedTuple):
 
     Attributes:
         recording: Name of the recording; empty for the modes without one.
-        owner: As in `add_owner`. Set only in the specs of the replicated state and of agents.
+        owner: The owner's namespace (see `add_owner`). It is set only in specs that are in the
+            replicated state or on agents.
     """
 
     mode: Mode
@@ -70,5 +71,5 @@ def version_name(recording: str, number: int) -> str:
 
 def parse_version(reference: str) -> tuple[str, int]:
     """Return the recording and the number of a version; ("", 0) for another reference."""
-    found = _VERSION.fullmatch(split_owner(reference)[1])
-    return (found[1], int(found[2])) if found else ("", 0)
+    match = _VERSION.fullmatch(split_owner(reference)[1])
+    return (match[1], int(match[2])) if match else ("", 0)

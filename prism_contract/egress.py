@@ -1,4 +1,4 @@
-"""Parses and applies the network rules of sandboxes: addresses, DNS names and ports. Pure."""
+"""Parses and applies the network rules of sandboxes (addresses, DNS names, ports). No I/O."""
 
 import ipaddress
 import re
@@ -116,7 +116,8 @@ def parse_cidr(text: str, field: str) -> Network:
             "203.0.113.7, 2001:db8::7, or 203.0.113.0/24 with no bits set after the prefix",
             field=field,
         ) from None
-    # The second condition finds a network that consists of several such ranges, as 224.0.0.0/3.
+    # The second condition detects a network made of several unreachable ranges, such as
+    # 224.0.0.0/3.
     if _is_unreachable(network) or not allowed_networks(network):
         raise InvalidArgumentError(
             f"{field}: sandboxes cannot connect to {text}, which is a loopback, link-local, "
@@ -177,7 +178,8 @@ def parse_ports(ranges: list[tuple[int, int]], field: str) -> tuple[tuple[int, i
     """Sort and merge port ranges, given as (first, last). A last port of 0 means a single port.
 
     Returns:
-        Ranges in order that neither overlap nor touch. Empty if `ranges` is empty: all ports.
+        Sorted ranges that neither overlap nor touch. An empty result means all ports; it is
+        returned if `ranges` is empty.
 
     Raises:
         InvalidArgumentError: There are too many ranges, or one of them is invalid.
@@ -201,7 +203,7 @@ def parse_ports(ranges: list[tuple[int, int]], field: str) -> tuple[tuple[int, i
 
 
 def allowed_networks(network: Network) -> list[Network]:
-    """Return the networks that a rule allows: its own, without the special ranges inside it.
+    """Return the networks that a rule allows: its network minus the special ranges inside it.
 
     A special range is allowed only if the whole rule lies within it. So a rule for 10.0.0.0/8
     allows this private range, but a rule for 0.0.0.0/0 does not. The metadata service at

@@ -66,7 +66,7 @@ class PrismError(Exception):
         return REPEAT if self.retry_after_s is not None or self.reason in _TEMPORARY else None
 
     def __str__(self) -> str:
-        # Not `args`, because clients replace `message` after the error was created.
+        # Do not use `args`, because clients replace `message` after the error was created.
         return self.message
 
     def __reduce__(self) -> tuple[Any, ...]:

@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import HOST_IMAGE, shorten, validate_name
 
-#: Registry of references that name none.
+#: The registry to use if a reference does not name one.
 DOCKER_HUB: Final = "docker.io"
 
 #: Prefix of the references of snapshots: snapshot://NAME.
 SNAPSHOT: Final = "snapshot://"
-#: Owner of the images that all projects can use. Other owners contain a dot.
+#: The owner of the images that all projects can use. The names of other owners contain a dot.
 SHARED: Final = "shared"
 #: Repository of the images in the build cache. Nodes evict them when disk space is low.
 BUILD_CACHE: Final = "localhost/prism/build-cache"
@@ -21,7 +21,8 @@ BUILD_CACHE: Final = "localhost/prism/build-cache"
 BUILD_CACHE_VOLUME: Final = "build-cache-"
 #: Prefix of the names of the snapshots that cache a template with its program already running.
 PREPARED: Final = "e2b-prepared-"
-#: In a node's report, the prefix of a description of data that is neither an image nor a snapshot.
+#: In a node's report, this prefix marks an entry that describes data other than an image or a
+#: snapshot.
 OTHER_DATA: Final = "/"
 #: Separates the owner of an image from its reference.
 _OWNER_END: Final = "//"
@@ -52,7 +53,7 @@ class ImageName(NamedTuple):
     Attributes:
         registry: Host of the registry, with its port if the reference has one.
         repository: Path in the registry.
-        tag: Empty if there is a digest, which is more exact.
+        tag: The tag; empty if the reference has a digest, because the digest is more exact.
         digest: Digest of the manifest; empty if the reference has none.
     """
 
@@ -83,11 +84,11 @@ def parse_image(reference: str, field: str = "image") -> ImageName:
     """Return the parts of an image reference, with Docker's defaults filled in.
 
     Args:
-        reference: Such as python, python:3.12-slim or localhost:5000/team/app@sha256:….
+        reference: The text, such as python, python:3.12-slim or localhost:5000/team/app@sha256:….
         field: Name of the field, for errors.
 
     Raises:
-        InvalidArgumentError: It is not a valid reference.
+        InvalidArgumentError: The text is not a valid reference.
     """
     if len(reference) > _LENGTH_MAX:
         raise _invalid(reference, field, f"it is longer than {_LENGTH_MAX} characters")
@@ -135,7 +136,7 @@ def snapshot_name(reference: str, field: str = "image") -> str:
 
 
 def check_digest(digest: str) -> None:
-    """Raise an InvalidArgumentError if a digest is invalid, so that it cannot name an owner.
+    """Raise InvalidArgumentError if a digest is invalid. A valid one cannot contain an owner.
 
     An empty digest is valid.
     """
@@ -151,7 +152,7 @@ def add_owner(owner: str, reference: str) -> str:
     `host` has no owner.
 
     Args:
-        owner: Name and id of a project, `SHARED`, or empty: the default project.
+        owner: The name and id of a project, or `SHARED`, or empty for the default project.
         reference: A reference or digest of an image, or snapshot://NAME; empty for the references
             in an archive.
     """
@@ -177,7 +178,7 @@ def project_of_owner(owner: str) -> str:
 
 
 def without_owner(reference: str) -> str:
-    """Return the reference of an image or snapshot as its users know it."""
+    """Return the reference of an image or snapshot without its owner, as users see it."""
     return split_owner(reference)[1]
 
 
@@ -188,8 +189,8 @@ def fork_name(sandbox: str) -> str:
 
 def forked_from(reference: str) -> str:
     """Return the name of the original sandbox if `reference` is a fork's snapshot, else empty."""
-    found = _FORK_NAME.fullmatch(reference)
-    return found[1] if found else ""
+    match = _FORK_NAME.fullmatch(reference)
+    return match[1] if match else ""
 
 
 def paused_copy_name(sandbox: str) -> str:
@@ -206,7 +207,7 @@ def parse_registry(address: str, field: str = "registry") -> str:
         field: Name of the field, for errors.
 
     Raises:
-        InvalidArgumentError: It is not the address of a registry.
+        InvalidArgumentError: The text is not the address of a registry.
     """
     host = re.sub(r"^https?://|(/v[12])?/?$", "", address) if address else DOCKER_HUB
     if host in (DOCKER_HUB, "index.docker.io", "registry-1.docker.io"):
@@ -224,7 +225,7 @@ def parse_registry(address: str, field: str = "registry") -> str:
 def short_name(reference: str) -> str:
     """Return the short form of a reference. An invalid reference is returned unchanged.
 
-    References of snapshots and `host` are returned unchanged too, and owners remain.
+    References of snapshots and `host` are returned unchanged too. An owner prefix is kept.
     """
     if reference.startswith(SNAPSHOT) or reference == HOST_IMAGE:
         return reference
@@ -248,11 +249,11 @@ def _invalid(reference: str, field: str, why: str) -> InvalidArgumentError:
 
 
 def step_name(sandbox_id: str, number: int) -> str:
-    """Return the name of the snapshot with the files after a step of a history."""
+    """Return the name of the snapshot that holds a sandbox's files after a step of its history."""
     return f"{sandbox_id}-step-{number}"
 
 
 def parse_step_name(name: str) -> tuple[str, int] | None:
-    """Return the arguments of `step_name`; None if a name does not have that form."""
-    found = re.fullmatch(r"(sb-[0-9a-z]+)-step-(0|[1-9][0-9]{0,15})", name)
-    return None if found is None else (found[1], int(found[2]))
+    """Return the sandbox id and step number in a `step_name`; None for any other name."""
+    match = re.fullmatch(r"(sb-[0-9a-z]+)-step-(0|[1-9][0-9]{0,15})", name)
+    return None if match is None else (match[1], int(match[2]))

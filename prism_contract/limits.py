@@ -6,11 +6,12 @@ KIB: Final = 1024
 MIB: Final = 1024 * KIB
 GIB: Final = 1024 * MIB
 
-#: Size of one gRPC message. A normal create has a few hundred bytes, and at most 64 KiB of env.
+#: Maximum size of one gRPC message. A normal create request has a few hundred bytes, plus at most
+#: 64 KiB of environment variables.
 MESSAGE_BYTES_MAX: Final = 4 * MIB
-#: Size of a single request. Decoding 1 MiB can take 0.1 s, and blocks the server's event loop.
+#: Maximum size of a single request. Decoding 1 MiB can block the server's event loop for 0.1 s.
 REQUEST_BYTES_MAX: Final = 1 * MIB
-#: Requests that may be as large as any message, because they have many items.
+#: Methods whose requests may reach `MESSAGE_BYTES_MAX`, because they contain many items.
 LARGE_REQUESTS: Final = frozenset({"/prism.sandbox.v1.SandboxService/BatchCreateSandboxes"})
 #: Size of one chunk of stdin, output, a file or a snapshot. Large enough for a small overhead per
 #: chunk, and small enough that one stream does not delay the others.
@@ -18,8 +19,9 @@ CHUNK_BYTES_MAX: Final = 1 * MIB
 #: Size of one HTTP/2 frame. With the default of 16 KiB, transfers need twice the CPU time. On a
 #: 1 Gbit/s connection, a frame of this size delays other streams by 2 ms.
 FRAME_BYTES_MAX: Final = 256 * KIB
-#: `prismd recover` adds this to the term. It must far exceed the number of elections that the lost
-#: members may have held without the survivor. Agents detect a recovery by this jump of the term.
+#: `prismd recover` adds this number to the Raft term. It must far exceed the number of elections
+#: that the lost members may have held without the surviving member. Agents detect a recovery by
+#: this jump of the term.
 RECOVERY_TERMS: Final = 1 << 20
 #: Length of an RFC 1123 label, because the name of a sandbox is also its host name.
 NAME_LENGTH_MAX: Final = 63
@@ -32,27 +34,29 @@ ENV_ENTRIES_MAX: Final = 256
 #: Size of a command, as Linux counts it: each argument takes its bytes, a NUL and a pointer.
 ARGV_BYTES_MAX: Final = 2 * MIB
 ARGUMENT_OVERHEAD_BYTES: Final = 9
-#: Size of a single argument. Linux takes 128 KiB with the NUL.
+#: Maximum size of a single argument. Linux accepts 128 KiB, including the final NUL.
 ARGUMENT_BYTES_MAX: Final = 128 * KIB - 1
 #: Size of the arguments for an image's own command. They are a part of the replicated state.
 MAIN_ARGS_BYTES_MAX: Final = 32 * KIB
 PATH_LENGTH_MAX: Final = 4096
-#: Images of one node that the control plane knows, and the size of their references together. The
-#: row of the node contains them.
+#: Number of images that the control plane tracks for one node, and the total size of their
+#: references. They are stored in the node's row.
 NODE_IMAGES_MAX: Final = 256
 NODE_IMAGES_BYTES_MAX: Final = 32 * KIB
 #: Number of objects that a node reports, and the length of each reference. The log entry that
 #: registers the node lists all objects; later entries have only the changes.
 INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX = 20_000, 200
-#: Layers of a snapshot. Each is four times as large as the next, so ten are enough for all files.
+#: Maximum number of layers of a snapshot. Each layer is four times as large as the next, so ten
+#: layers are enough for all files.
 SNAPSHOT_LAYERS_MAX: Final = 16
-#: Packs with the steps of a history on one node. Each holds at least 2,000 steps.
+#: Number of pack files that store the steps of a history on one node. Each holds at least 2,000
+#: steps.
 HISTORY_PACKS_MAX: Final = 64
 SNAPSHOT_BLOBS_MAX: Final = SNAPSHOT_LAYERS_MAX + HISTORY_PACKS_MAX
 #: Number of histories that one heartbeat can report as due.
 DUE_HISTORIES_MAX: Final = 1000
-#: Any size or count that an agent or a region reports. It is far above the resources of any
-#: cluster, and the sum over all regions fits into 64 bits.
+#: Upper bound for any size or count that an agent or a region reports. It is far above the
+#: resources of any cluster, and the sum over all regions fits into 64 bits.
 AMOUNT_MAX: Final = 1 << 55
 
 PAGE_SIZE_DEFAULT: Final = 50
@@ -68,8 +72,9 @@ CALLS_MAX: Final = 40_960
 CALL_BYTES_PER_CLIENT_MAX: Final = 64 * MIB
 CALL_BYTES_MAX: Final = 256 * MIB
 
-#: Enough to install packages, run a test suite or use a browser. Nodes overcommit their resources,
-#: so idle sandboxes do not take this from others (`prism_agent/linux/capacity.py`).
+#: The defaults are enough to install packages, run a test suite or use a browser. Nodes overcommit
+#: their resources, so an idle sandbox does not take them from other sandboxes
+#: (`prism_agent/linux/capacity.py`).
 CPU_MILLICORES_DEFAULT: Final = 1000
 CPU_MILLICORES_MAX: Final = 256_000
 MEMORY_BYTES_DEFAULT: Final = 2 * GIB
@@ -91,19 +96,20 @@ MOUNTS_MAX: Final = 64
 #: Entries in `mounts` that are images or snapshots. Each of their layers needs a mount, or a disk
 #: of a virtual machine.
 IMAGE_MOUNTS_MAX: Final = 16
-#: Devices of one kind in a sandbox. No machine has more GPUs, or parts of them.
+#: Devices of one kind in a sandbox. No machine has more GPUs or GPU partitions than this.
 DEVICES_MAX: Final = 256
-#: All values together must fit into the environment of a command.
+#: The values of all secrets of a sandbox together must fit into the environment of a command.
 SECRETS_PER_SANDBOX_MAX: Final = 32
 SECRET_BYTES_MAX: Final = 32 * KIB
-#: Hosts of one secret, and the size of a secret that has hosts. Common servers refuse longer
-#: headers. A shorter value could appear by chance in responses, where the proxy redacts the secret.
+#: Number of hosts of one secret, and the size range of a secret that has hosts. Common servers
+#: refuse longer headers. A shorter value could appear by chance in responses, where the proxy
+#: redacts the secret.
 SECRET_HOSTS_MAX: Final = 8
 HEADER_SECRET_BYTES_MIN: Final = 8
 HEADER_SECRET_BYTES_MAX: Final = 8 * KIB
 PROCESSES_DEFAULT: Final = 4096
 PROCESSES_MAX: Final = 32_768
-#: Programs begin with a lower limit, and can raise it up to this one (supervisor/src/limits.c).
+#: Programs start with a lower soft limit, and can raise it to this value (supervisor/src/limits.c).
 OPEN_FILES_DEFAULT: Final = 1_048_576
 OPEN_FILES_MAX: Final = 1_048_576
 OUTPUT_BYTES_PER_SECOND_MIN: Final = 1024
@@ -112,7 +118,7 @@ TTL_S_MAX: Final = 366 * 24 * 3600
 GRACE_S_DEFAULT: Final = 5.0
 GRACE_S_MAX: Final = 300.0
 #: A command with ON_DISCONNECT_KILL is killed after this time without a client. By default, clients
-#: try to connect again for as long. Elections and restarts of a daemon take a few seconds.
+#: try to reconnect for the same time. Elections and daemon restarts take a few seconds.
 DISCONNECT_GRACE_S: Final = 30.0
 PRIORITY_MAX: Final = 1000
 
@@ -138,12 +144,14 @@ def project_limit(total: int, of_others: int) -> int:
 #: Number of earlier folders in the object store on which one replica can depend. The replicated
 #: state stores their names.
 STORED_NEEDS_MAX: Final = 32
-#: References that one archive may give to its images. They are committed together.
+#: Number of references that one archive may give to its images. They are committed together.
 IMPORTED_MAX: Final = 1000
-#: Files of a layer, and thus of a data set. Each takes about 400 bytes of the worker's memory.
+#: Number of files in a layer, and thus in a data set. Each file takes about 400 bytes of the
+#: worker's memory.
 LAYER_FILES_MAX: Final = 1_500_000
-#: The data of a file of this size gets chunks of its own, so it is stored once however many layers
-#: have it. Smaller files share chunks with their neighbours, which programs often read too.
+#: A file of at least this size gets its own chunks, so its data is stored only once, even if many
+#: layers contain it. Smaller files share chunks with their neighbours, which programs often read
+#: too.
 OWN_CHUNKS_BYTES: Final = 64 * KIB
 #: Size of a data set. The index of its layer must not have more than 128 MiB.
 DATA_SET_BYTES_MAX: Final = 500 * GIB

@@ -15,7 +15,7 @@ _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(:[A-Za-z0-9_][A-Za-z0-9_.-
 _ENV_KEY = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 #: In a node selector, this key selects one node by its name or id.
 NODE_LABEL: Final = "prism/node"
-#: Secrets are files of a file system in memory, which is mounted here.
+#: Secret files are in an in-memory file system, which is mounted here.
 SECRETS_DIRECTORY: Final = "/run/secrets"
 _SECRET_PATH: Final = re.compile(rf"{SECRETS_DIRECTORY}/(?!\.\.?$)[A-Za-z0-9._-]{{1,128}}")
 _SECRET_NAME_LENGTH_MAX: Final = 64
@@ -62,7 +62,7 @@ def validate_id(value: str, prefix: str, field: str) -> None:
 
 
 def shorten(value: str, length_max: int = 80) -> str:
-    """Return a value for an error message: in quotes, and cut if it is too long."""
+    """Return a value for an error message: quoted, and truncated if it is too long."""
     if len(value) > length_max:
         return f"{value[:length_max]!r}… ({len(value)} characters)"
     return repr(value)
@@ -84,7 +84,7 @@ HOST_IMAGE = "host"
 
 
 def validate_device_kind(value: str, field: str) -> str:
-    """Return a kind of device as CDI files name it; raise InvalidArgumentError if it is invalid."""
+    """Return a device kind in CDI's form VENDOR/KIND; raise InvalidArgumentError otherwise."""
     vendor, _, name = value.partition("/")
     if not _LABEL_PREFIX.fullmatch(vendor) or not _LABEL_NAME.fullmatch(name):
         raise InvalidArgumentError(
@@ -108,7 +108,7 @@ def validate_user(value: str, field: str) -> str:
 def validate_request_id(value: str, field: str = "request_id") -> str:
     """Return a request id; raise InvalidArgumentError if it is invalid.
 
-    Valid are 1 to 128 printable ASCII characters without spaces.
+    A valid id has 1 to 128 printable ASCII characters, and no spaces.
     """
     # Every request is checked here. A regular expression would take three times as long.
     is_printable = value.isascii() and value.isprintable() and " " not in value
@@ -150,7 +150,7 @@ def validate_labels(labels: dict[str, str], field: str) -> dict[str, str]:
 def validate_secret_name(name: str, field: str) -> str:
     """Return the name of a secret; raise InvalidArgumentError if it is invalid.
 
-    It is also the name of an environment variable.
+    The name must also be valid as the name of an environment variable.
     """
     if not _ENV_KEY.fullmatch(name) or len(name) > _SECRET_NAME_LENGTH_MAX:
         raise InvalidArgumentError(
@@ -202,5 +202,5 @@ def validate_env(env: dict[str, str], field: str) -> dict[str, str]:
     return env
 
 
-#: With this label, only a resume wakes a sandbox that is paused to disk.
+#: If a sandbox with this label is paused to disk, only an explicit resume wakes it.
 NO_WAKE: Final = ("prism/wake", "false")

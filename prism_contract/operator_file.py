@@ -61,7 +61,7 @@ def read(path: Path) -> OperatorLogin | None:
 def find(
     addresses: Sequence[str], *, checks_fingerprint: bool
 ) -> tuple[OperatorLogin, list[str]] | None:
-    """Return the login of a control node of this machine, and the addresses that may get its token.
+    """Return a local control node's login, and the addresses to which its token may be sent.
 
     Args:
         addresses: The addresses to which the client wants to connect.
@@ -69,7 +69,7 @@ def find(
             that certificate authority. If so, such a token can be tried at any address, which helps
             because a machine can have many names.
     """
-    # Another user can listen on the IPv6 address of localhost.
+    # Use 127.0.0.1, because another user could listen on the IPv6 address of localhost.
     wanted = [
         each.replace("localhost:", "127.0.0.1:", 1) if is_local(each) else each
         for each in addresses

@@ -7,15 +7,17 @@ from typing import Final
 from prism_contract.errors import InvalidArgumentError
 from prism_contract.names import shorten, validate_name
 
-#: Instead of a name: the cluster chooses among all regions.
+#: A value in place of a region name: the cluster chooses among all regions.
 ANY: Final = "any"
-#: Instead of a name: the region that receives the call, whatever the project's placement policy is.
+#: A value in place of a region name: use the region that receives the call, regardless of the
+#: project's placement policy.
 HERE: Final = "here"
 
 _PATTERN: Final = re.compile(r"[a-z0-9-]*\*?[a-z0-9-]*")
 _PATTERNS_LENGTH_MAX: Final = 128
 _SANDBOX_ID: Final = re.compile(r"sb-[0-9a-f]{20}")
-#: Digits at the end of an id that stand for the region. The other 64 bits are random.
+#: Number of digits at the end of a sandbox id that identify the region. The other 64 bits are
+#: random.
 _TAG_DIGITS: Final = 4
 
 
@@ -69,5 +71,5 @@ def tag_of_sandbox(reference: str) -> str:
 
 
 def add_tag(sandbox_id: str, region: str) -> str:
-    """Return a new id with the digits of a region at its end."""
+    """Return the sandbox id with its last digits replaced by the tag of a region."""
     return sandbox_id[:-_TAG_DIGITS] + tag_of_region(region)

@@ -3,15 +3,15 @@
 import re
 from typing import Final
 
-#: 128 bits of a SHA-256. An attacker would need a second certificate for a given fingerprint.
+#: The first 128 bits of a SHA-256 hash. This is enough, because an attack needs a second preimage.
 FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
 _SUFFIX: Final = re.compile(rf"_({FINGERPRINT.pattern})\Z")
 
 
 def split_token(token: str) -> tuple[str, str]:
     """Return the secret of a token and its fingerprint, which is empty if the token has none."""
-    found = _SUFFIX.search(token)
-    return (token[: found.start()], found[1]) if found else (token, "")
+    match = _SUFFIX.search(token)
+    return (token[: match.start()], match[1]) if match else (token, "")
 
 
 def with_fingerprint(token: str, fingerprint: str) -> str:

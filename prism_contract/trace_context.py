@@ -20,15 +20,15 @@ def current() -> str:
 
     In a program that uses OpenTelemetry itself, this can be a span of that program.
     """
-    # Programs without traces do not pay for the import.
+    # Do not import OpenTelemetry in programs that do not use it, because the import takes time.
     if "opentelemetry.trace" not in sys.modules:
         return ""
     from opentelemetry import trace
 
-    found = trace.get_current_span().get_span_context()
-    if not found.is_valid:
+    span = trace.get_current_span().get_span_context()
+    if not span.is_valid:
         return ""
-    return f"00-{found.trace_id:032x}-{found.span_id:016x}-{found.trace_flags:02x}"
+    return f"00-{span.trace_id:032x}-{span.span_id:016x}-{span.trace_flags:02x}"
 
 
 def metadata() -> tuple[tuple[str, str], ...]:

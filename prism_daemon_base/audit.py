@@ -1,7 +1,7 @@
 """The audit log: who has called what, with which result. It has one JSON object per line.
 
-It names sandboxes, files and the like, but holds no contents: no environment variables, commands,
-data or secrets. A field of a request is written only if its name is in `_TARGETS`.
+The log names sandboxes, files and other objects, but has no contents: no environment variables,
+commands, data or secrets. A field of a request is written only if its name is in `_TARGETS`.
 """
 
 import json
@@ -42,7 +42,7 @@ _TARGETS: Final = frozenset(
 _REQUEST_PARTS: Final = frozenset({"start", "register", "spec", "network"})
 #: The fields with network rules.
 _RULES: Final = frozenset({"allow", "allow_dns", "add_allow", "add_allow_dns"})
-#: The fields of responses that name what a call has created.
+#: The response fields that identify the object that a call has created.
 _CREATED: Final = frozenset({"id", "name", "exec_id"})
 _RESPONSE_PARTS: Final = frozenset({"started", "token"})
 _TEXT_LENGTH_MAX: Final = 300
@@ -69,7 +69,7 @@ class AuditLog:
         self._is_failing = False
         #: The current second, and how many refused calls there were in it.
         self._second, self._refusals = 0, 0
-        #: Refused calls that were not written.
+        #: Number of refused calls that were not logged because of the rate limit.
         self._skipped = 0
 
     def reopen(self) -> None:
@@ -87,7 +87,7 @@ class AuditLog:
         os.close(new)
 
     def begin(self, path: str, context: Context) -> "AuditRecord":
-        """Return the record of a call that begins.
+        """Return a new audit record for a call that is starting.
 
         Args:
             path: "/package.Service/Method".
@@ -114,7 +114,8 @@ class AuditLog:
             errors="replace"
         )
         try:
-            # One call for each line, so that the lines of several processes do not mix.
+            # Use one system call per line, so that the lines of several processes are not
+            # interleaved.
             is_written = os.write(self._file, line + b"\n") > len(line)
         except OSError as error:
             if not self._is_failing:
@@ -141,7 +142,7 @@ class AuditRecord:
         self._target: dict[str, object] = {}
         self._reason = ""
         self._has_response = False
-        # A stream can end in another context, so the variables of the call are read now.
+        # A stream can end in another context, so read the call's context variables now.
         self._request_id = caller.request_id.get()
         self._client = caller.client.get()
         self._peer = str(context.peer())
@@ -152,7 +153,7 @@ class AuditRecord:
     def watch(self, request: Any) -> Any:
         """Record the targets of a request or of an iterator of requests, and return it."""
         if isinstance(request, Message):
-            self._take(request)
+            self._record_request(request)
             return request
         return self._watch_first(request) if self._is_wanted else request
 
@@ -161,13 +162,13 @@ class AuditRecord:
         async for request in requests:
             if is_first:
                 is_first = False
-                self._take(request)
+                self._record_request(request)
             yield request
 
-    def _take(self, request: Message) -> None:
+    def _record_request(self, request: Message) -> None:
         self._request = request
         if self._is_wanted:
-            _describe(request, self._target, _TARGETS, _REQUEST_PARTS)
+            _copy_fields(request, self._target, _TARGETS, _REQUEST_PARTS)
 
     def add_response(self, response: Any, *, is_stream: bool = False) -> None:
         """Record the first response. For a stream, also write a line that the call has started."""
@@ -177,7 +178,7 @@ class AuditRecord:
         if isinstance(response, bytes):  # the handler has encoded it
             response = _response_type(self._path).FromString(response)
         if isinstance(response, Message):
-            _describe(response, self._target, _CREATED, _RESPONSE_PARTS)
+            _copy_fields(response, self._target, _CREATED, _RESPONSE_PARTS)
             if results := getattr(response, "results", None):
                 self._target["sandboxes"] = [each.sandbox.id for each in results if not each.code]
                 self._target["failed"] = sum(each.code != 0 for each in results)
@@ -198,12 +199,12 @@ class AuditRecord:
         who = self.caller or caller.identity.get()
         target = dict(self._target)
         if self._request is not None:
-            now: dict[str, object] = {}
-            _describe(self._request, now, _TARGETS, _REQUEST_PARTS)
-            target = now | target
-            if now.get("sandbox") != target.get("sandbox"):
+            current: dict[str, object] = {}
+            _copy_fields(self._request, current, _TARGETS, _REQUEST_PARTS)
+            target = current | target
+            if current.get("sandbox") != target.get("sandbox"):
                 # The handler has replaced the name of the sandbox by its id.
-                target["sandbox_id"] = now["sandbox"]
+                target["sandbox_id"] = current["sandbox"]
         fields = {
             "time": datetime.now(UTC).isoformat(timespec="milliseconds"),
             "method": self._path.removeprefix("/"),
@@ -246,14 +247,14 @@ def _response_type(path: str) -> type[Message]:
     return message_factory.GetMessageClass(method.output_type)
 
 
-def _describe(
+def _copy_fields(
     message: Message, target: dict[str, object], names: frozenset[str], parts: frozenset[str]
 ) -> None:
-    """Add the fields with these names to `target`, also those of the messages in `parts`."""
+    """Copy the fields in `names` to `target`. Recurse into the nested messages in `parts`."""
     for field, value in message.ListFields():
         if isinstance(value, Message):
             if field.name in parts:
-                _describe(value, target, names, parts)
+                _copy_fields(value, target, names, parts)
         elif field.name in names and isinstance(value, str | int):
             target.setdefault(field.name, _to_text(field, value))
         elif field.name in _RULES:

@@ -23,7 +23,8 @@ from prism_contract.rpc.tls import PeerRole
 
 #: Metadata key of a forwarded call. Its value is the client that made the original call.
 ORIGIN: Final = "prism-origin"
-#: Metadata key of the project to which a call applies; missing: the default project.
+#: Metadata key of the project to which a call applies. If it is missing, the call applies to the
+#: default project.
 PROJECT: Final = "prism-project"
 #: Metadata key of the id of a request. All processes that serve the request write it in their logs.
 REQUEST_ID: Final = "x-request-id"
@@ -33,7 +34,8 @@ FORWARDED_FOR: Final = "x-forwarded-for"
 #: makes the original call.
 NAME: Final = "prism-caller"
 _LENGTH_MAX: Final = 128
-#: Ids of other systems, such as UUIDs and trace ids. They are written in logs and headers.
+#: Clients may send the ids of other systems, such as UUIDs and trace ids. The characters are
+#: restricted, because the ids are written to logs and headers.
 _VALID_REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._:/+=@-]{1,100}")
 
 #: The value of `FORWARDED_FOR`: IP addresses, separated by commas.
@@ -47,10 +49,10 @@ ADMISSIONS: Final = "admission.prism"
 
 
 class Role(enum.IntEnum):
-    """What an identity may do. Each role includes the ones before it."""
+    """The permissions of an identity. Each role includes the permissions of the lower roles."""
 
-    #: See everything in a project, also the output of programs, but neither read files nor the
-    #: values of environment variables.
+    #: May see everything in a project, including the output of programs, but may not read files or
+    #: the values of environment variables.
     VIEWER = 1
     #: Use sandboxes: create them, run code in them, delete them.
     USER = 2
@@ -66,9 +68,10 @@ class Caller:
 
     Attributes:
         name: Display name of the token or the daemon; empty if the cluster needs no tokens.
-        role: What the call may do in `project`; an OPERATOR may do everything.
+        role: The caller's permissions in `project`. An OPERATOR may do everything.
         project: Name of the project to which the call applies; empty: the default project.
-        only_port: The id of the sandbox and the port that the call may reach; None: any.
+        only_port: The only sandbox id and port that the call may reach; None if there is no such
+            restriction.
         token_id: Id of the token; empty if the call is made without one.
     """
 
@@ -96,8 +99,9 @@ client: ContextVar[str] = ContextVar("client", default="")
 #: The identity that makes the call that is being served. Work that no client asked for has the role
 #: of an operator.
 identity: ContextVar[Caller] = ContextVar("identity", default=Caller())  # noqa: B039 - immutable
-#: The metadata of the call that is being served. `ServicerContext.invocation_metadata` converts all
-#: of it each time, which takes longer than all other checks of a caller.
+#: The metadata of the call that is being served. It is cached here, because
+#: `ServicerContext.invocation_metadata` converts all metadata each time, which takes longer than
+#: all other checks of a caller.
 metadata: ContextVar[Sequence[tuple[str, Any]]] = ContextVar("metadata", default=())
 #: The id of the request that is being served; empty for work that no client asked for.
 request_id: ContextVar[str] = ContextVar("request_id", default="")
@@ -110,19 +114,19 @@ def accept_request_id(text: str) -> str:
 
 def agent_metadata() -> tuple[tuple[str, str], ...]:
     """Return the metadata with which a control node forwards the current call to an agent."""
-    me = identity.get()
+    current = identity.get()
     pairs = (
         (ORIGIN, client.get()),
         (REQUEST_ID, request_id.get()),
-        (NAME, me.name),
-        (PROJECT, me.project),
+        (NAME, current.name),
+        (PROJECT, current.project),
         (FORWARDED_FOR, http_client()),
     )
     return (*(pair for pair in pairs if pair[1]), *trace_context.metadata())
 
 
 def http_client() -> str:
-    """Return the addresses of the HTTP client and its proxies, as the caller claims; or empty."""
+    """Return the unverified addresses of the HTTP client and its proxies; empty if unknown."""
     text = metadata_text(metadata.get(), FORWARDED_FOR)
     return text if VALID_ADDRESSES.fullmatch(text) else ""
 
@@ -138,7 +142,7 @@ def forwarded_client(pairs: Iterable[tuple[str, Any]] | None) -> str:
 
 
 def metadata_text(pairs: Iterable[tuple[str, Any]] | None, wanted: str) -> str:
-    """Return the start of a call's metadata value; empty if it is missing."""
+    """Return a metadata value, truncated to `_LENGTH_MAX`; empty if the key is missing."""
     for key, value in pairs or ():
         if key == wanted and isinstance(value, str):
             return value[:_LENGTH_MAX]
@@ -160,7 +164,7 @@ def require_role(context: grpc.aio.ServicerContext[Any, Any], roles: Collection[
     """Check that the caller's certificate proves one of these roles.
 
     Raises:
-        PermissionDeniedError: It proves none of them.
+        PermissionDeniedError: The certificate proves none of the roles.
     """
     if is_local_socket(context):
         return  # only root and the user of this process can open the socket

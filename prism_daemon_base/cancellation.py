@@ -23,7 +23,7 @@ def raise_if_cancelled() -> None:
 
 
 def is_end_of_call(error: BaseException | None) -> bool:
-    """Return whether an error only says that a call was cancelled, or that its client has gone."""
+    """Return whether an error only means that a call was cancelled or its client disconnected."""
     if isinstance(error, BaseExceptionGroup):
         return all(is_end_of_call(each) for each in error.exceptions)
     # gRPC raises ExecuteBatchError when something is written in a call that has ended. It does not
@@ -40,7 +40,7 @@ async def join_thread(
     A thread cannot be cancelled. The caller must not clean up while the thread still creates files.
 
     Args:
-        work: From `run_in_executor`.
+        work: The future that `run_in_executor` returned.
         stop: Called on cancellation, to ask the thread to end soon.
     """
     try:

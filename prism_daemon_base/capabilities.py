@@ -1,4 +1,4 @@
-"""The capabilities of runtimes. Agents report them, and code checks them, not runtime names."""
+"""The capabilities of runtimes. Agents report them; code checks them instead of runtime names."""
 
 from enum import StrEnum
 from typing import Final
@@ -36,8 +36,8 @@ class Capability(StrEnum):
     LIVE_PROCESS_LIMITS = "live-process-limits"
 
 
-#: What each capability gives to users. The texts are the rows of the table in
-#: docs/sandboxes/runtimes.md, and parts of errors.
+#: The feature that each capability gives to users. The texts are used as the rows of the table in
+#: docs/sandboxes/runtimes.md, and in error messages.
 FEATURES: Final = {
     Capability.PROGRAMS: "commands, files and ports, with all images and users",
     Capability.OWN_KERNEL: "a kernel for each sandbox",
@@ -86,7 +86,7 @@ def needed_capabilities(
 
 
 def can_resume(node_machine: str, saved_machine: str) -> bool:
-    """Return whether a runtime can run a saved machine. Both texts are a `Runtime.machine`."""
+    """Return whether a runtime can resume a saved VM. Both values come from `Runtime.machine`."""
     return bool(saved_machine) and node_machine == saved_machine
 
 

@@ -16,7 +16,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 SERVER: Final = ExtendedKeyUsageOID.SERVER_AUTH
 CLIENT: Final = ExtendedKeyUsageOID.CLIENT_AUTH
-#: A certificate is valid from this time before now, for machines whose clocks are slow.
+#: Certificates are backdated by this time, for machines whose clocks are slow.
 CLOCK_SKEW: Final = timedelta(hours=1)
 #: A daemon renews its certificate when it expires within this time.
 RENEW_S: Final = 30 * 86_400.0
@@ -93,7 +93,7 @@ def host_name(host: str) -> x509.GeneralName:
     """Return a host name or an IP address as a name for a certificate.
 
     Raises:
-        ValueError: It is neither, or it would prove a role.
+        ValueError: The text is not a host name or an IP address, or the name would prove a role.
     """
     with contextlib.suppress(ValueError):
         return x509.IPAddress(ipaddress.ip_address(host))
@@ -119,7 +119,7 @@ def create_authority(common_name: str, validity: Validity, hosts: Sequence[str] 
 
     Args:
         common_name: Name of the authority. Authorities that a process trusts need different names.
-        validity: How long it is valid.
+        validity: How long the authority's certificate is valid.
         hosts: The only hosts for which the authority can sign certificates; empty: all hosts.
     """
     key = ec.generate_private_key(ec.SECP256R1())
@@ -151,7 +151,7 @@ def issue(
         authority: The certificate authority that signs the certificate.
         common_name: Display name of the certificate.
         names: The DNS names and IP addresses for which the certificate is valid.
-        validity: How long it is valid.
+        validity: How long the certificate is valid.
         usages: `SERVER`, `CLIENT`, or both.
     """
     key = ec.generate_private_key(ec.SECP256R1())

@@ -33,8 +33,8 @@ def new_secret() -> bytes:
 def greet(secret: bytes) -> bytes:
     """Return the greeting that a gateway sends first.
 
-    It is a hash, because another service may listen at the address that an agent names. So the
-    agent cannot choose what the gateway sends there.
+    The greeting is a hash, so that the agent cannot choose its bytes. This matters because the
+    agent could name an address at which another service listens.
     """
     return hashlib.sha256(b"prism-gateway:" + secret).digest()
 
@@ -52,7 +52,7 @@ def agent_name(node: str) -> str:
     """Return the name for which clients must check this agent's certificate; empty without TLS.
 
     Args:
-        node: Name of this node. It is a part of the result if the certificate proves it.
+        node: Name of this node. The result includes it if the certificate is valid for this node.
     """
     certificate = tls.current_certificate()
     if certificate is None:

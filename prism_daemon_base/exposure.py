@@ -9,7 +9,8 @@ from prism_contract.errors import InvalidArgumentError
 
 #: The machine's directories in the image `host`. Root of a sandbox can read every file there.
 SYSTEM_DIRECTORIES: Final = ("/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32")
-#: The variables that describe the machine and the Python installation, and those for traces.
+#: The variables that an agent may inherit: they describe the machine and the Python installation,
+#: or configure tracing.
 _FOR_AGENTS: Final = re.compile(
     r"PATH|HOME|USER|LOGNAME|LANG|LC_\w+|TZ|TMPDIR|TERM|NO_COLOR|XDG_\w+|LD_LIBRARY_PATH|PYTHON\w+"
     r"|SSL_CERT_(FILE|DIR)|(?i:(https?|all|no)_proxy)|GRPC_\w+|OTEL_\w+|KUBERNETES_SERVICE_HOST"

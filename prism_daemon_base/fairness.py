@@ -11,7 +11,7 @@ from typing import Final
 _QUIET_S: Final = 0.01
 #: Other owners count as busy if one of them had work within this time.
 _OTHERS_BUSY_S: Final = 0.1
-#: Number of owners to remember. An owner that was forgotten counts as quiet.
+#: Number of owners to track. An owner that was evicted from the table counts as quiet.
 _OWNERS_MAX: Final = 1000
 
 
@@ -38,7 +38,7 @@ class SharedSlots:
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        #: The slots that each client uses.
+        #: Number of slots that each client uses.
         self._used: Counter[str] = Counter()
         self._changed = asyncio.Condition()
 
@@ -62,7 +62,7 @@ class SharedSlots:
 
 
 class QuietOwners:
-    """Detects work of an owner that was quiet while other owners are busy.
+    """Detects work from an owner that was idle until now, while other owners are busy.
 
     During a burst, requests are delayed by some milliseconds at several places, so that they can be
     batched. This saves CPU time. But a single request of another project gains nothing from the
@@ -74,7 +74,7 @@ class QuietOwners:
         self._last_s: dict[str, float] = {}
         self._latest: str | None = None
         self._latest_s = -math.inf
-        #: When an owner other than the latest one had work last.
+        #: The last time at which an owner other than the latest one had work.
         self._other_s = -math.inf
 
     def record(self, owner: str, now_s: float) -> bool:

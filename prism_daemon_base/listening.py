@@ -60,7 +60,7 @@ def listen(address: Address, flag: str) -> list[socket.socket]:
 
 
 def check_port_free(address: Address, flag: str) -> None:
-    """Check that a server can listen on an address, for servers whose errors do not say why.
+    """Check that an address can be bound. Use this for servers whose own errors are unclear.
 
     Raises:
         StartupError: The host cannot be resolved, or the address is in use or not allowed.
@@ -94,8 +94,8 @@ def own_host(peers: Iterable[Address] = ()) -> str:
             continue
         if not source.is_loopback:
             return source.host
-    found = (each for device in psutil.net_if_addrs().values() for each in device)
-    hosts = (each.address for each in found if each.family == socket.AF_INET)
+    addresses = (each for device in psutil.net_if_addrs().values() for each in device)
+    hosts = (each.address for each in addresses if each.family == socket.AF_INET)
     return next((each for each in hosts if not Address(each, 0).is_loopback), "127.0.0.1")
 
 
@@ -104,12 +104,12 @@ def warn_if_expiring() -> None:
     expire_time_s = tls.expire_time_s()
     if expire_time_s is None:
         return
-    left_s = expire_time_s - time.time()
-    if left_s < _EXPIRES_SOON_S:
+    remaining_s = expire_time_s - time.time()
+    if remaining_s < _EXPIRES_SOON_S:
         logger.warning(
             "--tls-cert: the certificate expires in %d days; replace the files, and this process "
             "will use the new ones",
-            left_s // 86_400,
+            remaining_s // 86_400,
         )
 
 

@@ -5,8 +5,8 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Final
 
-#: Number of batched waiters that are woken at once, and the pause after each batch. A task that
-#: checks for changes takes 0.1 ms, so these tasks use at most half of the event loop's time.
+#: Number of batched waiters that are woken at once, and the pause after each batch. A woken task
+#: takes 0.1 ms to check for changes, so these tasks use at most half of the event loop's time.
 _BATCH_MAX: Final = 100
 _BATCH_PAUSE_S: Final = 0.01
 
@@ -26,7 +26,8 @@ class Notifier:
 
     def __init__(self) -> None:
         self._waiters: set[asyncio.Future[None]] = set()
-        #: Waiters of `wait_batched`, and those that were notified and wait for their batch.
+        #: The waiters of `wait_batched`: not yet notified, and notified but waiting for their
+        #: batch.
         self._batched: set[asyncio.Future[None]] = set()
         self._due: deque[asyncio.Future[None]] = deque()
 
@@ -40,15 +41,15 @@ class Notifier:
             self._due.extend(self._batched)
             self._batched.clear()
             if not is_waking:
-                self._wake_some()
+                self._wake_batch()
 
-    def _wake_some(self) -> None:
+    def _wake_batch(self) -> None:
         waiter = None
         for _ in range(min(_BATCH_MAX, len(self._due))):
             waiter = self._due.popleft()
             wake(waiter)
         if self._due and waiter is not None:
-            waiter.get_loop().call_later(_BATCH_PAUSE_S, self._wake_some)
+            waiter.get_loop().call_later(_BATCH_PAUSE_S, self._wake_batch)
 
     async def wait(self) -> None:
         """Wait for the next call of `notify`."""
@@ -60,7 +61,7 @@ class Notifier:
             self._waiters.discard(waiter)
 
     async def wait_batched(self) -> None:
-        """Like `wait`, but wake the tasks in batches. Use it if clients can start thousands."""
+        """Like `wait`, but tasks are woken in batches. Use it where thousands may wait."""
         waiter = asyncio.get_running_loop().create_future()
         self._batched.add(waiter)
         try:

@@ -29,8 +29,8 @@ def object_reference(owner: str, lease: str, part: int = 0, *, is_snapshot: bool
 
 def lease_of(reference: str) -> str:
     """Return the lease under which an object was saved; empty if the reference is a name."""
-    found = _ID.fullmatch(reference.rpartition("/")[2])
-    return found[1] if found else ""
+    match = _ID.fullmatch(reference.rpartition("/")[2])
+    return match[1] if match else ""
 
 
 def split_lease(lease: str) -> tuple[str, int]:

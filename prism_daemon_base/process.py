@@ -30,8 +30,8 @@ _PR_SET_PDEATHSIG, _PR_SET_DUMPABLE, _PR_SET_NO_NEW_PRIVS = 1, 4, 38
 _CAPABILITY_VERSION: Final = 0x2008_0522
 #: The environment variable with the address of systemd's notification socket.
 _NOTIFY_VARIABLE: Final = "NOTIFY_SOCKET"
-#: The niceness of a control node, as for the command `nice`. If CPU time is short, it gets twice as
-#: much as a process with niceness 0.
+#: The niceness of a control node, as for the command `nice`. If CPU time is short, the control node
+#: gets twice as much as a process with niceness 0.
 NICENESS: Final = -3
 _AUTOGROUP: Final = Path("/proc/self/autogroup")
 
@@ -44,7 +44,7 @@ def raise_open_files_limit() -> None:
     files per sandbox.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    # Raising fails if the kernel's own limit (fs.nr_open) is lower by now. Then keep the old limit.
+    # This fails if the kernel's own limit (fs.nr_open) has been lowered. Then keep the old limit.
     with contextlib.suppress(ValueError, OSError):
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
@@ -69,7 +69,7 @@ def drop_privileges() -> None:
         os.setgroups([])
         os.setresgid(NOBODY, NOBODY, NOBODY)
         os.setresuid(NOBODY, NOBODY, NOBODY)
-    # A daemon without root can have capabilities too, and a change of the user may keep them.
+    # A non-root daemon can have capabilities too, and they may survive a change of the user.
     _call("capset", struct.pack("=Ii", _CAPABILITY_VERSION, 0), bytes(24))
     _prctl(_PR_SET_NO_NEW_PRIVS, 1)
     hide_memory()
@@ -81,7 +81,7 @@ def hide_memory() -> None:
 
 
 def end_with_parent(parent: int) -> None:
-    """Let the kernel kill this process when its parent ends. A change of the user revokes this.
+    """Make the kernel kill this process when its parent exits. Changing the user undoes this.
 
     Args:
         parent: The process that has started this one.
@@ -125,7 +125,7 @@ def take_lock(file: int) -> None:
 
 def notify_ready() -> None:
     """Report that this process accepts requests. Does nothing if systemd does not wait for it."""
-    # Removed, so that no program in a sandbox inherits it.
+    # Remove the variable, so that no program in a sandbox inherits it.
     address = os.environ.pop(_NOTIFY_VARIABLE, "")
     if not address:
         return

@@ -12,9 +12,10 @@ import msgspec
 
 #: The field of the image configuration that lists the gaps.
 FIELD: Final = "prism.gaps"
-#: Gaps of a recording, and the characters of each. A configuration can have 1 MiB.
+#: Maximum number of gaps of a recording, and the maximum lengths of a gap's text and key. An image
+#: configuration can have 1 MiB.
 GAPS_MAX, _TEXT_MAX, _KEY_MAX = 500, 200, 64
-#: Gaps that users see. They are in the replicated state.
+#: Number of gaps that are shown to users. These gaps are stored in the replicated state.
 _SHOWN_MAX: Final = 20
 _NOT_PRINTABLE: Final = re.compile(r"[^ -~]")
 

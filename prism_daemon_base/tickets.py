@@ -18,7 +18,8 @@ _TICKET: Final = re.compile(
     r"port_(sb-[0-9a-f]{20})\.([1-9][0-9]{0,4})\.([0-9]{1,12})\.(tk-[0-9a-f]{1,40})\.[\w-]{43}",
     re.ASCII,
 )
-#: Size of each half of a signature, and the characters at its end that depend on the second half.
+#: Size of each half of a signature, and the number of characters at the end of a ticket that depend
+#: on the second half.
 _HALF_BYTES: Final = 16
 _SECOND_HALF_CHARACTERS: Final = 22
 
@@ -31,7 +32,7 @@ class Ticket:
         sandbox_id: Id of the sandbox.
         port: The port that may be used.
         expire_s: When the ticket expires, in seconds since 1970.
-        token_id: Id of the token for which it was created.
+        token_id: Id of the token for which the ticket was created.
     """
 
     sandbox_id: str
@@ -68,5 +69,5 @@ class Ticket:
 
 def parse(text: str) -> Ticket | None:
     """Parse a ticket without verifying it; return None if the text is not a ticket."""
-    found = _TICKET.fullmatch(text)
-    return Ticket(found[1], int(found[2]), int(found[3]), found[4]) if found else None
+    match = _TICKET.fullmatch(text)
+    return Ticket(match[1], int(match[2]), int(match[3]), match[4]) if match else None

@@ -4,8 +4,8 @@ The prefix and the checksum let scanners find tokens that somebody has published
 asking a cluster. The random part has 178 bits, so nobody can guess a token, and a digest without a
 salt protects it.
 
-With TLS, users get a token with a fingerprint at its end (`prism_contract.tokens`). That part is
-for the client. Servers ignore it.
+With TLS, users get a token with a fingerprint at its end (`prism_contract.tokens`). Only clients
+use the fingerprint; servers ignore it.
 """
 
 import hashlib
@@ -44,7 +44,7 @@ def is_token(text: str) -> bool:
 
 
 def digest(token: str) -> bytes:
-    """Return the SHA-256 under which the control plane knows a token."""
+    """Return the SHA-256 digest by which the control plane identifies a token."""
     return hashlib.sha256(split_token(token)[0].encode()).digest()
 
 

@@ -17,15 +17,15 @@ if TYPE_CHECKING:
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
     from opentelemetry.trace import Span, Tracer
 
-#: Sandboxes whose traces a process remembers between two steps.
-_LINKS_MAX: Final = 10_000
-_NOTHING: Final = nullcontext()
+#: Maximum number of sandboxes for which `remember` stores a parent span.
+_PARENT_SPANS_MAX: Final = 10_000
+_NO_SPAN: Final = nullcontext()
 
 _tracer: "Tracer | None" = None
 #: The service name of this program, and the processor that exports its spans.
 _exporter: "tuple[str, BatchSpanProcessor] | None" = None
 #: Sandbox id → span from which it was created, oldest first.
-_links: OrderedDict[str, str] = OrderedDict()
+_parent_spans: OrderedDict[str, str] = OrderedDict()
 
 
 def configure(endpoint: str, service: str) -> None:
@@ -122,15 +122,15 @@ def begin_call(name: str, parent: str, *, may_begin: bool = True) -> CallSpan | 
 def span(name: str) -> AbstractContextManager[object]:
     """Return a context manager that records a child span of the current span, if there is one."""
     if _tracer is None or not current():
-        return _NOTHING
+        return _NO_SPAN
     return _tracer.start_as_current_span(name)
 
 
 def sandbox_span(name: str, sandbox_id: str) -> AbstractContextManager[object]:
     """Return a context manager that records a child of the span stored by `remember`, if any."""
-    parent = _links.get(sandbox_id, "") if _links else ""
+    parent = _parent_spans.get(sandbox_id, "") if _parent_spans else ""
     if _tracer is None or not parent:
-        return _NOTHING
+        return _NO_SPAN
     attributes = {"prism.sandbox": sandbox_id}
     return _tracer.start_as_current_span(name, _context_of(parent), attributes=attributes)
 
@@ -150,11 +150,11 @@ def _context_of(parent: str) -> Any:
 def remember(sandbox_id: str, parent: str = "") -> None:
     """Store the span in which a sandbox is created: `parent`, or else the current span."""
     if _tracer is not None and (parent := parent or current()):
-        _links[sandbox_id] = parent
-        if len(_links) > _LINKS_MAX:
-            _links.popitem(last=False)
+        _parent_spans[sandbox_id] = parent
+        if len(_parent_spans) > _PARENT_SPANS_MAX:
+            _parent_spans.popitem(last=False)
 
 
 def forget(sandbox_id: str) -> str:
     """Remove and return the span that `remember` stored for a sandbox; empty if there is none."""
-    return _links.pop(sandbox_id, "") if _links else ""
+    return _parent_spans.pop(sandbox_id, "") if _parent_spans else ""

@@ -18,8 +18,8 @@ _STATUS_TIMEOUT_S: Final = 1.0
 class CallEnd:
     """Keeps the status that the server has sent.
 
-    If the server ends a call while a request is sent, grpc.aio reports the status INTERNAL, before
-    or after that of the server (grpc/grpc#36066).
+    If the server ends a call while the client is sending a request, grpc.aio reports the status
+    INTERNAL, before or after the server's real status (grpc/grpc#36066).
 
     Args:
         call: A call that has just been started.
@@ -53,7 +53,7 @@ def _error_of(
 
 
 def _result(coroutine: Coroutine[Any, Any, Result]) -> Result:
-    """Return the result of a coroutine that has nothing to wait for."""
+    """Return the result of a coroutine that completes without suspending."""
     try:
         coroutine.send(None)
     except StopIteration as end:

@@ -30,7 +30,7 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
 )
 
 
-#: Metadata that the calls of a client get in addition to those of its connection.
+#: Extra metadata for the calls of the current context, in addition to the channel's metadata.
 additional: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("additional", default=())
 
 
@@ -44,7 +44,7 @@ class ChannelWithMetadata(grpc.aio.Channel):
 
     def __init__(self, channel: grpc.aio.Channel, metadata: tuple[tuple[str, str], ...]) -> None:
         self._channel = channel
-        self._extra = metadata
+        self._metadata = metadata
 
     def unary_unary(self, *args: Any, **options: Any) -> Any:
         """Return a function that makes calls."""
@@ -64,7 +64,7 @@ class ChannelWithMetadata(grpc.aio.Channel):
 
     def _wrap(self, call: Any) -> Any:
         def start(*args: Any, **options: Any) -> Any:
-            own = options.pop("metadata", None) or self._extra
+            own = options.pop("metadata", None) or self._metadata
             metadata = (*own, *additional.get(), *trace_context.metadata())
             return call(*args, metadata=metadata, **options)
 
@@ -88,7 +88,7 @@ class ChannelWithMetadata(grpc.aio.Channel):
         return self._channel.get_state(try_to_connect)
 
     async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
-        """Wait until the state of the connection is another one."""
+        """Wait until the state of the connection differs from `last_observed_state`."""
         await self._channel.wait_for_state_change(last_observed_state)
 
     async def channel_ready(self) -> None:
@@ -139,10 +139,10 @@ class ChannelPool:
         self._role = role
         self._options = (*CHANNEL_OPTIONS, *options)
         self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
-        #: The certificate that these channels use. They could not reconnect after it has expired.
+        #: The certificate that these channels use. After it has expired, they cannot reconnect.
         self._certificate = tls.current_certificate()
-        #: Channels with earlier certificates. Calls may still use them.
-        self._earlier: list[grpc.aio.Channel] = []
+        #: Channels that use previous certificates. Calls may still be in progress on them.
+        self._old_channels: list[grpc.aio.Channel] = []
 
     def get(self, address: str, node: str = "") -> grpc.aio.Channel:
         """Return the channel to an address, and open it at first use.
@@ -153,7 +153,7 @@ class ChannelPool:
         """
         certificate = tls.current_certificate()
         if certificate is not self._certificate:
-            self._earlier += self._channels.values()
+            self._old_channels += self._channels.values()
             self._certificate, self._channels = certificate, {}
         channel = self._channels.get((address, node))
         if channel is None:
@@ -163,7 +163,7 @@ class ChannelPool:
 
     async def close(self) -> None:
         """Close all channels. Calls in progress are cancelled."""
-        channels = [*self._earlier, *self._channels.values()]
-        self._earlier, self._channels = [], {}
+        channels = [*self._old_channels, *self._channels.values()]
+        self._old_channels, self._channels = [], {}
         for channel in channels:
             await channel.close()

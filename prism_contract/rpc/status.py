@@ -13,8 +13,8 @@ from prism_contract import errors
 
 DOMAIN: Final = "prism"
 DETAILS_KEY: Final = "grpc-status-details-bin"
-#: Initial metadata with the same status. gRPC can lose the final status of a call that fails while
-#: the client is still sending; the initial metadata arrives.
+#: Key of the initial metadata that repeats the error status. If a call fails while the client is
+#: still sending, gRPC can lose the final status, but it delivers the initial metadata.
 FAILURE_KEY: Final = "prism-failure-bin"
 #: gRPC drops a response with more than 8 KiB of trailers, which hold the message up to three times.
 _MESSAGE_LENGTH_MAX: Final = 1000

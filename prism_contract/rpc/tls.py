@@ -5,8 +5,8 @@ A certificate proves a role by a DNS name that it is valid for: control.prism or
 only. Clients have no certificates. They have tokens; see `trust`.
 
 A process has one identity. It must call `set_identity` before it opens a channel or a port; from
-then on all its gRPC channels and ports use TLS. If the files change, new connections use the new
-ones (docs/adr/0031).
+then on all its gRPC channels and ports use TLS. If the certificate files change, new connections
+use the new files (docs/adr/0031).
 """
 
 import enum
@@ -28,7 +28,7 @@ from prism_contract.rpc.trust import certificates_in, fingerprint_of
 
 logger = logging.getLogger(__name__)
 
-#: How often the files are checked for changes, at most.
+#: Minimum time between two checks whether the certificate files have changed.
 _CHECK_INTERVAL_S: Final = 1.0
 
 
@@ -122,7 +122,8 @@ class Identity:
         self._role = role
         self._files = files
         self._lock = threading.Lock()
-        # Before the files are read, so that a change during the reading is noticed later.
+        # Get the version before reading the files, so that a change during the read is detected
+        # later.
         self._version = _version(files)
         self._next_check_s = time.monotonic() + _CHECK_INTERVAL_S
         self._regions = b""
@@ -171,7 +172,8 @@ def certificate_files(certificate: str, key: str, authorities: str) -> Certifica
     """Return the files given by the TLS flags, or None if no flag was given.
 
     Raises:
-        InvalidArgumentError: Only some of the flags were given. The error names the first missing.
+        InvalidArgumentError: Only some of the flags were given. The error names the first missing
+            flag.
     """
     given = {"--tls-cert": certificate, "--tls-key": key, "--tls-ca": authorities}
     missing = [flag for flag, path in given.items() if not path]
@@ -273,8 +275,8 @@ def _load(role: PeerRole, files: CertificateFiles, regions: bytes) -> Certificat
     )
     server.verify_mode = ssl.CERT_OPTIONAL
     own = _check(role, files, server, client)
-    each_one = certificates_in(authorities)
-    authority = next((each for each in each_one if _verifies(each, server, role)), each_one[0])
+    trusted = certificates_in(authorities)
+    authority = next((each for each in trusted if _verifies(each, server, role)), trusted[0])
     issuers = _subjects(authorities) - _subjects(regions) | {issuer_of(own)}
     if regions:
         server.load_verify_locations(cadata=regions.decode())
@@ -337,7 +339,7 @@ def _check(
         raise StartupError(f"--tls-cert: {files.certificate}: {error.reason or error}") from None
 
 
-def _trusting(authorities: bytes) -> ssl.SSLContext:
+def _client_context(authorities: bytes) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=b"".join(certificates_in(authorities)).decode())
     return context
@@ -346,15 +348,15 @@ def _trusting(authorities: bytes) -> ssl.SSLContext:
 def _verifies(authority: bytes, server: ssl.SSLContext, role: PeerRole) -> bool:
     """Return whether a client that trusts only this certificate authority accepts the server."""
     try:
-        _handshake(server, _trusting(authority), role.certified_name)
+        _handshake(server, _client_context(authority), role.certified_name)
     except ssl.SSLError:
         return False
     return True
 
 
 def _subjects(authorities: bytes) -> set[str]:
-    found = _trusting(authorities).get_ca_certs() if authorities else ()
-    return {repr(each["subject"]) for each in found}
+    certificates = _client_context(authorities).get_ca_certs() if authorities else ()
+    return {repr(each["subject"]) for each in certificates}
 
 
 def issuer_of(certificate: Mapping[str, Any]) -> str:

@@ -48,7 +48,7 @@ class Authorities:
         """Return the authorities in a file.
 
         Raises:
-            OSError: It cannot be read, or has no certificates.
+            OSError: The file cannot be read, or contains no certificates.
         """
         with open(path, "rb") as file:
             found = cls(b"".join(certificates_in(file.read())))
@@ -83,7 +83,7 @@ class ServerCertificates(NamedTuple):
 
 
 def certificates_in(pem: bytes) -> list[bytes]:
-    """Return each certificate of a text in PEM."""
+    """Split a PEM text into its certificates."""
     return [each + b"\n" for each in _PEM.findall(pem)]
 
 
@@ -131,7 +131,7 @@ async def fetch_authority(address: str, fingerprint: str) -> Authorities:
 
     Raises:
         OSError: The server cannot be reached.
-        UntrustedError: It does not have this authority.
+        UntrustedError: The server does not have this certificate authority.
     """
     authority = (await fetch_certificates(address)).authority
     if fingerprint_of(authority) != fingerprint:

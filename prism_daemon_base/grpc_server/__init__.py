@@ -1,1 +1,1 @@
-"""The gRPC server of the daemons: HTTP/2 by nghttp2, and calls served in the event loop."""
+"""The gRPC server of the daemons. It uses nghttp2, and serves calls in the event loop."""

@@ -27,7 +27,7 @@ logger = logging.getLogger(__name__)
 _WAITING_BYTES_MAX: Final = 256 * KIB
 #: Unread messages of a call up to this total size do not count towards the server's memory limit.
 _UNCOUNTED_BYTES_MAX: Final = 16 * KIB
-#: Memory of a message besides its content.
+#: Memory that a message needs in addition to its content.
 _MESSAGE_OVERHEAD_BYTES: Final = 64
 #: zlib's `wbits` value for each compression format.
 _ZLIB_BITS: Final = {"gzip": 31, "deflate": 15}
@@ -37,7 +37,7 @@ _STREAM_END: Final = grpc.aio.EOF
 
 
 class Connection(Protocol):
-    """The interface of a client's connection, as a call uses it. `number` identifies the call."""
+    """The interface of a client's connection, as a call uses it. `stream_id` names the call."""
 
     peer: str
     is_anonymous: bool
@@ -45,24 +45,24 @@ class Connection(Protocol):
 
     @property
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """What the client's certificate proves."""
+        """The names that the client's certificate proves."""
 
     def admit(self) -> None:
         """Raise the client's memory limits, because it has authenticated."""
 
-    def start(self, number: int, data: bytes) -> None:
+    def start(self, stream_id: int, data: bytes) -> None:
         """Send the headers of a response."""
 
-    def write(self, number: int, message: bytes, *, reports: bool) -> None:
-        """Send a message. With `reports`, call `ServerCall.set_sent` when all data is sent."""
+    def write(self, stream_id: int, message: bytes, *, reports: bool) -> None:
+        """Send a message. With `reports`, call `ServerCall.set_sent` once all data is sent."""
 
-    def finish(self, number: int, trailers: bytes) -> None:
+    def finish(self, stream_id: int, trailers: bytes) -> None:
         """End a call after its messages."""
 
     def count(self, change: int) -> bool:
         """Adjust the count of unread bytes. Return whether the client exceeds its memory limit."""
 
-    def hold(self, number: int, is_held: bool) -> None:
+    def hold(self, stream_id: int, is_held: bool) -> None:
         """Pause or resume the client's data for a call (flow control)."""
 
 
@@ -82,16 +82,16 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
 
     Args:
         connection: The client's connection.
-        number: The number of the call in its connection.
+        stream_id: The HTTP/2 stream id of the call.
         request: The parsed request headers.
         deadline_s: When the call must have ended, by the clock of the event loop; None: never.
-        message_bytes_max: Size of a message, in both directions.
+        message_bytes_max: Maximum size of one message, in both directions.
     """
 
     def __init__(
         self,
         connection: Connection,
-        number: int,
+        stream_id: int,
         request: Request,
         deadline_s: float | None,
         message_bytes_max: int,
@@ -106,24 +106,24 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         #: The call's handle in `Deadlines`; 0: the call has no deadline.
         self.deadline = 0
         self._connection = connection
-        self._number = number
+        self._stream_id = stream_id
         self._message_bytes_max = message_bytes_max
-        #: Messages that the handler has not read yet, and None at their end.
+        #: Messages that the handler has not read yet. None marks the end of the stream.
         self._messages: deque[bytes | None] = deque()
-        self._waiting_bytes = 0
-        #: The part of `_waiting_bytes` that counts towards the connection's memory limit.
+        self._unread_bytes = 0
+        #: The part of `_unread_bytes` that counts towards the connection's memory limit.
         self._counted_bytes = 0
         self._uncounted_bytes_max = 0 if connection.is_anonymous else _UNCOUNTED_BYTES_MAX
         #: Whether flow control pauses the client: it may only fill the current HTTP/2 window. Calls
         #: of anonymous clients begin paused.
         self._is_held = connection.is_anonymous
-        #: Done when a message arrives.
+        #: A future that is resolved when a message arrives.
         self._arrival: asyncio.Future[None] | None = None
         self._serialize: Callable[[Any], bytes] | None = None
         self._deserialize: Callable[[bytes], Any] | None = None
         #: Bytes written since the connection last confirmed that all data was sent.
         self._unsent_bytes = 0
-        #: Done when everything was sent.
+        #: A future that is resolved when all written data has been sent.
         self._sent: asyncio.Future[None] | None = None
         self._code: grpc.StatusCode | None = None
         self._details = ""
@@ -132,18 +132,18 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._trailing_headers = b""
         self._callbacks: list[Callable[[Any], None]] = []
         self._is_done = False
-        #: Size of a single request; 0: no limit of its own.
+        #: Maximum size of a single request; 0 if only `message_bytes_max` applies.
         self._request_bytes_max = 0
 
     # ── Events from the connection ──
 
     def add_message(self, message: bytes | None, is_compressed: bool = False) -> None:
-        """Give a message to the handler; None: the client has sent all messages."""
+        """Queue a message for the handler. None means that the client has sent all messages."""
         if message is not None:
             if is_compressed:
                 message = _Compressed(message)
-            self._waiting_bytes += len(message) + _MESSAGE_OVERHEAD_BYTES
-            if self._waiting_bytes > self._uncounted_bytes_max and not self._apply_back_pressure():
+            self._unread_bytes += len(message) + _MESSAGE_OVERHEAD_BYTES
+            if self._unread_bytes > self._uncounted_bytes_max and not self._apply_back_pressure():
                 return
         self._messages.append(message)
         wake(self._arrival)
@@ -153,8 +153,8 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if self._is_done or self.is_closed:
             return False
         change, self._counted_bytes = (
-            self._waiting_bytes - self._counted_bytes,
-            self._waiting_bytes,
+            self._unread_bytes - self._counted_bytes,
+            self._unread_bytes,
         )
         if self._connection.count(change):
             self.fail(
@@ -162,25 +162,25 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
                 "the server has too many unread messages: retry later",
             )
             return False
-        if self._waiting_bytes > _WAITING_BYTES_MAX and not self._is_held:
+        if self._unread_bytes > _WAITING_BYTES_MAX and not self._is_held:
             self._is_held = True
-            self._connection.hold(self._number, True)
+            self._connection.hold(self._stream_id, True)
         return True
 
-    def _forget_messages(self) -> None:
+    def _discard_messages(self) -> None:
         """Free the messages that the handler has not read."""
         self._messages.clear()
         self._connection.count(-self._counted_bytes)
         self._counted_bytes = 0
 
-    def _let_send(self) -> None:
+    def _resume_client(self) -> None:
         """Resume the client if the handler has read enough."""
-        if self._is_held and self._waiting_bytes <= _WAITING_BYTES_MAX // 2:
+        if self._is_held and self._unread_bytes <= _WAITING_BYTES_MAX // 2:
             self._is_held = False
-            self._connection.hold(self._number, False)
+            self._connection.hold(self._stream_id, False)
 
     def _decompress(self, message: bytes) -> bytes | None:
-        """Return the content of a compressed message; None: the call has failed."""
+        """Return the content of a compressed message, or fail the call and return None."""
         bits = _ZLIB_BITS.get(self.request.encoding)
         if bits is None:
             self._trailing_headers += _ACCEPTED_ENCODINGS
@@ -229,9 +229,9 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
     def close(self) -> None:
         """Cancel the handler: the client does not wait for the call any more."""
         self.is_closed = True
-        self._wake_others()
+        self._wake_waiters()
         if self._counted_bytes:
-            self._forget_messages()
+            self._discard_messages()
         if self.task is not None and not self._is_done:
             self.task.cancel()
 
@@ -267,16 +267,17 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         if not hasattr(responses, "__aiter__"):
             await responses  # it calls `write` itself
             return
-        # Otherwise the handler's cleanup would run later, when nobody waits for it.
+        # Close the generator here. Otherwise the handler's cleanup would run later, when nobody
+        # waits for it.
         async with contextlib.aclosing(responses):
             async for response in responses:
                 await self.write(response)
 
     def _find_handler(self, handlers: Sequence[grpc.GenericRpcHandler]) -> Any:
         for each in handlers:
-            found = each.service(cast("grpc.HandlerCallDetails", self.request))
-            if found is not None:
-                return found
+            handler = each.service(cast("grpc.HandlerCallDetails", self.request))
+            if handler is not None:
+                return handler
         self._code = grpc.StatusCode.UNIMPLEMENTED
         self._details = f"there is no method {self.request.method[:200]}"
         raise _Abort
@@ -287,15 +288,15 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self._is_done = True
         self._code, self._details = code, details
         trailers = headers.OK if code is grpc.StatusCode.OK else headers.status(code, details)
-        self._connection.finish(self._number, trailers + self._trailing_headers)
-        self._wake_others()
+        self._connection.finish(self._stream_id, trailers + self._trailing_headers)
+        self._wake_waiters()
         if self._counted_bytes:
-            self._forget_messages()
+            self._discard_messages()
         for callback in self._callbacks:
             callback(self)
 
-    def _wake_others(self) -> None:
-        """Wake other tasks than the handler that read or write, because the call has ended."""
+    def _wake_waiters(self) -> None:
+        """Wake any other tasks that wait to read or write, because the call has ended."""
         wake(self._arrival)
         wake(self._sent)
 
@@ -312,7 +313,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             raise _Abort
         self._unsent_bytes += len(data)
         reports = self._unsent_bytes > _WAITING_BYTES_MAX
-        self._connection.write(self._number, data, reports=reports)
+        self._connection.write(self._stream_id, data, reports=reports)
         return reports
 
     # ── The interface of grpc.aio for handlers ──
@@ -324,7 +325,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         while not self._messages:
             if self._is_done or self.is_closed:
                 raise asyncio.CancelledError  # the handler has ignored its cancellation
-            self._let_send()
+            self._resume_client()
             self._arrival = asyncio.get_running_loop().create_future()
             await self._arrival
         message = self._messages[0]
@@ -332,27 +333,29 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
             return _STREAM_END
         is_quick = self._deserialize is None or len(message) <= LARGE_BYTES
         if is_quick and type(message) is not _Compressed:
-            taken = self._take(message)
+            decoded = self._pop_message(message)
         else:
             # If the handler is cancelled while it waits for its turn, the message stays queued.
-            taken = await self._connection.large_messages.decode(lambda: self._take(message))
-        if taken is _FAILED:
+            decoded = await self._connection.large_messages.decode(
+                lambda: self._pop_message(message)
+            )
+        if decoded is _FAILED:
             await asyncio.sleep(0)  # lets the cancellation arrive
             raise asyncio.CancelledError
-        return taken
+        return decoded
 
-    def _take(self, message: bytes) -> Any:
+    def _pop_message(self, message: bytes) -> Any:
         """Remove the first message from the queue, and return it decoded.
 
         Returns:
-            `_FAILED` if it cannot be decompressed; the call has ended then.
+            `_FAILED` if the message cannot be decompressed. In that case the call has ended.
         """
         self._messages.popleft()
-        self._waiting_bytes -= len(message) + _MESSAGE_OVERHEAD_BYTES
+        self._unread_bytes -= len(message) + _MESSAGE_OVERHEAD_BYTES
         if self._counted_bytes:
-            self._connection.count(self._waiting_bytes - self._counted_bytes)
-            self._counted_bytes = self._waiting_bytes
-            self._let_send()
+            self._connection.count(self._unread_bytes - self._counted_bytes)
+            self._counted_bytes = self._unread_bytes
+            self._resume_client()
         if type(message) is _Compressed:
             content = self._decompress(message)
             if content is None:
@@ -370,7 +373,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         """Return the message of a client that sends only one.
 
         Raises:
-            InvalidArgumentError: It is longer than `bytes_max`.
+            InvalidArgumentError: The message is longer than `bytes_max`.
         """
         self._request_bytes_max = bytes_max
         request = await self.read()
@@ -379,7 +382,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         return request
 
     def leave_encoded(self) -> None:
-        """Return further messages of the client as bytes, for a handler that forwards them."""
+        """Make `read` return undecoded bytes from now on, for a handler that forwards them."""
         self._deserialize = None
 
     def admit_client(self) -> None:
@@ -401,7 +404,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         self, initial_metadata: Iterable[tuple[str, str | bytes]]
     ) -> None:
         """Send metadata before the first message."""
-        self._connection.start(self._number, headers.encode(initial_metadata))
+        self._connection.start(self._stream_id, headers.encode(initial_metadata))
 
     async def abort(
         self,
@@ -428,7 +431,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         return self._connection.peer
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        """Return what the client's certificate says; empty without TLS."""
+        """Return the names that the client's certificate proves; empty without TLS."""
         return self._connection.auth_context
 
     def peer_identities(self) -> Iterable[bytes] | None:

@@ -1,4 +1,4 @@
-"""Wraps gRPC handlers: checks the caller, limits calls, maps errors to statuses, counts."""
+"""Wraps gRPC handlers with caller checks, admission control, error mapping and metrics."""
 
 import contextlib
 import inspect
@@ -33,13 +33,14 @@ from prism_daemon_base.grpc_server.call_limiter import CallLimiter
 
 logger = logging.getLogger(__name__)
 
-#: Services whose calls begin no trace: members, agents and monitoring call them all the time.
+#: Services whose calls do not start a trace, because control nodes, agents and monitoring call them
+#: constantly.
 _INTERNAL = ("/grpc.", "/prism.raft.", "/prism.agent.")
 
 #: The roles that may forward the calls of clients.
 _FORWARDERS: Final = (PeerRole.CONTROL, PeerRole.REGION)
-#: The identity before the caller is checked.
-_ANYBODY: Final = Caller()
+#: The identity of a call until its caller has been checked.
+_UNCHECKED_CALLER: Final = Caller()
 
 
 class CallMetrics:
@@ -167,15 +168,15 @@ class CallGuard:
                 caller.identity.set(await self._identify(path, context))
         except PermissionDeniedError:
             if record is not None and has_one_request and caller.identity.get().name:
-                # The audit log says what this identity wanted to do.
+                # Read the request, so that the audit log shows what this identity tried to do.
                 record.watch(await context.read_request(_bytes_max(path)))
             raise
-        me = caller.identity.get()
-        if me is not caller.ANONYMOUS:
+        identity = caller.identity.get()
+        if identity is not caller.ANONYMOUS:
             context.admit_client()
         if record is not None:
-            record.caller = me
-        return me
+            record.caller = identity
+        return identity
 
     def _wrap_unary(
         self,
@@ -196,7 +197,7 @@ class CallGuard:
             client = _client_of(context)
             record = audit.begin(path, context) if audit is not None else None
             try:
-                me = await self._check_caller(
+                identity = await self._check_caller(
                     path, context, callers, record, has_one_request=has_one_request
                 )
                 if has_one_request:
@@ -205,14 +206,14 @@ class CallGuard:
                     request = record.watch(request)
                 # The size of a request stream is not known; gRPC limits each of its messages.
                 size = request.ByteSize() if isinstance(request, Message) else 0
-                self._limiter.acquire(client, size, _limit_key(me))
+                self._limiter.acquire(client, size, _limit_key(identity))
                 try:
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
                     response = await serve(request, context)
                 finally:
-                    self._limiter.release(client, size, _limit_key(me))
+                    self._limiter.release(client, size, _limit_key(identity))
                 if record is not None:
                     record.add_response(response)
                 return response
@@ -250,20 +251,21 @@ class CallGuard:
             client = _client_of(context)
             record = audit.begin(path, context) if audit is not None else None
             try:
-                me = await self._check_caller(
+                identity = await self._check_caller(
                     path, context, callers, record, has_one_request=has_one_request
                 )
                 if has_one_request:
                     request = await context.read_request(_bytes_max(path))
                 if record is not None:
                     request = record.watch(request)
-                with self._limiter.admit(client, 0, _limit_key(me)):
+                with self._limiter.admit(client, 0, _limit_key(identity)):
                     serve = behaviour
                     if self._route is not None:
                         request, serve = await self._route(path, request, context, serve)
                     result = serve(request, context)
                     if inspect.isawaitable(result):
-                        # The handler writes the responses itself, as the health service's Watch.
+                        # The handler writes the responses itself, as the health service's Watch
+                        # does.
                         await result
                     else:
                         # Close the generator with the call, not when it is garbage collected.
@@ -291,9 +293,9 @@ class CallGuard:
         self._metrics.count(service, method, code, time.perf_counter() - started)
 
 
-def _limit_key(me: Caller) -> str:
+def _limit_key(identity: Caller) -> str:
     """Return the project whose limits a call uses. Anonymous clients have separate limits."""
-    return me.name if me is caller.ANONYMOUS else me.project
+    return identity.name if identity is caller.ANONYMOUS else identity.project
 
 
 def _bytes_max(path: str) -> int:
@@ -335,12 +337,12 @@ class _GuardedHandlers(grpc.GenericRpcHandler):
         sent_id = caller.metadata_text(metadata, caller.REQUEST_ID)
         caller.request_id.set(caller.accept_request_id(sent_id))
         project = caller.metadata_text(metadata, caller.PROJECT)
-        caller.identity.set(Caller(project=project) if project else _ANYBODY)
+        caller.identity.set(Caller(project=project) if project else _UNCHECKED_CALLER)
         return wrapped
 
 
 def _serializer_of(handler: Any) -> Callable[[Any], bytes] | None:
-    """Return a serializer that leaves responses unchanged that the handler returned as bytes."""
+    """Return a serializer that passes through responses that are already bytes."""
     serialize = handler.response_serializer
     if serialize is None:
         return None

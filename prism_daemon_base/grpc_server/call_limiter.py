@@ -9,7 +9,8 @@ from typing import Final
 from prism_contract import limits
 from prism_contract.errors import TooManyCallsError
 
-#: Range of the retry delay. It gives current calls time to end; the random part spreads retries.
+#: Range of the retry delay. The delay gives current calls time to end, and the jitter spreads the
+#: retries.
 _RETRY_AFTER_S: Final = (0.25, 0.75)
 
 
@@ -27,10 +28,10 @@ class CallLimiter:
     the share of the totals that `limits.project_limit` gives it, however many connections it opens.
 
     Args:
-        calls_per_client_max: Calls in progress of one client.
-        calls_max: Calls in progress of all clients.
-        bytes_per_client_max: Bytes of the requests of one client.
-        bytes_max: Bytes of the requests of all clients.
+        calls_per_client_max: Maximum number of calls in progress for one client.
+        calls_max: Maximum number of calls in progress for all clients together.
+        bytes_per_client_max: Maximum total size of one client's requests in progress.
+        bytes_max: Maximum total size of all requests in progress.
     """
 
     def __init__(
@@ -55,7 +56,7 @@ class CallLimiter:
         Args:
             client: Client that made the call.
             size: Bytes of the request; 0 for a stream, whose messages are limited one by one.
-            project: The project to which it applies; empty: the default one.
+            project: The project to which the call applies; empty for the default project.
 
         Raises:
             TooManyCallsError: A limit is reached; the call is not counted.

@@ -29,15 +29,15 @@ from prism_daemon_base.notifier import wake
 
 logger = logging.getLogger(__name__)
 
-#: Calls that a client may have in progress, as HTTP/2 limits them. A client that reaches this limit
-#: waits, but one that reaches the lower limit of `CallLimiter` gets an error that says so.
+#: HTTP/2's limit of concurrent streams for one client. A client that reaches this limit would wait
+#: silently. So the limit of `CallLimiter` is lower, and gives the client an error.
 _CALLS_MAX: Final = 2 * limits.CALLS_PER_CLIENT_MAX
 #: Calls of all clients, including calls that will be refused. The closer the total is to this
 #: limit, the fewer calls one connection may have. Authorized clients reach the limits of
 #: `CallLimiter` first.
 _ALL_CALLS_MAX: Final = limits.CALLS_MAX + limits.CALLS_PER_CLIENT_MAX
-#: Anonymous clients (not authenticated yet), including clients in their TLS handshake. At the
-#: limit, a new client evicts the oldest. With TLS, each needs 60 KiB of memory.
+#: Maximum number of anonymous (not yet authenticated) clients, including clients in their TLS
+#: handshake. At the limit, a new client evicts the oldest. With TLS, each needs 60 KiB of memory.
 ANONYMOUS_CLIENTS_MAX: Final = 2048
 #: When an anonymous client has this many calls in progress, the server reads no more calls from it.
 _ANONYMOUS_CALLS_MAX: Final = 100
@@ -51,7 +51,8 @@ _TOO_MANY_CALLS: Final = headers.status(
 )
 #: Response body for clients that do not speak gRPC, such as browsers and curl.
 _NO_GRPC: Final = b"This port serves gRPC. For the REST API, use the address of prism-gateway.\n"
-#: The HTTP status that gRPC's protocol asks for. With 200, such a client would see a success.
+#: The HTTP status that the gRPC protocol requires here. With 200, a non-gRPC client would assume
+#: success.
 _UNSUPPORTED_MEDIA_TYPE: Final = b":status\x00415\0content-type\0text/plain\0"
 #: The response to an HTTP/1 request.
 _UNSUPPORTED_VERSION: Final = (
@@ -67,13 +68,13 @@ _AUTHORITY: Final = (
 #: reach control nodes that joined later, even behind a load balancer. Calls in progress continue.
 _AGE_MAX_S: Final = 3600.0
 #: Time that clients get to acknowledge that the server is stopping, before it refuses new calls.
-_NOTICE_S: Final = 0.5
+_STOP_ACK_TIMEOUT_S: Final = 0.5
 #: Time that clients get to read the last responses when the server stops.
-_CLOSE_S: Final = 1.0
+_CLOSE_TIMEOUT_S: Final = 1.0
 #: Limits of the cache of parsed headers. Most calls of a client have the same headers.
-_KNOWN_HEADERS_MAX: Final = 4096
-_KNOWN_HEADER_BYTES_MAX: Final = 1024
-_KNOWN_HEADERS_PER_CALL_MAX: Final = 32
+_CACHED_HEADERS_MAX: Final = 4096
+_CACHED_HEADER_BYTES_MAX: Final = 1024
+_CACHED_HEADERS_PER_CALL_MAX: Final = 32
 
 
 class Clients:
@@ -81,13 +82,13 @@ class Clients:
 
     Args:
         handlers: The handlers that serve the calls.
-        message_bytes_max: Size of a message, in both directions.
+        message_bytes_max: Maximum size of one message, in both directions.
     """
 
     def __init__(self, handlers: Sequence[grpc.GenericRpcHandler], message_bytes_max: int) -> None:
         self.handlers = handlers
         self.message_bytes_max = message_bytes_max
-        #: The oldest first.
+        #: The open connections, oldest first. The dictionary is used as an ordered set.
         self.connections: dict[ClientConnection, None] = {}
         #: Number of open calls on all connections, including calls that wait for their request, or
         #: whose response the client has not read.
@@ -102,21 +103,21 @@ class Clients:
         self.is_stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
         self.deadlines = Deadlines()
-        self._known: dict[bytes, headers.Request] = {}
+        self._header_cache: dict[bytes, headers.Request] = {}
 
     def parse(self, data: bytes, *, is_anonymous: bool) -> headers.Request:
         """Parse the headers of a request. Headers of anonymous clients are not cached."""
-        request = self._known.get(data)
+        request = self._header_cache.get(data)
         if request is None:
             request = headers.parse(data)
             if (
                 not is_anonymous
-                and len(data) <= _KNOWN_HEADER_BYTES_MAX
-                and data.count(0) <= 2 * _KNOWN_HEADERS_PER_CALL_MAX
+                and len(data) <= _CACHED_HEADER_BYTES_MAX
+                and data.count(0) <= 2 * _CACHED_HEADERS_PER_CALL_MAX
             ):
-                if len(self._known) >= _KNOWN_HEADERS_MAX:
-                    self._known.clear()
-                self._known[data] = request
+                if len(self._header_cache) >= _CACHED_HEADERS_MAX:
+                    self._header_cache.clear()
+                self._header_cache[data] = request
         return request
 
     def end_idle(self) -> bool:
@@ -126,7 +127,7 @@ class Clients:
             return False
         del self.connections[idle]
         idle.stop()
-        asyncio.get_running_loop().call_later(_CLOSE_S, idle.abort)
+        asyncio.get_running_loop().call_later(_CLOSE_TIMEOUT_S, idle.abort)
         return True
 
     def evict_anonymous(self) -> bool:
@@ -162,7 +163,7 @@ class Clients:
         for each in connections:
             each.announce_stop()
         if connections:
-            await asyncio.wait([each.stopped for each in connections], timeout=_NOTICE_S)
+            await asyncio.wait([each.stopped for each in connections], timeout=_STOP_ACK_TIMEOUT_S)
         for each in connections:
             each.stop()
         if self.tasks:
@@ -180,7 +181,7 @@ class Clients:
 
     async def _wait_until_lost(self) -> None:
         if self.connections:
-            await asyncio.wait([each.lost for each in self.connections], timeout=_CLOSE_S)
+            await asyncio.wait([each.lost for each in self.connections], timeout=_CLOSE_TIMEOUT_S)
 
 
 class ClientConnection(PreAuthProtocol):
@@ -195,9 +196,9 @@ class ClientConnection(PreAuthProtocol):
         super().__init__(peer)
         #: The issuer of the client's certificate, and its names; None without TLS.
         self._certificate: tuple[str, Sequence[bytes]] | None = None
-        #: Done when the connection is lost.
+        #: A future that is resolved when the connection is lost.
         self.lost: asyncio.Future[None] = self._loop.create_future()
-        #: Done when no more calls are accepted.
+        #: A future that is resolved when the connection accepts no more calls.
         self.stopped: asyncio.Future[None] = self._loop.create_future()
         self.large_messages = server.large_messages
         self._server = server
@@ -205,9 +206,9 @@ class ClientConnection(PreAuthProtocol):
         self.opening: asyncio.Task[None] | None = None
         self._calls: dict[int, ServerCall] = {}
         self._accepted_s = self._loop.time()
-        #: The client was asked to make its next calls elsewhere.
-        self._is_leaving = False
-        self._aging: asyncio.TimerHandle | None = None
+        #: Whether the client was asked to make its next calls over another connection.
+        self._is_draining = False
+        self._max_age_timer: asyncio.TimerHandle | None = None
         server.anonymous_clients[self] = None
 
     # ── The socket ──
@@ -230,7 +231,7 @@ class ClientConnection(PreAuthProtocol):
         # Jitter, so that clients do not all reconnect at the same time after a restart of the
         # server.
         age_s = random.uniform(0.9, 1.1) * _AGE_MAX_S  # noqa: S311
-        self._aging = self._loop.call_later(age_s, self.announce_stop)
+        self._max_age_timer = self._loop.call_later(age_s, self.announce_stop)
         if self._server.is_stopping:
             self.stop()
         # The server sends nothing before the client does: an HTTP/1 client could not read the
@@ -249,7 +250,7 @@ class ClientConnection(PreAuthProtocol):
 
     @property
     def auth_context(self) -> Mapping[str, Sequence[bytes]]:
-        """What the client's certificate proves now, with gRPC's names; empty without TLS."""
+        """The names that the client's certificate proves now, in gRPC's format; {} without TLS."""
         own = tls.current_certificate()
         if own is None or self._certificate is None:
             return {}
@@ -261,8 +262,8 @@ class ClientConnection(PreAuthProtocol):
         if self._transport is None:
             return
         self._transport = None
-        if self._aging is not None:
-            self._aging.cancel()
+        if self._max_age_timer is not None:
+            self._max_age_timer.cancel()
         self._server.connections.pop(self, None)
         self._server.calls -= len(self._calls)
         for call in list(self._calls.values()):
@@ -274,7 +275,7 @@ class ClientConnection(PreAuthProtocol):
         wake(self.stopped)
 
     def abort(self) -> None:
-        """End the connection at once, also if it is being opened."""
+        """Close the connection immediately, even if it is still being opened."""
         if self._transport is None and self.opening is not None:
             self.opening.cancel()
         super().abort()
@@ -307,14 +308,15 @@ class ClientConnection(PreAuthProtocol):
     def announce_stop(self) -> None:
         """Ask the client to make its next calls elsewhere. `stop` follows when it acknowledges.
 
-        So calls that are already in flight are still served. Many proxies could not retry them.
+        Until then, calls that are already in flight are served, because many proxies could not
+        retry them.
         """
         if self._transport is None:
             return
         if not self._has_received:
             self.stop()
             return
-        self._is_leaving = True
+        self._is_draining = True
         self._http2.announce_stop()
         self._flush()
 
@@ -334,14 +336,14 @@ class ClientConnection(PreAuthProtocol):
     def _handle_events(self) -> None:
         calls = self._calls
         is_acked = False
-        for kind, number, value, data in self._http2.events():
+        for kind, stream_id, value, data in self._http2.events():
             if kind == EventType.HEADERS:
-                self._begin(number, value, data)
+                self._begin(stream_id, value, data)
                 continue
             if kind == EventType.STOP_ACKED:
-                is_acked = self._is_leaving
+                is_acked = self._is_draining
                 continue
-            call = calls.get(number)
+            call = calls.get(stream_id)
             if call is None:
                 continue
             if kind == EventType.MESSAGE:
@@ -351,35 +353,36 @@ class ClientConnection(PreAuthProtocol):
             elif kind == EventType.SENT:
                 call.set_sent()
             elif kind == EventType.CLOSED:
-                del calls[number]
+                del calls[stream_id]
                 self._server.calls -= 1
                 self._server.deadlines.remove(call.deadline)
                 call.close()
             elif kind == EventType.TOO_LONG:
                 call.fail_too_long()
-        if self._early:
+        if self._unprocessed:
             self._read_more()
         if is_acked:
             self.stop()  # not earlier: HTTP/2 has accepted the calls that arrived at the same time
 
-    def _begin(self, number: int, timeout_us: int, data: bytes) -> None:
+    def _begin(self, stream_id: int, timeout_us: int, data: bytes) -> None:
         deadline_s = None if timeout_us < 0 else self._loop.time() + timeout_us / 1e6
         server = self._server
         if self.stopped.done():
             return  # The client learns that the server has not accepted the call.
         if len(self._calls) + server.calls >= _ALL_CALLS_MAX:
-            self._http2.finish(number, _TOO_MANY_CALLS)
+            self._http2.finish(stream_id, _TOO_MANY_CALLS)
             return
         request = server.parse(data, is_anonymous=self.is_anonymous)
         server.calls += 1
-        call = ServerCall(self, number, request, deadline_s, server.message_bytes_max)
-        self._calls[number] = call
+        call = ServerCall(self, stream_id, request, deadline_s, server.message_bytes_max)
+        self._calls[stream_id] = call
         if not request.is_grpc:
-            # It counts as a call until the client has sent all of it.
+            # The request counts as a call until the client has sent it completely.
             text = b"" if request.is_head else _NO_GRPC
-            self._http2.refuse(number, _UNSUPPORTED_MEDIA_TYPE, text)
+            self._http2.refuse(stream_id, _UNSUPPORTED_MEDIA_TYPE, text)
             return
-        # The task begins after all events were handled, so the request is normally there.
+        # The task starts after all events were handled, so the request has normally arrived by
+        # then.
         call.task = task = self._loop.create_task(call.serve(server.handlers), name="gRPC call")
         server.tasks.add(task)
         task.add_done_callback(server.tasks.discard)
@@ -388,22 +391,22 @@ class ClientConnection(PreAuthProtocol):
 
     # ── Output of calls ──
 
-    def start(self, number: int, data: bytes) -> None:
+    def start(self, stream_id: int, data: bytes) -> None:
         """Send the headers of a response."""
         if self._transport is not None:
-            self._http2.start(number, data)
+            self._http2.start(stream_id, data)
             self._schedule_flush()
 
-    def write(self, number: int, message: bytes, *, reports: bool) -> None:
+    def write(self, stream_id: int, message: bytes, *, reports: bool) -> None:
         """Send a message."""
         if self._transport is not None:
-            self._http2.write(number, message, reports=reports)
+            self._http2.write(stream_id, message, reports=reports)
             self._schedule_flush()
 
-    def finish(self, number: int, trailers: bytes) -> None:
+    def finish(self, stream_id: int, trailers: bytes) -> None:
         """End a call."""
         if self._transport is not None:
-            self._http2.finish(number, trailers)
+            self._http2.finish(stream_id, trailers)
             if len(self._calls) == 1:
                 # No other response can be batched with this one, so send it immediately.
                 self._write_output()
@@ -413,10 +416,10 @@ class ClientConnection(PreAuthProtocol):
         """Adjust the count of unread bytes. Return whether the client exceeds its memory limit."""
         return self._transport is not None and self._http2.count(change)
 
-    def hold(self, number: int, is_held: bool) -> None:
+    def hold(self, stream_id: int, is_held: bool) -> None:
         """Pause or resume the client's data for a call (flow control)."""
         if self._transport is not None:
-            self._http2.hold(number, is_held)
+            self._http2.hold(stream_id, is_held)
             self._schedule_flush()
 
 
@@ -433,6 +436,6 @@ def peer_of(family: int, address: Any) -> str:
 
 
 def _read_certificate(encryption: ssl.SSLObject) -> tuple[str, Sequence[bytes]]:
-    """Return the issuer of the client's certificate, and its names. Without one, there are none."""
+    """Return the issuer and the names of the client's certificate; no names if it has none."""
     certificate: Any = encryption.getpeercert() or {}
     return tls.issuer_of(certificate), sorted(name.encode() for name in tls.names_in(certificate))

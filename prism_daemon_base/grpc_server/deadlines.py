@@ -1,4 +1,4 @@
-"""Deadlines of many calls with one timer."""
+"""Tracks the deadlines of many calls with a single timer."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -6,8 +6,9 @@ from typing import Final, TypeVar
 
 #: Minimum time between two checks of the deadlines. Calls that have expired by then end together.
 _INTERVAL_S: Final = 0.01
-#: With many deadlines, the interval is this time multiplied by their number. A check needs a
-#: fraction of that, so clients that make calls with short deadlines cannot use up the CPU time.
+#: With many deadlines, the interval is this time multiplied by their number. A check takes a
+#: fraction of the interval, so clients that make calls with short deadlines cannot use up the CPU
+#: time.
 _INTERVAL_PER_DEADLINE_S: Final = 2e-6
 
 T = TypeVar("T")
@@ -21,9 +22,9 @@ class Deadlines:
     """
 
     def __init__(self) -> None:
-        self._late: dict[int, tuple[float, Callable[[], None]]] = {}
-        self._last = 0
-        #: No check before this time.
+        self._pending: dict[int, tuple[float, Callable[[], None]]] = {}
+        self._last_handle = 0
+        #: The earliest time at which the next check may run.
         self._next_check_s = 0.0
         self._timer: asyncio.Handle | None = None
         #: When the timer fires. uvloop's handles do not report the time of a timer that is due
@@ -31,24 +32,24 @@ class Deadlines:
         self._timer_s = 0.0
 
     def add(self, time_s: float, on_late: Callable[[], None]) -> int:
-        """Call a function after a time of the event loop's clock, up to 10 ms late.
+        """Call a function at a time of the event loop's clock, or up to 10 ms later.
 
-        With more than 5,000 deadlines it can be later.
+        With more than 5,000 deadlines, the delay can be longer.
 
         Returns:
             A handle for `remove`.
         """
-        self._last += 1
-        self._late[self._last] = (time_s, on_late)
+        self._last_handle += 1
+        self._pending[self._last_handle] = (time_s, on_late)
         if time_s < self._next_check_s:
             time_s = self._next_check_s
         if self._timer is None or time_s < self._timer_s:
             self._set_timer(time_s)
-        return self._last
+        return self._last_handle
 
-    def remove(self, number: int) -> None:
-        """Forget a deadline."""
-        self._late.pop(number, None)
+    def remove(self, handle: int) -> None:
+        """Cancel the deadline with this handle."""
+        self._pending.pop(handle, None)
 
     async def run(self, time_s: float, work: Awaitable[T]) -> T:
         """Return the result of `work`, as with `asyncio.timeout_at`.
@@ -66,7 +67,7 @@ class Deadlines:
             is_late = True
             task.cancel()
 
-        number = self.add(time_s, end)
+        handle = self.add(time_s, end)
         try:
             return await work
         except asyncio.CancelledError as error:
@@ -74,11 +75,11 @@ class Deadlines:
                 raise TimeoutError from error
             raise
         finally:
-            self.remove(number)
+            self.remove(handle)
 
     def close(self) -> None:
-        """Forget all deadlines."""
-        self._late.clear()
+        """Cancel all deadlines."""
+        self._pending.clear()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -91,12 +92,12 @@ class Deadlines:
     def _check(self) -> None:
         self._timer = None
         now_s = asyncio.get_running_loop().time()
-        late = [number for number, (time_s, _) in self._late.items() if time_s <= now_s]
-        for number in late:
-            if found := self._late.pop(number, None):
-                found[1]()
-        interval_s = max(_INTERVAL_S, len(self._late) * _INTERVAL_PER_DEADLINE_S)
+        expired = [handle for handle, (time_s, _) in self._pending.items() if time_s <= now_s]
+        for handle in expired:
+            if entry := self._pending.pop(handle, None):
+                entry[1]()
+        interval_s = max(_INTERVAL_S, len(self._pending) * _INTERVAL_PER_DEADLINE_S)
         self._next_check_s = now_s + interval_s
-        if self._late:
-            next_s = min(time_s for time_s, _ in self._late.values())
+        if self._pending:
+            next_s = min(time_s for time_s, _ in self._pending.values())
             self._set_timer(max(next_s, self._next_check_s))

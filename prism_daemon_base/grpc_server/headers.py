@@ -23,7 +23,7 @@ _TRANSPORT: Final = frozenset(
 #: Matches a content type such as "application/grpc+proto", but not "application/grpc-web", which is
 #: another protocol.
 _GRPC: Final = re.compile(r"application/grpc($|[+;])", re.IGNORECASE)
-#: Everything that can be printed, except the percent sign.
+#: All printable ASCII characters except the percent sign. They need no percent-encoding.
 _MESSAGE_SAFE: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _BINARY: Final = "-bin"
 
@@ -36,7 +36,7 @@ class Request(NamedTuple):
     Attributes:
         method: Path of the method, /package.Service/Method.
         invocation_metadata: Metadata of the call.
-        encoding: Compression of its compressed messages: "gzip", "deflate" or "identity".
+        encoding: The format of the call's compressed messages: "gzip", "deflate" or "identity".
         is_grpc: Whether it is a gRPC call at all.
         is_head: Whether this is a HEAD request, whose response must have no body.
     """
@@ -57,7 +57,7 @@ class Status(NamedTuple):
 
 
 def parse(headers: bytes) -> Request:
-    """Return the request with these headers: names and values that each end with a zero byte."""
+    """Parse request headers, given as names and values that each end with a zero byte."""
     pairs = _split(headers)
     transport = {name: value for name, value in pairs if name in _TRANSPORT or name[:1] == ":"}
     http_method = transport.get(":method")

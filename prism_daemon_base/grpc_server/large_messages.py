@@ -9,8 +9,8 @@ from prism_contract.limits import KIB
 
 #: Decoding a smaller message takes less than 10 ms, whatever it contains.
 LARGE_BYTES: Final = 64 * KIB
-#: After a message that took longer than this, there is a pause as long as the time that it took.
-#: Data, such as a part of a file, takes much less, and is never delayed.
+#: If decoding a message takes longer than this, an equally long pause follows. Bulk data, such as a
+#: chunk of a file, decodes much faster and is never delayed.
 _PAUSE_MIN_S: Final = 0.005
 
 
@@ -23,13 +23,13 @@ class LargeMessages:
     """
 
     def __init__(self) -> None:
-        self._turn = asyncio.Lock()
-        self._ends_s = 0.0
+        self._lock = asyncio.Lock()
+        self._pause_end_s = 0.0
 
     async def decode(self, decode: Callable[[], Any]) -> Any:
         """Call a function that decodes a message, when it is its turn, and return its result."""
-        async with self._turn:
-            pause_s = self._ends_s - time.monotonic()
+        async with self._lock:
+            pause_s = self._pause_end_s - time.monotonic()
             if pause_s > 0:
                 await asyncio.sleep(pause_s)
             began_s = time.monotonic()
@@ -38,4 +38,4 @@ class LargeMessages:
             finally:
                 now_s = time.monotonic()
                 if now_s - began_s > _PAUSE_MIN_S:
-                    self._ends_s = now_s + (now_s - began_s)
+                    self._pause_end_s = now_s + (now_s - began_s)

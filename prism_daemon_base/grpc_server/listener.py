@@ -17,10 +17,11 @@ from prism_daemon_base.grpc_server.connection import (
 logger = logging.getLogger(__name__)
 
 #: Time that a client has for the TLS handshake.
-_HANDSHAKE_S: Final = 10.0
-#: Connections that wait to be accepted. A burst of clients must not be refused.
+_HANDSHAKE_TIMEOUT_S: Final = 10.0
+#: Length of the queue of connections that wait to be accepted. It is long, so that a burst of
+#: clients is not refused.
 _BACKLOG: Final = 4096
-#: Connections that are accepted before the event loop does something else.
+#: Number of connections to accept before yielding to the event loop.
 _ACCEPTED_AT_ONCE_MAX: Final = 64
 #: Pause before the next accept, after the system has run out of file descriptors or memory.
 _RETRY_S: Final = 1.0
@@ -34,8 +35,8 @@ class Listener:
     Clients get at most half of the file descriptors that this process may open. At this limit, a
     new connection evicts the oldest idle connection, or else the oldest anonymous one.
 
-    The servers of event loops have no such limit, and asyncio's server logs thousands of errors at
-    once when it runs out of file descriptors.
+    The built-in servers of event loops have no such limit, and asyncio's server logs thousands of
+    errors at once when it runs out of file descriptors.
 
     Args:
         bound: The socket. The listener closes it.
@@ -84,10 +85,11 @@ class Listener:
                 )
                 return
             client.setblocking(False)
-            if not self._has_room():
+            if not self._make_capacity():
                 client.close()
                 continue
-            # The address must come from here: a client that has disconnected has none any more.
+            # Use the address from `accept`: the socket has no peer address after the client has
+            # disconnected.
             connection = ClientConnection(self._clients, peer_of(client.family, address))
             opening = self._open(client, connection)
             task = self._loop.create_task(opening, name="accept a connection")
@@ -95,7 +97,7 @@ class Listener:
             self._opening[task] = None
             task.add_done_callback(self._opening.pop)
 
-    def _has_room(self) -> bool:
+    def _make_capacity(self) -> bool:
         """Return whether one more connection is allowed. If necessary, evict another connection."""
         if len(self._clients.anonymous_clients) >= ANONYMOUS_CLIENTS_MAX:
             return self._clients.evict_anonymous()
@@ -118,7 +120,7 @@ class Listener:
                 lambda: connection,
                 client,
                 ssl=encryption,
-                ssl_handshake_timeout=_HANDSHAKE_S if encryption else None,
+                ssl_handshake_timeout=_HANDSHAKE_TIMEOUT_S if encryption else None,
             )
         except ssl.SSLError as error:
             reason = error.reason or ""

@@ -45,7 +45,7 @@ def user_of_connection(client: Address, server: Address) -> int | None:
     """Return the id of the user who has opened a connection.
 
     Args:
-        client: Its address, as the server sees it.
+        client: Address of the client's end, as the server sees it.
         server: Address of the server's end.
 
     Returns:
@@ -66,7 +66,7 @@ def user_of_connection(client: Address, server: Address) -> int | None:
             + _SOCKET_ID.pack(client.port, server.port, *ends, _ANY_INTERFACE_AND_COOKIE)
         )
         with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
-            # The response is there when `send` returns.
+            # The kernel has queued its response by the time `send` returns.
             kernel.send(request)
             response = kernel.recv(_RESPONSE_BYTES_MAX)
     except (OSError, ValueError):

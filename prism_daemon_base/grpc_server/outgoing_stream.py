@@ -19,7 +19,7 @@ from prism_daemon_base.grpc_server.http2.connection import EventType, Http2Conne
 from prism_daemon_base.grpc_server.http2.protocol import Http2Protocol
 from prism_daemon_base.notifier import Notifier
 
-#: How often the connection is checked. A dead one ends after three to four checks.
+#: How often the connection is checked. A dead connection is closed after three to four checks.
 _CHECK_INTERVAL_S: Final = 2.0
 #: Timeout for resolving the name of a server. The C library waits 5 s for a name server that is
 #: down before it asks the next one.
@@ -39,9 +39,9 @@ class OutgoingStream(Http2Protocol):
         super().__init__(peer)
         self._method = method
         self._message_bytes_max = message_bytes_max
-        self._number = 0
+        self._stream_id = 0
         self._messages: deque[bytes] = deque()
-        #: How the call has ended; None: it has not.
+        #: The final status of the call; None while the call is in progress.
         self._status: headers.Status | None = None
         self._is_sent = True
         #: Notified when something was received or sent, or the call has ended.
@@ -52,7 +52,7 @@ class OutgoingStream(Http2Protocol):
         """Make the call."""
         self._open(transport, Http2Connection(0, self._message_bytes_max))
         scheme = "http" if transport.get_extra_info("ssl_object") is None else "https"
-        self._number = self._http2.call(
+        self._stream_id = self._http2.call(
             headers.encode(
                 (
                     (":method", "POST"),
@@ -116,12 +116,12 @@ class OutgoingStream(Http2Protocol):
     def write_now(self, message: bytes) -> None:
         """Send a message without waiting. Call this only if `is_ready`, to bound the buffer.
 
-        Nothing happens if the call has ended: `read` says why.
+        If the call has ended, nothing is sent, and `read` reports the call's status.
         """
         if self._transport is None or self._status is not None:
             return
         self._is_sent = False
-        self._http2.write(self._number, message, reports=True)
+        self._http2.write(self._stream_id, message, reports=True)
         self._flush()
 
     async def write(self, message: bytes) -> None:
@@ -164,14 +164,14 @@ async def open_stream(
     try:
         server = parse_address(address, "address")
         async with asyncio.timeout(_LOOKUP_TIMEOUT_S):
-            found = await asyncio.get_running_loop().getaddrinfo(
+            addresses = await asyncio.get_running_loop().getaddrinfo(
                 server.host, server.port, type=socket.SOCK_STREAM
             )
     except (OSError, PrismError) as error:
         text = str(error) or "the name servers do not respond"
         raise _error(grpc.StatusCode.UNAVAILABLE, f"cannot connect: {text}") from None
     failures = []
-    for *_, target in found:
+    for *_, target in addresses:
         stream = OutgoingStream(address, method, message_bytes_max)
         try:
             await _connect(stream, str(target[0]), server.port, role)

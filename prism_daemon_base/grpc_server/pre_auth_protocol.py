@@ -12,7 +12,7 @@ from prism_daemon_base.grpc_server.http2.protocol import (
     Http2Protocol,
 )
 
-#: Data that is processed at once. It can contain 250 calls.
+#: Number of bytes from an anonymous client that are processed at once. They can contain 250 calls.
 _PIECE_BYTES: Final = 4 * KIB
 #: Size of the socket's write buffer for an anonymous client. Most responses to it are errors.
 _RESPONSE_BYTES_MAX: Final = 16 * KIB
@@ -33,8 +33,8 @@ class PreAuthProtocol(Http2Protocol):
         self._output_bytes = _RESPONSE_BYTES_MAX
         #: Received data that is not processed yet. While there is any, reading from the socket is
         #: paused.
-        self._early = b""
-        self._is_reading_early = False
+        self._unprocessed = b""
+        self._is_processing_scheduled = False
 
     @property
     @abstractmethod
@@ -60,17 +60,22 @@ class PreAuthProtocol(Http2Protocol):
 
     def data_received(self, data: bytes) -> None:
         """Process data from the client, or buffer it for later."""
-        if not self.is_anonymous and not self._early:
+        if not self.is_anonymous and not self._unprocessed:
             super().data_received(data)
             return
         if self._transport is not None:
             self._evict_for_memory()
         if self._transport is None or self._is_ending:
             return
-        if not self._early and len(data) <= _PIECE_BYTES and self._may_read and not self._is_paused:
+        if (
+            not self._unprocessed
+            and len(data) <= _PIECE_BYTES
+            and self._may_read
+            and not self._is_paused
+        ):
             super().data_received(data)
             return
-        self._early += data
+        self._unprocessed += data
         self._transport.pause_reading()
         if self._http2.count(len(data)):
             self.abort()
@@ -79,15 +84,15 @@ class PreAuthProtocol(Http2Protocol):
 
     def _read_more(self) -> None:
         """Schedule the processing of buffered data, after the handlers that are ready now."""
-        if self._early and not self._is_reading_early:
-            self._is_reading_early = True
-            self._loop.call_soon(self._read_early)
+        if self._unprocessed and not self._is_processing_scheduled:
+            self._is_processing_scheduled = True
+            self._loop.call_soon(self._process_buffered)
 
-    def _read_early(self) -> None:
-        self._is_reading_early = False
+    def _process_buffered(self) -> None:
+        self._is_processing_scheduled = False
         if self._transport is None or self._is_ending:
             return
-        size = len(self._early)
+        size = len(self._unprocessed)
         if self.is_anonymous:
             if self._is_paused or not self._may_read:
                 return  # `resume_writing` or the end of a call resumes the processing
@@ -95,10 +100,10 @@ class PreAuthProtocol(Http2Protocol):
             if self._transport is None:
                 return
             size = min(size, _PIECE_BYTES)
-        data, self._early = self._early[:size], self._early[size:]
+        data, self._unprocessed = self._unprocessed[:size], self._unprocessed[size:]
         self._http2.count(-size)
         super().data_received(data)
-        if not self._early and self._transport is not None:
+        if not self._unprocessed and self._transport is not None:
             self._transport.resume_reading()
 
     def resume_writing(self) -> None:

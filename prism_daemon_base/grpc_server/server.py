@@ -96,8 +96,8 @@ class RpcServer:
         Args:
             register: The generated function add_…Servicer_to_server.
             servicer: Implements the service.
-            callers: Roles that may call the service if TLS is enabled; none allows every
-                caller, also without a certificate.
+            callers: Roles that may call the service if TLS is enabled. If there are none, every
+                caller is allowed, even without a certificate.
             limiter: A separate limiter, for a service that must respond even if clients have
                 reached the server's limits. None uses the server's limiter.
         """
@@ -134,7 +134,8 @@ class RpcServer:
         """
         with contextlib.suppress(FileNotFoundError):
             path.unlink()
-        # The path of a socket is limited to 107 bytes. This one is short, wherever the data is.
+        # The path of a socket is limited to 107 bytes. A path through /proc/self/fd is short,
+        # wherever the data directory is.
         directory = os.open(path.parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
         before = os.umask(0o177)
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -149,7 +150,7 @@ class RpcServer:
         self._sockets.append(listener)
 
     async def start(self) -> None:
-        """Start to serve calls on the bound port, also of the health service and reflection."""
+        """Add the health and reflection services, and start to serve calls on the bound port."""
         self.add(health_pb2_grpc.add_HealthServicer_to_server, self._health, limiter=CallLimiter())
         self.add(
             reflection_pb2_grpc.add_ServerReflectionServicer_to_server,
@@ -212,7 +213,7 @@ class _Symbols:
         """Return the file that defines a symbol.
 
         Raises:
-            KeyError: There is none.
+            KeyError: No file defines the symbol.
         """
         with contextlib.suppress(KeyError):
             return self._pool.FindFileContainingSymbol(symbol)

@@ -1,7 +1,7 @@
 """Extended attributes of files: which ones are copied, and how an archive contains them.
 
-An archive has the attributes `user.*`, ACLs and file capabilities. The last two contain user ids.
-Like the ids of owners, they are stored in the archive as the sandbox sees them. Without
+An archive has the attributes `user.*`, ACLs and file capabilities. ACLs and capabilities contain
+user ids, which are stored as the sandbox sees them, like the ids of owners. Without
 `Owners.are_kept`, only `user.*` is written, because the others grant permissions to other users.
 """
 
@@ -14,7 +14,7 @@ from typing import Final
 
 from prism_formats.archive.system import system
 
-#: Size of all attributes of a file. They must fit into the headers that a reader accepts.
+#: Maximum total size of a file's attributes. They must fit into the headers that a reader accepts.
 ATTRIBUTES_BYTES_MAX: Final = 512 * 1024
 
 _ACLS: Final = frozenset({b"system.posix_acl_access", b"system.posix_acl_default"})
@@ -29,8 +29,8 @@ _ACL_VERSION: Final = 2
 #: The tags of entries for a named user or group.
 _WITH_ID: Final = frozenset({0x02, 0x08})
 
-# File capabilities: version and flags, then two pairs of masks. Version 3 adds the id of the user
-# who is root where the capabilities are valid.
+# File capabilities consist of the version and flags, then two pairs of masks. Version 3 adds the id
+# of the root user of the user namespace in which the capabilities are valid.
 _MASKS_END: Final = 20
 _VERSION_MASK: Final = 0xFF000000
 _VERSION_2: Final = 0x02000000
@@ -60,14 +60,14 @@ def read_attributes(
         is_kept: Returns whether to include the attribute with a given name.
 
     Raises:
-        OSError: They cannot be read, or are too large.
+        OSError: The attributes cannot be read, or are too large.
     """
-    found: dict[bytes, bytes] = {}
+    attributes: dict[bytes, bytes] = {}
     try:
         names = [name for name in map(os.fsencode, system.listxattr(file)) if is_kept(name)]
     except OSError as error:
         if error.errno == errno.ENOTSUP:
-            return found
+            return attributes
         raise
     size = 0
     for name in names:
@@ -81,8 +81,8 @@ def read_attributes(
         if size > ATTRIBUTES_BYTES_MAX:
             raise OSError(errno.E2BIG, os.strerror(errno.E2BIG))
         with contextlib.suppress(ValueError):  # valid only for another sandbox or machine
-            found[name] = _translate(name, value, id_of, is_reading=True)
-    return found
+            attributes[name] = _translate(name, value, id_of, is_reading=True)
+    return attributes
 
 
 def write_attributes(
@@ -97,8 +97,8 @@ def write_attributes(
         keep_privileges: Whether to set ACLs and capabilities.
 
     Raises:
-        OSError: One of them cannot be set.
-        ValueError: One of them is invalid.
+        OSError: An attribute cannot be set.
+        ValueError: An attribute is invalid.
     """
     for name, value in attributes.items():
         if name.startswith(b"user."):

@@ -7,7 +7,7 @@ from typing import IO, Any, Final
 
 from prism_contract.limits import KIB, MIB
 
-#: Memory to decompress a file of `xz -9` is 65 MiB. A file can ask for up to 4 GiB.
+#: Decompressing a file made by `xz -9` needs 65 MiB of memory. A file can ask for up to 4 GiB.
 _XZ_MEMORY_BYTES_MAX: Final = 128 * MIB
 #: Keep this small: after each xz stream, lzma copies the rest of the input, and a file can start a
 #: new stream every 32 bytes.
@@ -28,11 +28,11 @@ class CompressedFile:
 
     Raises:
         OSError: The file cannot be read.
-        ValueError: It is compressed in another way.
+        ValueError: The file is compressed in an unsupported format.
     """
 
     def __init__(self, file: IO[bytes], size_bytes_max: int) -> None:
-        self._size_bytes_max = self._left_bytes = size_bytes_max
+        self._size_bytes_max = self._remaining_bytes = size_bytes_max
         file.seek(0)
         start = file.read(_START_BYTES)
         file.seek(0)
@@ -60,14 +60,14 @@ class CompressedFile:
             if error.errno:
                 raise
             raise ValueError(str(error)) from None  # how gzip and bzip2 say that data is wrong
-        self._left_bytes -= len(data)
-        if self._left_bytes < 0:
+        self._remaining_bytes -= len(data)
+        if self._remaining_bytes < 0:
             raise TooLargeError(f"its content has more than {self._size_bytes_max} bytes")
         return data
 
 
 class XzFile:
-    """Reads a file of xz as `lzma.open` does, but with a limit for the memory."""
+    """Reads an xz file as `lzma.open` does, but with a memory limit."""
 
     def __init__(self, file: IO[bytes]) -> None:
         import lzma  # some builds of Python have no such module
@@ -97,13 +97,13 @@ class XzFile:
                 if not data:
                     raise EOFError("it ends too early")
             try:
-                found: bytes = self._stream.decompress(data, size)
+                output: bytes = self._stream.decompress(data, size)
             except self._lzma.LZMAError as error:
                 # lzma reports the memory limit only in the message.
                 kind = TooLargeError if "Memory usage limit" in str(error) else ValueError
                 raise kind(str(error)) from None
-            if found:
-                return found
+            if output:
+                return output
 
 
 def _read_gzip(file: IO[bytes]) -> Any:

@@ -10,7 +10,7 @@ from prism_contract.names import shorten
 from prism_formats.archive.problems import MovedError
 from prism_formats.archive.system import system
 
-#: Descriptors that one walk keeps open. The tree can be deeper.
+#: Maximum number of descriptors that one walk keeps open. The tree can be deeper than this.
 _OPEN_MAX: Final = 16
 _FLAGS: Final = os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 
@@ -37,7 +37,7 @@ class DirectoryWalk:
     Args:
         root: Descriptor of the root of the tree. The caller closes it.
         flags: How directories are opened: O_RDONLY to list them, O_PATH to create files in them.
-        check: Is called for each directory below the root, before the walk enters it.
+        check: Called for each directory below the root, before the walk enters the directory.
 
     Attributes:
         names: The names that lead from the root to the current directory.
@@ -61,7 +61,7 @@ class DirectoryWalk:
         return len(self.names)
 
     def common_depth(self, names: list[bytes]) -> int:
-        """Return how many of the names are on the way to the current directory."""
+        """Return the length of the common prefix of `names` and the current directory's path."""
         if names[: len(self.names)] == self.names:
             return len(self.names)
         pairs = zip(self.names, names, strict=False)
@@ -70,10 +70,10 @@ class DirectoryWalk:
         )
 
     def enter(self, name: bytes) -> os.stat_result:
-        """Go to a directory in the current one, and return its status.
+        """Enter a subdirectory of the current directory, and return its status.
 
         Raises:
-            OSError: It cannot be opened, or it is a link.
+            OSError: The subdirectory cannot be opened, or is a symbolic link.
         """
         descriptor = system.open(name, self._flags, dir_fd=self.descriptor)
         try:
@@ -94,19 +94,20 @@ class DirectoryWalk:
         """Go back to the parent.
 
         Args:
-            finish: Is called with the descriptor of the directory, when nothing needs it any more.
+            finish: Called with the descriptor of the directory that is left, just before the
+                descriptor is closed.
 
         Raises:
             MovedError: The directory was moved meanwhile.
         """
-        left, parent = self._levels.pop(), self._levels[-1]
+        child, parent = self._levels.pop(), self._levels[-1]
         self.names.pop()
         try:
             if parent.descriptor < 0:
-                parent.descriptor = self._reopen(left.descriptor, parent)
-            finish(left.descriptor)
+                parent.descriptor = self._reopen(child.descriptor, parent)
+            finish(child.descriptor)
         finally:
-            system.close(left.descriptor)
+            system.close(child.descriptor)
 
     def _reopen(self, child: int, parent: _Level) -> int:
         with contextlib.suppress(OSError):
@@ -133,5 +134,5 @@ def path_of(descriptor: int) -> str:
 
 
 def reopen(descriptor: int, flags: int) -> int:
-    """Open the regular file or directory of an O_PATH descriptor. No other file can replace it."""
+    """Open the regular file or directory that an O_PATH descriptor refers to, without a race."""
     return system.open(path_of(descriptor), flags | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY)

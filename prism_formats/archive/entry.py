@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 BLOCK: Final = 512
-#: Begins the key of a pax record with an extended attribute, as GNU tar and bsdtar write it.
+#: Prefix of the key of a pax record with an extended attribute, as GNU tar and bsdtar write it.
 ATTRIBUTE: Final = b"SCHILY.xattr."
-#: Ends an archive.
+#: The end-of-archive marker.
 END: Final = bytes(2 * BLOCK)
 #: The fields of a ustar header: name, mode, uid, gid, size, mtime, checksum, type, link name, magic
 #: with version, user, group, device numbers and prefix.
@@ -27,7 +27,7 @@ _SIZE_MAX: Final = 0o77777777777
 
 
 class Kind(enum.Enum):
-    """What an entry is. The values are the type flags of the format."""
+    """The type of an entry. The values are the type flags of the tar format."""
 
     FILE = b"0"
     HARD_LINK = b"1"
@@ -43,13 +43,14 @@ class Entry:
 
     Attributes:
         path: Its path in the archive.
-        kind: What it is.
+        kind: The type of the entry.
         mode: Permissions, with the set-user-id, set-group-id and sticky bits.
         uid: User id of the owner.
         gid: Group id of the owner.
         modified_ns: Modification time in nanoseconds since 1970.
         size: Size of the file in bytes, including its holes.
-        target: Target of a symbolic link; path in the archive of the other name of a hard link.
+        target: For a symbolic link, its target. For a hard link, the archive path of the file that
+            it links to.
         attributes: Extended attributes of a file or directory, by name; see `attributes`.
         areas: For a sparse file: offset and size of each data extent, as a flat array. None: the
             file has no holes.

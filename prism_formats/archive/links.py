@@ -14,7 +14,7 @@ from typing import AnyStr, Final
 #: The mark is this modification time, 1999-09-09 09:09:08 UTC. Symbolic links cannot have `user.*`
 #: extended attributes, and some file systems store only even seconds.
 MARK_NS: Final = 936_868_148 * 10**9
-#: Links that are followed in one path, as in the kernel.
+#: Maximum number of links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
 
 
@@ -52,16 +52,16 @@ def resolve(path: str | os.PathLike[str]) -> str:
 
 
 def _walk(path: str) -> str:
-    found = "/" if path.startswith("/") else os.getcwd()
+    resolved = "/" if path.startswith("/") else os.getcwd()
     names, links = path.split("/")[::-1], 0
     while names:
-        step = os.path.normpath(os.path.join(found, names.pop()))
+        step = os.path.normpath(os.path.join(resolved, names.pop()))
         try:
             target = os.readlink(step)
         except OSError as error:
             if error.errno == errno.ENAMETOOLONG:  # through links, the kernel could still get there
                 raise
-            found = step
+            resolved = step
             continue
         # Check the mark after reading the target, so that a sandbox cannot replace the link in
         # between.
@@ -74,6 +74,6 @@ def _walk(path: str) -> str:
             )
         if (links := links + 1) > _LINKS_MAX:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
-        found = "/" if target.startswith("/") else found
+        resolved = "/" if target.startswith("/") else resolved
         names += target.split("/")[::-1]
-    return found
+    return resolved

@@ -26,7 +26,7 @@ if sys.platform == "linux":
             name: Its name in the archive; `.` for the contents of a directory.
 
         Raises:
-            OSError: It cannot be read.
+            OSError: The file or directory cannot be read.
         """
         root = os.open(path, os.O_PATH | os.O_CLOEXEC)
         try:
@@ -48,7 +48,7 @@ if sys.platform == "linux":
             directory: Path of the directory.
             name: The archive must have one top-level entry, which gets this name. Empty: all
                 entries keep their names.
-            on_first: Is called with the first entry, before anything is written.
+            on_first: Called with the first entry, before anything is written.
             keep_owners: Whether files keep the user and group ids of the originals.
 
         Raises:

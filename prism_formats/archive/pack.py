@@ -18,7 +18,7 @@ from prism_formats.archive.problems import Problem, reason
 from prism_formats.archive.reader import AREAS_MAX, PATH_BYTES_MAX
 from prism_formats.archive.system import system
 
-#: Smaller files are sent with their holes.
+#: Files below this size are not checked for holes, so their holes are sent as zeros.
 _SPARSE_MIN: Final = 64 * KIB
 #: Limits for tracking hard links: the number of files whose first path is remembered, and the total
 #: length of these paths. Beyond the limits, hard links are sent as separate files.
@@ -99,7 +99,8 @@ class Packer(PartBuilder):
         try:
             self._check(listed, status)
             self._add_directory(listed, b"", status)
-            #: For each directory on the way to the current one: directories still to visit.
+            #: For each directory from the root to the current one: its subdirectories that are
+            #: still to be visited.
             waiting = [(yield from self._pack_directory(walk.descriptor, b""))]
             while waiting:
                 if self._is_due():
@@ -131,7 +132,7 @@ class Packer(PartBuilder):
         self._add(encode(entry))
 
     def _attributes(self, file: int, path: bytes) -> dict[bytes, bytes]:
-        """Return the extended attributes of a file. If that fails, the file is copied without."""
+        """Return the extended attributes of a file. On failure, record a warning and return {}."""
         try:
             return read_attributes(file, self._id_of)
         except OSError as error:
@@ -140,7 +141,7 @@ class Packer(PartBuilder):
             return {}
 
     def _pack_directory(self, directory: int, prefix: bytes) -> Generator[Part, None, list[bytes]]:
-        """Pack all entries of a directory except its subdirectories, and return their names.
+        """Pack a directory's entries except subdirectories, and return the subdirectory names.
 
         The listing is not kept in memory: a hostile directory can have millions of names.
 
@@ -149,14 +150,14 @@ class Packer(PartBuilder):
         """
         directories: list[bytes] = []
         with system.scandir(directory) as entries:
-            for found in entries:
-                name = os.fsencode(found.name)
+            for child in entries:
+                name = os.fsencode(child.name)
                 path = prefix + name
                 is_directory = False
                 try:
-                    if is_directory := found.is_dir(follow_symlinks=False):
+                    if is_directory := child.is_dir(follow_symlinks=False):
                         directories.append(name)
-                    elif found.is_symlink():
+                    elif child.is_symlink():
                         target = system.readlink(name, dir_fd=directory)
                         status = system.stat(name, dir_fd=directory, follow_symlinks=False)
                         self._add(encode(self._entry(path, Kind.SYMLINK, status, target)))
@@ -252,15 +253,15 @@ class Packer(PartBuilder):
     def _is_linked(self, entry: Entry, status: os.stat_result) -> bool:
         """If the archive already has this file, turn `entry` into a hard link and return True."""
         key = (status.st_dev, status.st_ino)
-        first, left = self._linked.get(key, (b"", 0))
+        first, links_remaining = self._linked.get(key, (b"", 0))
         if not first:
             size = self._linked_bytes + len(entry.path)
             if len(self._linked) < _LINKED_FILES_MAX and size <= _LINKED_BYTES_MAX:
                 self._linked[key] = (entry.path, status.st_nlink - 1)
                 self._linked_bytes = size
             return False
-        if left > 1:
-            self._linked[key] = (first, left - 1)
+        if links_remaining > 1:
+            self._linked[key] = (first, links_remaining - 1)
         else:
             del self._linked[key]
             self._linked_bytes -= len(first)
@@ -272,7 +273,7 @@ def _read_all(descriptor: int, size: int) -> bytes:
     """Return the contents of a small file; at most 1 MiB of a file that grows."""
     data = system.read(descriptor, size or CHUNK_BYTES_MAX)
     if not size and data:
-        # A file of the kernel, as in /proc: its size is not known.
+        # The file is in a virtual file system such as /proc, which does not report its size.
         while (more := system.read(descriptor, CHUNK_BYTES_MAX)) and len(data) < CHUNK_BYTES_MAX:
             data += more
     return data

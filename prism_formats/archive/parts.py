@@ -10,7 +10,7 @@ from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_formats.archive.problems import Problem, reason
 
 #: A part is sent after this time even if it is small, so that the receiver sees progress.
-_PART_S: Final = 0.5
+_FLUSH_INTERVAL_S: Final = 0.5
 
 
 @dataclass(slots=True)
@@ -18,7 +18,7 @@ class Part:
     """The next part of an archive.
 
     Attributes:
-        data: Up to 1 MiB.
+        data: The next bytes of the archive, up to 1 MiB.
         problems: The files that were left out since the last part.
         is_damaged: The rest of the current file cannot be read, and zeros follow instead. The
             receiver must discard the file.
@@ -44,10 +44,10 @@ class PartBuilder:
         self._size += len(data)
 
     def _is_due(self) -> bool:
-        return self._size >= CHUNK_BYTES_MAX or time.monotonic() - self._sent_s > _PART_S
+        return self._size >= CHUNK_BYTES_MAX or time.monotonic() - self._sent_s > _FLUSH_INTERVAL_S
 
     def _flush(self, *, is_damaged: bool = False) -> Iterator[Part]:
-        """Yield everything that was added."""
+        """Yield all buffered data and problems as parts."""
         data = b"".join(self._pieces)
         problems, self._problems = self._problems, []
         self._pieces, self._size = [], 0
@@ -62,7 +62,7 @@ class PartBuilder:
     def _pack_areas(
         self, path: bytes, areas: Sequence[int], read: Callable[[int, int], bytes]
     ) -> Iterator[Part]:
-        """Add the data of a file. `read` gets a size and an offset; `areas` as in `Entry`."""
+        """Add a file's data extents (see `Entry.areas`). `read` takes a size and an offset."""
         is_damaged = False
         for index in range(0, len(areas), 2):
             at, end = areas[index], areas[index] + areas[index + 1]

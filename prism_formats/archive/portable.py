@@ -1,4 +1,4 @@
-"""Reads and writes archives on macOS and Windows, with what Python offers on every system.
+"""Reads and writes archives on macOS and Windows, using only portable Python functions.
 
 Unlike on Linux, holes in files are copied as zeros, hard links become separate files in an upload,
 directories do not keep their timestamps, and extended attributes are left out.
@@ -19,8 +19,8 @@ from prism_formats.archive.parts import Part, PartBuilder
 from prism_formats.archive.problems import EntryError, Problem
 from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceable
 
-#: Windows reports all permissions for everybody, so there the write permission of group and others
-#: is removed.
+#: Windows reports all permissions for everybody, so on Windows the write permission of group and
+#: others is removed.
 _MODE_MASK: Final = 0o755 if sys.platform == "win32" else 0o7777
 _SET_ID_BITS: Final = 0o6000
 #: The reparse tag of a Windows junction: a directory that is a link to another directory.
@@ -122,15 +122,15 @@ class PortablePacker(PartBuilder):
                 self._fail(prefix.rstrip(b"/"), error)
                 continue
             with entries:
-                for found in entries:
-                    path = prefix + os.fsencode(found.name)
+                for child in entries:
+                    path = prefix + os.fsencode(child.name)
                     try:
-                        status = os.lstat(found.path)
+                        status = os.lstat(child.path)
                         if stat.S_ISDIR(status.st_mode) and not _is_junction(status):
                             self._add(encode(self._entry(path, Kind.DIRECTORY, status)))
-                            waiting.append((found.path, path + b"/"))
+                            waiting.append((child.path, path + b"/"))
                         else:
-                            yield from self._pack_other(found.path, path, status)
+                            yield from self._pack_other(child.path, path, status)
                     except FileNotFoundError:
                         continue  # removed meanwhile
                     except OSError as error:
@@ -208,9 +208,9 @@ class PortableUnpacker(ArchiveWriter):
         else:
             os.link(self._find_file(self._place(entry.target)), temporary)
         if self.marks_links:
-            _give_name(temporary, path, place_marked)
+            _rename_into_place(temporary, path, place_marked)
         else:
-            _give_name(temporary, path)
+            _rename_into_place(temporary, path)
         self.files += 1
 
     def _go_to(self, names: list[bytes], mode: int = 0o755) -> str:
@@ -255,14 +255,14 @@ class _NewFile(NewFile):
         return self._opened.write(data)
 
     def finish(self) -> None:
-        """Set the attributes, and give the file its name. It replaces a file or a link."""
+        """Set the attributes, and rename the file to its final name, replacing a file or link."""
         if self._entry.areas is not None:
             self._opened.truncate(self._entry.size)
         self._opened.close()
         if sys.platform != "win32":  # there, it would only make the file read-only
             os.chmod(self._temporary, self._entry.mode & ~_SET_ID_BITS)
         os.utime(self._temporary, ns=(self._entry.modified_ns, self._entry.modified_ns))
-        _give_name(self._temporary, self._path)
+        _rename_into_place(self._temporary, self._path)
 
     def close(self) -> None:
         """Remove the file, which is incomplete."""
@@ -277,7 +277,9 @@ def _check_directory(path: str) -> None:
         raise EntryError("a file or a link has this name already")
 
 
-def _give_name(temporary: str, path: str, rename: Callable[[str, str], None] = os.replace) -> None:
+def _rename_into_place(
+    temporary: str, path: str, rename: Callable[[str, str], None] = os.replace
+) -> None:
     """Rename a new file or link. It replaces a file or a link, but nothing else."""
     try:
         check_replaceable(path)

@@ -14,11 +14,12 @@ from prism_contract.limits import KIB, MIB
 from prism_formats.archive.attributes import is_copied
 from prism_formats.archive.entry import ATTRIBUTE, BLOCK, HEADER, Entry, Kind
 
-#: Size of all additional headers of an entry, which hold its names. They are kept in memory.
+#: Maximum size of all extended headers of an entry, which hold its long names. They are kept in
+#: memory.
 HEADER_BYTES_MAX: Final = 1 * MIB
-#: Length of a path. Each directory on the way to a file takes memory.
+#: Maximum length of a path. It is limited because each parent directory of a file takes memory.
 PATH_BYTES_MAX: Final = 256 * KIB
-#: Data extents of a sparse file. They are kept in memory, in 16 bytes each.
+#: Maximum number of data extents of a sparse file. Each takes 16 bytes of memory.
 AREAS_MAX: Final = 65_536
 #: The largest file size in the kernel.
 _FILE_SIZE_MAX: Final = 2**63 - 1
@@ -35,7 +36,8 @@ _KINDS: Final = {
     b"2": Kind.SYMLINK,
     b"5": Kind.DIRECTORY,
 }
-#: The records of pax headers that are used, besides extended attributes and those of sparse files.
+#: The pax records that are used, in addition to the records for extended attributes and sparse
+#: files.
 _RECORDS: Final = frozenset({b"path", b"linkpath", b"size", b"uid", b"gid", b"mtime"})
 _SPARSE: Final = b"GNU.sparse."
 _TIME: Final = re.compile(rb"(-?)([0-9]{1,18})(?:\.([0-9]*))?")
@@ -60,7 +62,7 @@ class EntryHandler(Protocol):
         """Start an entry. For a file, `write` follows, and then `end`."""
 
     def write(self, data: memoryview) -> None:
-        """Receive the next bytes of the file's areas with data."""
+        """Receive the next bytes of the file's data extents."""
 
     def end(self) -> None:
         """End the file."""
@@ -70,7 +72,7 @@ class ArchiveReader:
     """Parses an archive and calls a handler for each entry.
 
     Args:
-        handler: Is called by `feed`, in the order of the archive.
+        handler: Receives the entries in the order of the archive, during calls of `feed`.
 
     Attributes:
         is_complete: Whether the end of the archive was read.
@@ -88,7 +90,7 @@ class ArchiveReader:
 
     @property
     def position(self) -> int:
-        """Bytes that were parsed. In `EntryHandler.begin`, the data of a file begins there."""
+        """Number of bytes parsed. During `EntryHandler.begin`, the offset of the file's data."""
         return self._fed_bytes - len(self._data)
 
     def feed(self, data: bytes) -> None:
@@ -231,7 +233,7 @@ class _Header:
         self._target: bytes = fields[8]
         self._magic: bytes = fields[9]
         self._prefix: bytes = fields[13]
-        # The field itself counts as eight spaces.
+        # In the checksum, the checksum field itself counts as eight spaces.
         if _octal(stored) != _sum(block[:256]) + _sum(block[256:]) - sum(stored) + 8 * ord(" "):
             raise ArchiveError(
                 "this is not a tar archive, or it is damaged; a compressed archive must be "
@@ -240,7 +242,7 @@ class _Header:
         self.size = _parse_number(size)
 
     def entry(self, records: dict[bytes, bytes]) -> Entry:
-        """Return the entry, with the records of its additional headers. A file has no size yet."""
+        """Return the entry, with the pax records applied. The size of a file is not set yet."""
         path = self._path.rstrip(b"\0")
         if self._magic.startswith(_MAGIC) and (prefix := self._prefix.rstrip(b"\0")):
             path = prefix + b"/" + path

@@ -27,8 +27,8 @@ from prism_formats.archive.writer import ArchiveWriter, NewFile, check_replaceab
 #: Without these bits the owner cannot add files to a directory.
 _OWNER_BITS: Final = 0o700
 _SET_ID_BITS: Final = 0o6000
-#: Size of the extended attributes of all directories on the way to the current one. They are kept
-#: in memory until the directory is complete.
+#: Maximum total size of the extended attributes of the current directory and its ancestors. They
+#: are kept in memory until their directory is complete.
 _ATTRIBUTES_BYTES_MAX: Final = 16 * MIB
 
 
@@ -87,7 +87,7 @@ class Unpacker(ArchiveWriter):
         owners: Determines the owners of the files.
         check: Raises PrismError or OSError for the descriptor of a directory that must not be
             entered, such as /proc.
-        on_first: Is called with the first entry, before anything is written.
+        on_first: Called with the first entry, before anything is written.
     """
 
     def __init__(
@@ -164,7 +164,8 @@ class Unpacker(ArchiveWriter):
             directory = _Directory(is_new, modified_ns=entry.modified_ns if entry else None)
         mode = stat.S_IMODE(status.st_mode)
         if mode & _OWNER_BITS != _OWNER_BITS:
-            # If this fails, so does the first file in the directory, and is reported.
+            # If this fails, creating the first file in the directory fails too, and that error is
+            # reported.
             with contextlib.suppress(OSError):
                 system.chmod(path_of(self._walk.descriptor), mode | _OWNER_BITS)
                 directory.mode = mode if directory.mode is None else directory.mode
@@ -302,7 +303,7 @@ class _NewFile(NewFile):
         temporary: Its name until it is complete.
         entry: Its attributes.
         owners: Determines the owner of the file.
-        warn: Is called with a message if an extended attribute is left out.
+        warn: Called with a message if an extended attribute is left out.
     """
 
     def __init__(
@@ -328,7 +329,7 @@ class _NewFile(NewFile):
         return system.pwrite(self._descriptor, data, offset)
 
     def finish(self) -> None:
-        """Set the attributes, and give the file its name. It replaces a file or a link."""
+        """Set the attributes, and rename the file to its final name, replacing a file or link."""
         entry, owners, descriptor = self._entry, self._owners, self._descriptor
         if entry.areas is not None:
             system.truncate(descriptor, entry.size)

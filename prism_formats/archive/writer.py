@@ -22,7 +22,7 @@ _FATAL: Final = frozenset(
 #: Number of problems that are kept, and the size of their texts, which must fit in one gRPC
 #: message. `failures` has the total number.
 _PROBLEMS_MAX, _PROBLEM_BYTES_MAX = 1000, 2 * MIB
-#: Size of a problem in such a message, without its texts.
+#: Size of a problem in that gRPC message, not counting its texts.
 _PROBLEM_BYTES: Final = 32
 
 
@@ -30,22 +30,24 @@ class NewFile(ABC):
     """A file that is being written under a temporary name."""
 
     def __init__(self, entry: Entry) -> None:
-        #: The areas with data, the current one, and how much of it is written.
+        #: The file's data extents, the index of the current extent, and the bytes written to it.
         self._areas: Sequence[int] | array[int] = (
             (0, entry.size) if entry.areas is None else entry.areas
         )
         self._area = 0
-        self._done = 0
+        self._area_written_bytes = 0
 
     def write(self, data: memoryview) -> None:
         """Write the next data."""
         while data:
             start, size = self._areas[self._area], self._areas[self._area + 1]
-            if self._done == size:
-                self._area, self._done = self._area + 2, 0
+            if self._area_written_bytes == size:
+                self._area, self._area_written_bytes = self._area + 2, 0
                 continue
-            written = self._write_at(data[: size - self._done], start + self._done)
-            self._done += written
+            written = self._write_at(
+                data[: size - self._area_written_bytes], start + self._area_written_bytes
+            )
+            self._area_written_bytes += written
             data = data[written:]
 
     @abstractmethod
@@ -54,7 +56,7 @@ class NewFile(ABC):
 
     @abstractmethod
     def finish(self) -> None:
-        """Set the attributes, and give the file its name. It replaces a file or a link."""
+        """Set the attributes, and rename the file to its final name, replacing a file or link."""
 
     @abstractmethod
     def close(self) -> None:
@@ -67,10 +69,10 @@ class ArchiveWriter(ABC):
     Args:
         name: The archive must have one top-level entry, which gets this name. Empty: all entries
             keep their names.
-        on_first: Is called with the first entry, before anything is written.
+        on_first: Called with the first entry, before anything is written.
 
     Attributes:
-        files: Files and links that were written.
+        files: Number of files and links that were written.
         data_bytes: Bytes of files that were written.
         problems: The files that were not written: the first 1,000 problems.
         failures: The number of all problems, without warnings.
@@ -86,13 +88,13 @@ class ArchiveWriter(ABC):
         self.failures = 0
         self.marks_links = False
         self._name = name
-        #: First part of all paths in the archive, which `name` replaces; empty: there is none, as
-        #: in an archive of the contents of a directory.
+        #: The first component of all paths in the archive, which `name` replaces. It is empty if
+        #: there is none, as in an archive of the contents of a directory.
         self._top: bytes | None = None
         self._on_first: Callable[[Entry], None] | None = on_first
         #: The path of a directory that could not be created. Its contents are skipped.
         self._unusable: list[bytes] | None = None
-        #: The names that lead to the current entry.
+        #: The path components of the current entry.
         self._names: list[bytes] = []
         self._file: NewFile | None = None
         self._reader = ArchiveReader(self)
@@ -197,7 +199,7 @@ class ArchiveWriter(ABC):
 
         Args:
             entry: The entry.
-            names: The names that lead to it from the directory.
+            names: The components of the entry's path, relative to the destination directory.
         """
 
     def _place(self, path: bytes) -> list[bytes]:

@@ -28,7 +28,7 @@ _SIGNAL: Final = re.compile(
     r"|RTMIN(?:\+[0-9]{1,2})?|RTMAX(?:-[0-9]{1,2})?)"
 )
 _COUNT: Final = re.compile(r"[0-9]{1,9}")
-#: Size of a configuration as JSON. Agents refuse images with larger ones.
+#: Maximum size of a configuration as JSON. Agents refuse images with a larger configuration.
 CONFIG_BYTES_MAX: Final = 1 * MIB
 _UNITS: Final = {"h": 3600e9, "m": 60e9, "s": 1e9, "ms": 1e6, "us": 1e3, "ns": 1.0}
 _CHECK_OPTIONS: Final = {
@@ -56,21 +56,21 @@ def apply(
     Args:
         config: The configuration.
         changes: The instructions, in their order.
-        variables: The ARGs, which override the variables of the image. ENV removes those that
-            it sets.
+        variables: The ARG values, which override the variables of the image. An ENV instruction
+            removes the names that it sets from this dictionary.
 
     Raises:
         DockerfileError: An instruction is invalid, or does not change a configuration. Or the
             configuration is too large.
     """
-    has_command, left = False, CONFIG_BYTES_MAX
+    has_command, remaining_bytes = False, CONFIG_BYTES_MAX
     arguments = {} if variables is None else variables
 
     def value(text: str) -> str:
-        nonlocal left
+        nonlocal remaining_bytes
         found = expand(text, words, change.escape)
-        left -= len(found)
-        if left < 0:
+        remaining_bytes -= len(found)
+        if remaining_bytes < 0:
             raise WordError(f"the configuration would have more than {CONFIG_BYTES_MAX >> 20} MiB")
         return found
 
@@ -173,7 +173,7 @@ def _health_check(change: Instruction) -> dict[str, Any]:
     command = Instruction(change.name, text, change.line).list_or_none
     if kind.upper() != "CMD" or not text or command == []:
         raise change.error("use HEALTHCHECK [OPTIONS] CMD COMMAND, or HEALTHCHECK NONE")
-    # The image says which shell runs it; `CMD-SHELL` uses that.
+    # With `CMD-SHELL`, the command runs in the shell that the image configures.
     check: dict[str, Any] = {"Test": ["CMD-SHELL", text] if command is None else ["CMD", *command]}
     for name, given in change.flags:
         if name == "retries" and _COUNT.fullmatch(given):

@@ -24,11 +24,12 @@ _WITH_FLAGS: Final = frozenset({"ADD", "COPY", "FROM", "HEALTHCHECK", "RUN"})
 _WITH_HEREDOCS: Final = frozenset({"ADD", "COPY", "RUN"})
 _DIRECTIVE: Final = re.compile(r"#\s*([A-Za-z][A-Za-z0-9]*)\s*=\s*(.+)")
 _DIRECTIVES: Final = ("check", "escape", "syntax")
-#: A part of a word: characters in quotes, an escaped one, or others. A quote need not be closed.
+#: A part of a word: a quoted string, an escaped character, or a run of ordinary characters. A quote
+#: need not be closed.
 _PART: Final = r""""(?:[^"\\]|\\.)*"?|'[^']*'?|\\.?|[^\s"'\\]+"""
 _FLAG: Final = re.compile(rf"--((?:{_PART})*)\s*")
 _WORD: Final = re.compile(rf"(?:{_PART})+")
-#: Spaces count only before a name. Otherwise `$((1 << 2))` would begin a heredoc.
+#: Spaces after `<<` are allowed only before a name. Otherwise `$((1 << 2))` would begin a heredoc.
 _SPACED: Final = re.compile(r"""(?<=<)(<-?)[ \t]+(?=['"]?[A-Za-z_][\w.-]*['"]?(?:\s|$))""")
 _HEREDOC: Final = re.compile(r"[0-9]*<<(-?)([^<]+)")
 
@@ -47,7 +48,7 @@ class Heredoc:
         name: The delimiter that ends the heredoc.
         content: Its lines.
         is_literal: Whether variables in the content are left unexpanded.
-        word: The word of the instruction that stands for it, such as <<-"EOF".
+        word: The word in the instruction that refers to the heredoc, such as <<-"EOF".
     """
 
     name: str
@@ -61,7 +62,7 @@ class Instruction:
     """An instruction of a Dockerfile.
 
     Attributes:
-        name: Such as RUN.
+        name: The keyword, such as RUN.
         text: The text after the name and the flags, with continuation lines joined.
         line: Number of its first line, from 1.
         flags: Options such as `--from=build`, in their order; the value of `--link` is empty.
@@ -110,7 +111,7 @@ def parse(text: str) -> list[Instruction]:
     """Return the instructions of a Dockerfile.
 
     Raises:
-        DockerfileError: It is invalid.
+        DockerfileError: The Dockerfile is invalid.
     """
     if len(text) > _SIZE_MAX:
         raise DockerfileError(f"the Dockerfile is larger than {_SIZE_MAX >> 20} MiB")
@@ -121,7 +122,7 @@ def parse_change(text: str) -> Instruction:
     """Return a single instruction, such as `CMD ["sh"]`.
 
     Raises:
-        DockerfileError: It is invalid, or there are several.
+        DockerfileError: The text is invalid, or is not exactly one instruction.
     """
     found = parse(text)
     if len(found) != 1:

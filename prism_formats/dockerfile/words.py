@@ -12,9 +12,9 @@ _SPACE: Final = " \t"
 #: Total length of the variable values in a word. Without a limit, repeated assignments such as
 #: `A=$A$A$A` would grow exponentially.
 _LENGTH_MAX: Final = 1 << 20
-#: `${A:-${B:-…}}`: each level takes a level of Python's stack.
+#: Maximum nesting depth, as in `${A:-${B:-…}}`. Each level uses Python's stack.
 _DEPTH_MAX: Final = 50
-#: `${A/x*y/}` takes quadratic time.
+#: Maximum length of a pattern and of its value, because `${A/x*y/}` takes quadratic time.
 _MATCHED_MAX: Final = 4096
 
 
@@ -23,7 +23,7 @@ class WordError(DockerfileError):
 
 
 def expand(text: str, variables: Mapping[str, str], escape: str = "\\") -> str:
-    """Return a word without its quotes, and with the values of variables.
+    """Return a word with its quotes removed and its variables expanded.
 
     Raises:
         WordError: A quote or a brace is not closed, or a variable is missing.
@@ -32,7 +32,7 @@ def expand(text: str, variables: Mapping[str, str], escape: str = "\\") -> str:
 
 
 def expand_text(text: str, variables: Mapping[str, str]) -> str:
-    """Return the text of a heredoc with the values of variables. Quotes have no meaning in it."""
+    """Return the text of a heredoc with its variables expanded. Quotes are ordinary characters."""
     return _Expander(text, variables, "\\", has_quotes=False).expand()
 
 
@@ -99,7 +99,7 @@ class _Expander:
         self._position = 0
         self._depth = 0
         #: Remaining budget for the values of variables, in characters.
-        self._left = _LENGTH_MAX
+        self._remaining_length = _LENGTH_MAX
 
     def expand(self, end: str = "", *, is_pattern: bool = False) -> str:
         """Return the text up to an end character, which is consumed.
@@ -134,7 +134,7 @@ class _Expander:
         return self._variable() if character == "$" else character
 
     def _variable(self) -> str:
-        """Return the value of the variable after a `$`, and count it."""
+        """Return the value of the variable after a `$`, and charge its length to the budget."""
         self._depth += 1
         if self._depth > _DEPTH_MAX:
             raise WordError(f"variables are nested more than {_DEPTH_MAX} levels deep")
@@ -143,8 +143,8 @@ class _Expander:
         return self._count(value)
 
     def _count(self, value: str) -> str:
-        self._left -= len(value)
-        if self._left < 0:
+        self._remaining_length -= len(value)
+        if self._remaining_length < 0:
             raise WordError(f"the variables in a word are longer than {_LENGTH_MAX >> 20} MiB")
         return value
 
@@ -221,7 +221,7 @@ def _translate(pattern: list[str], is_longest: bool) -> str:
     """Return a regular expression for a pattern with * and ?, which matches in linear time.
 
     Args:
-        pattern: Its characters. Those after a backslash stand for themselves.
+        pattern: The characters of the pattern. A character after a backslash is literal.
         is_longest: Whether to match as much as possible.
     """
     parts = [""]

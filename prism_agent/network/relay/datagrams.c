@@ -1,7 +1,7 @@
 /* UDP, and ICMP echo requests ("ping").
  *
- * Each UDP flow has its own socket, so the kernel assigns the answers. All echo requests share a raw
- * socket, since only root can open one; the identifier in each answer says which flow it is for.
+ * Each UDP flow has its own socket, so the kernel matches replies to flows. All echo requests share
+ * a raw socket, since only root can open one. The identifier in each reply selects the flow.
  */
 #define _GNU_SOURCE
 #include "datagrams.h"
@@ -23,16 +23,16 @@
 #include "routes.h"
 
 enum {
-    /* Datagrams of a socket before others get their turn. */
+    /* Number of datagrams to read from one socket before other sockets get their turn. */
     DATAGRAMS_MAX = 32,
     /* Bits of an identifier that hold the number of the flow: FLOWS_MAX is 2 to the power of 13. */
     NUMBER_BITS = 13,
-    /* The header of UDP, and that of ICMP. */
+    /* The size of a UDP header, and also of an ICMP header. */
     HEADER_BYTES = 8,
 };
 
 static int pings[2] = {-1, -1};
-/* The other bits of this process's identifiers. */
+/* The remaining bits of the identifiers. They are random, and identify this process. */
 static uint16_t mark;
 static _Alignas(8) uint8_t buffer[HEADERS_BYTES_MAX + PACKET_BYTES_MAX];
 
@@ -78,7 +78,7 @@ static void send_ping(const struct flow *flow, const struct packet *packet)
     memcpy(buffer + HEADERS_BYTES_MAX, request, size);
     request = (struct icmphdr *)(buffer + HEADERS_BYTES_MAX);
     request->un.echo.id = htons((uint16_t)(mark | flow_number(flow)));
-    /* Computes the checksum for IPv4; for IPv6 the kernel does. */
+    /* This computes the checksum for IPv4. For IPv6, the kernel computes it. */
     finish_packet(buffer + HEADERS_BYTES_MAX, &size, false, IPPROTO_ICMP, &none, &none);
     sendto(pings[flow->is_ipv6], request, packet->transport_length, 0, (struct sockaddr *)&address,
            length);

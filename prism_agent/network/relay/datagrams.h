@@ -4,7 +4,7 @@
 
 #include "flows.h"
 
-/* Opens the sockets for pings. Without the rights of root on the node, the sandbox has no pings. */
+/* Opens the sockets for pings. Without root privileges on the node, the sandbox cannot ping. */
 int open_pings(void);
 void handle_datagram(struct packet *packet);
 void receive_datagrams(struct flow *flow);

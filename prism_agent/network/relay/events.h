@@ -8,10 +8,10 @@
 
 extern int epoll_fd;
 
-/* What an epoll event is about. */
+/* The kind of descriptor that an epoll event belongs to. */
 enum source { DEVICE, LISTENER, REFUSALS, PINGS, FLOW };
 
-/* Reports events of a socket. `flow` is NULL except for FLOW. */
+/* Adds a socket to the epoll set, or changes its events. `flow` is NULL except for FLOW. */
 int watch(enum source source, int socket, uint32_t events, const struct flow *flow);
 
 #endif

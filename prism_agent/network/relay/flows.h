@@ -5,9 +5,10 @@
 #include "table.h"
 
 enum {
-    /* Connections that are open at once. */
+    /* Maximum number of connections that are open at once. */
     OPEN_FLOWS_MAX = 2048,
-    /* Of these, UDP flows and pings. Each UDP flow uses one of the node's ports for itself. */
+    /* How many of the open connections may be UDP flows and pings. Each UDP flow occupies one of
+     * the node's ports. */
     DATAGRAM_FLOWS_MAX = 512,
     /* Includes ended TCP connections, whose last packets are still on their way. */
     FLOWS_MAX = 8192,
@@ -40,10 +41,10 @@ struct flow {
     /* The first packet of a TCP connection, until the destination has accepted. */
     uint8_t *first;
     size_t first_length;
-    /* Whether the end of the data from each side was passed on: [0] from outer, [1] from inner. */
+    /* Whether the end of file from each side was forwarded: [0] from outer, [1] from inner. */
     bool ended[2];
     int64_t used_ms;
-    /* Where its bytes count. */
+    /* The table entry in which the flow's bytes are counted. */
     struct destination *counts;
     /* Neighbours in the list of flows with the same state, and in the hash bucket. */
     struct flow *previous, *next, *chain;

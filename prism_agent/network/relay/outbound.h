@@ -6,7 +6,8 @@
 
 #include <sys/socket.h>
 
-/* Returns a new flow for a packet, or NULL if the sandbox cannot have it. Both count in the table. */
+/* Returns a new flow for a packet, or NULL if the sandbox cannot have it. In both cases, the
+ * attempt is counted in the table. */
 struct flow *begin_flow(const struct packet *packet, enum state state);
 
 /* Connects the outer socket of a flow to its destination. Returns false if that fails at once. */

@@ -28,7 +28,8 @@ enum tcp_flag { TCP_FIN = 1, TCP_SYN = 2, TCP_RST = 4, TCP_ACK = 16 };
 /* Reads a TCP, UDP or ICMP echo request packet. Returns false for every other packet. */
 bool read_packet(uint8_t *data, size_t length, struct packet *packet);
 
-/* The same for the first bytes of a packet. Its lengths are those of this part. */
+/* Like read_packet(), for only the first bytes of a packet. The lengths in `packet` refer to these
+ * bytes. */
 bool read_headers(uint8_t *data, size_t length, struct packet *packet);
 
 /* Changes both ends of a TCP packet. Ports are in network byte order. */
@@ -40,7 +41,7 @@ void readdress(struct packet *packet, const struct address *source, uint16_t sou
 uint8_t *finish_packet(uint8_t *transport, size_t *length, bool is_ipv6, uint8_t protocol,
                        const struct address *source, const struct address *destination);
 
-/* Builds the reset that answers a TCP packet. Returns its start in `buffer`, and its length. */
+/* Builds a reset in response to a TCP packet. Returns its start in `buffer`, and its length. */
 uint8_t *make_reset(const struct packet *packet, uint8_t *buffer, size_t *length);
 
 #endif

@@ -8,11 +8,11 @@
  *
  * usage: prism-relay LOCK TABLE RESERVE DEVICE REFUSALS LISTENER...
  *
- * LOCK is a file on which the process holds a lock while it runs. In the file TABLE it counts
+ * LOCK is a file on which the process holds a lock while it runs. In the file TABLE, it counts
  * connections, and finds the addresses of the node that the sandbox may reach. RESERVE is the
- * number of the project's reserve of ports. The others are file descriptors; on REFUSALS the firewall
- * reports what it has refused. The relay works in the background: when it is ready, it says so and
- * closes its output.
+ * number of the project's reserved port range. The other arguments are file descriptors; on
+ * REFUSALS, the firewall reports the packets that it has refused. The relay runs in the background.
+ * When it is ready, it prints "ready" and closes its output.
  */
 #define _GNU_SOURCE
 #include <errno.h>
@@ -36,13 +36,13 @@
 
 enum {
     EVENTS_MAX = 128,
-    /* Packets before sockets get their turn. */
+    /* Number of packets to read from the device before sockets get their turn. */
     PACKETS_MAX = 64,
     UDP_IDLE_MS = 60 * 1000,
     ACCEPT_MS = 10 * 1000,
     CHECK_INTERVAL_MS = 5 * 1000,
     OWN_FILES_MAX = 64,
-    /* A TCP connection needs two. */
+    /* A TCP connection needs two descriptors. */
     FILES_MAX = 2 * OPEN_FLOWS_MAX + OWN_FILES_MAX,
     NOBODY = 65534,
 };
@@ -108,7 +108,7 @@ static int fail(const char *what)
     return 1;
 }
 
-/* Gives up all rights of root. */
+/* Drops all root privileges. */
 static int restrict_process(void)
 {
     struct rlimit files, none = {0, 0};

@@ -35,9 +35,10 @@ void read_port_range(unsigned reserve)
     FILE *file = fopen("/proc/sys/net/ipv4/ip_local_port_range", "re");
     if (file == NULL)
         return;
-    /* If sandboxes use up their ports, the node still has a quarter: for its DNS lookups, say. */
+    /* Leave a quarter of the ports to the node, for example for its DNS lookups, in case sandboxes
+     * use up their ports. */
     if (fscanf(file, "%u %u", &first, &last) == 2 && first < last && last <= UINT16_MAX) {
-        /* The reserves of the projects follow it, and have an eighth. */
+        /* The next eighth of the ports is divided into the reserves of the projects. */
         unsigned start = first + (last - first) / 4, size = (last - first) / 8 / PORT_RESERVES;
         port_range = last << 16 | (start + PORT_RESERVES * size);
         start += reserve % PORT_RESERVES * size;

@@ -12,8 +12,8 @@ enum route find_route(const struct packet *packet);
 
 int open_routes(void);
 
-/* Reserves a part of the node's ports for the node itself, and a small one for each project.
-   `reserve` is the number of the part that this sandbox's project has. */
+/* Reserves a part of the node's ports for the node itself, and a small range for each project.
+ * `reserve` is the number of the range of this sandbox's project. */
 void read_port_range(unsigned reserve);
 
 /* Lets a socket take its port from the reserve of the project. Returns false if there is none. */

@@ -12,13 +12,13 @@
 #include <time.h>
 #include <unistd.h>
 
-/* Reports of the firewall before other sockets get their turn. */
+/* Number of firewall reports to read before other sockets get their turn. */
 enum { REFUSALS_MAX = 64 };
 
 _Static_assert(sizeof(struct destination) == 328 && sizeof(struct answer) == 272, "see relay_table.py");
 
 static struct table *table;
-/* Destinations in the table: allowed ones, and refused ones. */
+/* Number of destinations in the table: [0] allowed, [1] refused. */
 static unsigned used[2];
 
 int open_table(const char *path)
@@ -41,7 +41,8 @@ bool may_reach_own(const struct address *address)
     return false;
 }
 
-/* Returns the last name for which the sandbox has got the destination of a packet; "": none. */
+/* Returns the last name that resolved to the packet's destination for the sandbox; "" if there is
+ * none. */
 static const char *name_of(const struct packet *packet)
 {
     uint32_t count = __atomic_load_n(&table->answer_count, __ATOMIC_ACQUIRE);
@@ -54,7 +55,7 @@ static const char *name_of(const struct packet *packet)
     return "";
 }
 
-/* A search of the full table takes up to 0.1 ms, and happens once for a connection. */
+/* A search of the full table takes up to 0.1 ms, and happens once per connection. */
 static struct destination *find_destination(const struct packet *packet, enum verdict verdict, int64_t now_ns)
 {
     const char *name = name_of(packet);

@@ -6,7 +6,8 @@
 #include "packet.h"
 
 enum {
-    /* Destinations that were allowed, and as many that were refused. */
+    /* Maximum number of allowed destinations. The table holds the same number of refused
+     * destinations. */
     DESTINATIONS_MAX = 500,
     ANSWERS_MAX = 512,
     NAME_BYTES = 255,
@@ -15,7 +16,7 @@ enum {
 
 enum verdict { ALLOWED, NO_RULE, OWN_ADDRESS, TOO_MANY };
 
-/* The sum of the connections to a name, or to an address that has none. */
+/* The totals of the connections to a name, or to an address that has no name. */
 struct destination {
     uint64_t count, failed_count, sent_bytes, received_bytes;
     int64_t first_ns, last_ns;
@@ -25,7 +26,7 @@ struct destination {
     char name[NAME_BYTES];
 };
 
-/* An address that the sandbox has got for a name. */
+/* A DNS answer: an address that the sandbox has received for a name. */
 struct answer {
     struct address address;
     uint8_t is_ipv6;
@@ -33,10 +34,12 @@ struct answer {
 };
 
 struct table {
-    /* The agent writes the answers, as a ring, and counts all that it has written. */
+    /* The agent writes `answers` as a ring buffer. `answer_count` is the total number that it has
+     * written. */
     uint32_t answer_count, destination_count;
     uint64_t id;
-    /* The sums of the connections without room in `destinations`: allowed ones, and refused ones. */
+    /* The totals of the connections that did not fit into `destinations`: [0] allowed, [1]
+     * refused. */
     struct destination dropped[2];
     struct destination destinations[2 * DESTINATIONS_MAX];
     struct answer answers[ANSWERS_MAX];
@@ -51,7 +54,8 @@ int open_table(const char *path);
 /* Returns whether the sandbox may reach an address of the node itself. */
 bool may_reach_own(const struct address *address);
 
-/* Counts a connection that begins with a packet. Returns where its bytes count; never NULL. */
+/* Counts a connection that begins with a packet. Returns the entry in which to count its bytes;
+ * never NULL. */
 struct destination *count_connection(const struct packet *packet, enum verdict verdict);
 
 /* Counts the packets that the firewall has refused. It reports them on this netlink socket. */

@@ -25,11 +25,11 @@
 enum {
     /* Port of the relay's listening sockets in the sandbox. */
     LISTENER_PORT = 1,
-    /* Source port of the first flow. To the listening socket each flow is a peer of its own. */
+    /* Source port of the first flow. The listening socket sees each flow as a separate peer. */
     FIRST_PORT = 10000,
     FIRST_PACKET_BYTES_MAX = 256,
     COPY_BYTES = 256 * 1024,
-    /* Copies before other connections get their turn. */
+    /* Number of buffers to copy for one connection before other connections get their turn. */
     COPIES_MAX = 8,
     ACCEPTS_MAX = 64,
     /* Idle time after which the kernel checks that the destination still exists. */
@@ -128,7 +128,7 @@ void handle_tcp(struct packet *packet)
     bool is_first = (flags & (TCP_SYN | TCP_ACK | TCP_RST)) == TCP_SYN;
     struct flow *flow = find_flow(packet);
     if (flow != NULL && flow->state == CONNECTING)
-        return; /* The program repeats its first packet, because it has got no answer yet. */
+        return; /* The program has retransmitted its SYN, because it has no response yet. */
     if (flow != NULL && !(is_first && flow->state == ENDED))
         send_to_listener(flow, packet);
     else if (is_first)
@@ -139,8 +139,9 @@ void handle_tcp(struct packet *packet)
 
 enum progress { WAITS, GOES_ON, FAILED };
 
-/* Copies data from one socket to the other. What the receiver does not take stays in the sender's
-   socket, so the relay needs no memory for it, and a slow receiver slows the sender. */
+/* Copies data from one socket to the other. Data that the receiver does not accept stays in the
+ * sender's socket. So the relay needs no memory for it, and a slow receiver slows the sender
+ * (back-pressure). */
 static enum progress copy(int from, int to, bool *ended, uint64_t *copied_bytes)
 {
     static uint8_t buffer[COPY_BYTES];
@@ -177,7 +178,7 @@ static void copy_both_ways(struct flow *flow)
         close_flow(flow, false);
         return;
     }
-    /* Events come only for changes. So ask for an event where data is left. */
+    /* Events are edge-triggered. So re-arm a socket that still has data. */
     if (out == GOES_ON)
         watch(FLOW, flow->inner, EPOLLIN | EPOLLOUT | EPOLLRDHUP | EPOLLET, flow);
     if (in == GOES_ON)
@@ -230,7 +231,7 @@ static void finish_connect(struct flow *flow)
     flow->first = NULL;
     if (error != 0 || !is_valid) {
         fail_flow(flow);
-        /* Without an answer from the destination, the program waits, too. */
+        /* If the destination did not respond, send no reset, so that the program times out too. */
         if (is_valid && error != ETIMEDOUT)
             reset_program(&packet);
     } else {

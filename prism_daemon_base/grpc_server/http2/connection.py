@@ -1,4 +1,4 @@
-"""One side of an HTTP/2 connection that carries gRPC calls: bytes in, events out, and back."""
+"""One side of an HTTP/2 connection for gRPC calls. It converts bytes to events, and does no I/O."""
 
 import ctypes
 import enum
@@ -13,7 +13,8 @@ from prism_contract.limits import GIB
 _LIBRARY: Final = Path(__file__).with_name("libprism-http2.so")
 #: Type, call, value and size of the data that follows; `struct event` in connection.c.
 _EVENT: Final = struct.Struct("=IiqQ")
-#: Enough for 400 clients that download files, and read slowly.
+#: Memory limit for all connections of a server. It is enough for 400 clients that download files
+#: and read slowly.
 STORED_BYTES_MAX: Final = 1 * GIB
 
 
@@ -25,19 +26,19 @@ class EventType(enum.IntEnum):
     HEADERS = 0
     #: A message. The value is 1 if it is compressed.
     MESSAGE = 1
-    #: A message is longer than allowed. Nothing else of the call arrives.
+    #: A message is longer than allowed. No further messages of the call are delivered.
     TOO_LONG = 2
     #: The other side has sent all messages.
     END = 3
-    #: Everything was sent after a write with `reports`.
+    #: All data has been sent, after a write with `reports`.
     SENT = 4
-    #: The call is over. The value is an HTTP/2 error code. Nothing follows for this call.
+    #: The call has ended. The value is an HTTP/2 error code. This is the last event of the call.
     CLOSED = 5
-    #: The client has acknowledged that the server is stopping. The number of the call is 0.
+    #: The client has acknowledged that the server is stopping. The stream id of this event is 0.
     STOP_ACKED = 6
 
 
-#: What happened to a call: an `EventType`, the number of the call, a value and data.
+#: An event of a call: an `EventType`, the call's stream id, a value and data.
 Event = tuple[int, int, int, bytes]
 
 
@@ -50,10 +51,10 @@ def load_library() -> Any:
     """Return the functions of connection.c. Servers call this when they start.
 
     Raises:
-        StartupError: The library, or the one that it needs, is missing.
+        StartupError: The library, or libnghttp2 on which it depends, is missing.
     """
     try:
-        # The functions are short, so they keep Python's global lock.
+        # The functions return quickly, so they are called without releasing the GIL.
         library = ctypes.PyDLL(str(_LIBRARY))
     except OSError as error:
         raise StartupError(
@@ -101,18 +102,21 @@ class StoredBytes(ctypes.c_size_t):
 class Http2Connection:
     """The server's or the client's side of a connection. It must be closed.
 
-    All methods with a call do nothing if the call has ended.
+    Methods that take a `call` (a stream id) do nothing if that call has ended.
 
     Args:
-        calls_max: Calls that the client may have in progress; 0: this is the client's side.
-        message_bytes_max: Size of a message from the other side.
+        calls_max: Maximum number of calls that the client may have in progress. Pass 0 to create
+            the client's side.
+        message_bytes_max: Maximum size of one message from the peer.
         stored_bytes_max: Memory limit for all connections together: headers of open calls, messages
             that are incomplete or unread, and responses that are not completely sent. One
             connection may use at most half of it, and less if little is free, so that memory always
             remains for other connections. A call that exceeds the limit is refused or reset.
-        stored: Counts these bytes for all connections with the same limit; None: for this one only.
-        is_anonymous: Whether the client has yet to authenticate. Until `admit`, each of its calls
-            counts more towards the limit, and it can send only the beginning of long messages.
+        stored: The counter that all connections with this limit share. If None, this connection has
+            its own counter.
+        is_anonymous: Whether the client has yet to authenticate. Until `admit` is called, each of
+            its calls counts more towards the limit, and it can send only the beginning of long
+            messages.
     """
 
     def __init__(
@@ -193,11 +197,11 @@ class Http2Connection:
 
     @property
     def is_over(self) -> bool:
-        """Whether nothing more can arrive, and everything was sent."""
+        """Whether no more data can arrive, and all output has been sent."""
         return bool(self._library.prism_http2_is_over(self._connection))
 
     def call(self, headers: bytes) -> int:
-        """Make a call, and return its number. It can be used after `output` was called.
+        """Start a call, and return its stream id. Call `output` before you use the id.
 
         Raises:
             ProtocolError: The server accepts no more calls.
@@ -212,7 +216,7 @@ class Http2Connection:
         self._library.prism_http2_start(self._connection, call, headers, len(headers))
 
     def write(self, call: int, message: bytes, *, reports: bool = False) -> None:
-        """Send a message. With `reports`, SENT follows when everything was sent."""
+        """Send a message. With `reports`, a SENT event follows when all data has been sent."""
         self._library.prism_http2_write(self._connection, call, message, len(message), reports)
 
     def finish(self, call: int, trailers: bytes) -> None:

@@ -12,11 +12,11 @@ logger = logging.getLogger(__name__)
 
 #: Number of keepalive checks without activity of the peer after which a ping is sent.
 _SILENT_CHECKS_MAX: Final = 2
-#: Data that waits in the socket's buffer. When there is more, calls have to wait.
+#: High watermark of the socket's write buffer. Above it, calls have to wait.
 BUFFER_BYTES_MAX: Final = 1 * limits.MIB
 #: Time that the peer has to close the connection itself after the last response.
 _LINGER_S: Final = 0.2
-#: Data that is taken from HTTP/2 at once.
+#: Number of bytes that are requested from the HTTP/2 library at once.
 OUTPUT_BYTES: Final = 256 * limits.KIB
 
 
@@ -33,20 +33,21 @@ class Http2Protocol(asyncio.Protocol):
     def __init__(self, peer: str) -> None:
         self.peer = peer
         self._loop = asyncio.get_running_loop()
-        #: Exists while there is a transport. After a failed TLS handshake nobody would free it.
+        #: Created only together with the transport, because nobody would free it after a failed TLS
+        #: handshake.
         self._http2: Http2Connection
         self._transport: asyncio.Transport | None = None
         #: Number of keepalive checks since data arrived, or, while writing is paused, since the
         #: peer last read data.
         self._silent_checks = 0
-        #: Data in the socket's buffer at the last check.
+        #: Number of bytes in the socket's write buffer at the last keepalive check.
         self._unsent_bytes = 0
         self._is_paused = False
         self._is_flushing = False
         self._output_bytes = OUTPUT_BYTES
-        #: Whether the other side has sent something that is valid.
+        #: Whether the peer has sent any valid data.
         self._has_received = False
-        #: Whether nothing more may be sent.
+        #: Whether the connection is closing, so that nothing more may be sent.
         self._is_ending = False
 
     def _open(self, transport: asyncio.BaseTransport, http2: Http2Connection) -> None:
@@ -59,7 +60,7 @@ class Http2Protocol(asyncio.Protocol):
         """Handle the events of `_http2`."""
 
     def data_received(self, data: bytes) -> None:
-        """Process data of the other side."""
+        """Process data from the peer."""
         if self._transport is None or self._is_ending:
             return
         if not self._is_paused:
@@ -74,7 +75,7 @@ class Http2Protocol(asyncio.Protocol):
         self._schedule_flush()
 
     def _refuse(self, data: bytes, error: ProtocolError) -> None:
-        """End the connection, because of this data."""
+        """Close the connection, because `data` violates the protocol."""
         logger.info("%s: %s", self.peer, error.message)
         self._handle_events()
         self.abort()
@@ -111,8 +112,8 @@ class Http2Protocol(asyncio.Protocol):
     def _close_transport(self) -> None:
         """Send nothing more, and wait until the other side has closed the connection.
 
-        If the connection was closed here while data arrives, the system would reset it, and the
-        other side would lose what it has not read.
+        If this side closed the socket while data is still arriving, the kernel would reset the
+        connection, and the peer would lose the data that it has not read yet.
         """
         # Python 3.11 cannot abort an encrypted connection that was closed twice.
         if self._transport is None or self._is_ending:
@@ -121,8 +122,8 @@ class Http2Protocol(asyncio.Protocol):
         if not self._transport.can_write_eof():
             self._transport.close()  # TLS has messages for this, and waits
             return
-        # nginx treats a response as incomplete if the end of the connection arrives together with
-        # it.
+        # Delay the shutdown, because nginx treats a response as incomplete if the end of the
+        # connection arrives together with the response.
         self._loop.call_later(_LINGER_S, self._send_end)
 
     def _send_end(self) -> None:

@@ -22,11 +22,12 @@
 /* The same as in __init__.py. */
 #define ALL_CHUNKS UINT32_MAX
 #define READ_BYTES_MAX (512 * 1024)
-/* Parts of this size go through a pipe, which saves a copy. Smaller ones would fill the pipe too soon. */
+/* Parts of at least this size are spliced through a pipe, which saves a copy. Smaller parts would
+ * fill the pipe too soon. */
 #define SPLICE_BYTES_MIN (32 * 1024)
-/* Direct I/O needs multiples of this. The same as in __init__.py. */
+/* Direct I/O must be aligned to this size. The value is the same as in __init__.py. */
 #define BLOCK_BYTES 4096
-/* The same on all architectures. Linux 6.5 has added it. */
+/* The number of cachestat(), which was added in Linux 6.5. It is the same on all architectures. */
 #define SYS_CACHESTAT 451
 #define DIGEST_BYTES 32
 /* Enough for "blobs/" and an id. */
@@ -50,7 +51,7 @@ struct blob {
     const uint64_t *ends;
     const uint8_t *digests;
     const struct extent *extents;
-    /* The modification time of verified chunks. */
+    /* A chunk file with this modification time has been verified. */
     int64_t checked_s;
     /* Reference count: the table, and each read in progress. The last release frees the blob. */
     atomic_uint users;
@@ -61,17 +62,17 @@ struct blob {
 /* A reply consists of the data in the pipe, followed by the data in the buffer. */
 struct answer {
     uint8_t *buffer;
-    /* Where the data in the buffer begins, at a block. The header is before it. */
+    /* The block-aligned start of the data in the buffer. The reply header comes before it. */
     uint8_t *data;
     size_t buffered, piped;
     /* -1 until it is needed. */
     int pipe[2];
-    /* The chunk that was read last, and its descriptor; -1: none. */
+    /* The number of the chunk that was read last, and its descriptor (-1 if none is open). */
     uint32_t number;
     int chunk;
 };
 
-/* The blobs by the numbers of their files. */
+/* The blobs, indexed by the FUSE node id of their files. */
 static struct blob **table;
 static size_t table_size;
 static pthread_mutex_t table_lock = PTHREAD_MUTEX_INITIALIZER;
@@ -102,7 +103,7 @@ static struct blob *parse_index(const void *index, size_t size)
     return blob;
 }
 
-/* Return the blob of a file, for `release`; NULL if there is none. */
+/* Return the blob of a file, or NULL if there is none. The caller must call release(). */
 static struct blob *acquire(uint64_t file)
 {
     pthread_mutex_lock(&table_lock);
@@ -141,7 +142,8 @@ static void replace(uint32_t file, struct blob *blob)
     release(unused);
 }
 
-/* Register the blob in a directory as a file. If that fails, the caller gets all its reads. */
+/* Register the blob in a directory as a file. If that fails, all reads of the file are passed to
+ * the caller. */
 void reads_add(uint32_t file, const char *directory, int64_t checked_s)
 {
     char path[DIRECTORY_BYTES + sizeof "/index"];
@@ -166,7 +168,8 @@ void reads_add(uint32_t file, const char *directory, int64_t checked_s)
     replace(file, blob);
 }
 
-/* Let this code read a chunk of a file, or ALL_CHUNKS. Until then, the caller gets the reads of that chunk. */
+/* Allow the fast path to read one chunk of a file, or ALL_CHUNKS. Until then, reads of that chunk
+ * are passed to the caller. */
 void reads_allow(uint32_t file, uint32_t number)
 {
     struct blob *blob = acquire(file);
@@ -230,10 +233,12 @@ static bool flush(struct answer *answer)
     return size == 0 || write(answer->pipe[1], start, size) == (ssize_t)size;
 }
 
-/* Read a part of the open chunk past the page cache, unless it is there. Return false if that is not possible.
+/* Read a part of the open chunk with direct I/O, unless it is already in the page cache. Return
+ * false if the part was not read.
  *
- * A chunk is too short for the kernel to give it large pages, and a disk can take four times as long to fill
- * small ones. The buffer is in huge pages. And the data is cached anyway, in the file that a program reads.
+ * A chunk is too short for the kernel to give it large pages, and a disk can take four times as
+ * long to fill small pages. The buffer is in huge pages. Also, the data is cached anyway, in the
+ * file that a program reads.
  */
 static bool read_directly(struct answer *answer, off_t offset, size_t size)
 {
@@ -350,15 +355,17 @@ static bool answer_read(int device, struct answer *answer, const struct blob *bl
     return flush(answer) && splice(answer->pipe[0], NULL, device, NULL, header.len, 0) == (ssize_t)header.len;
 }
 
-/* Read requests into a slot and answer them, until one comes that the caller must answer. Returns 0 then, and
- * otherwise the error of the device. The buffer has room for BLOCK_BYTES and READ_BYTES_MAX.
+/* Read requests into `slot` and serve them, until a request arrives that the caller must serve.
+ * Returns 0 in that case, or else the errno of the device. `buffer` must have space for BLOCK_BYTES
+ * + READ_BYTES_MAX bytes.
  */
 int reads_serve(int device, void *slot, size_t slot_bytes, uint8_t *buffer)
 {
     struct answer answer = {.data = buffer + BLOCK_BYTES, .pipe = {-1, -1}, .chunk = -1};
     struct fuse_in_header *header = slot;
     const struct fuse_read_in *body = (const struct fuse_read_in *)(header + 1);
-    /* The kernel refuses a small buffer, although no request that counts is larger than a slot. */
+    /* The kernel refuses a small read buffer, so add `buffer`, although every relevant request fits
+     * into the slot. */
     struct iovec parts[] = {{slot, slot_bytes}, {buffer, READ_BYTES_MAX}};
     int error = 0;
     for (bool is_answered = true; is_answered;) {

@@ -6,8 +6,8 @@
 
 extern int connection_fd; /* -1: no agent is connected */
 
-/* Replace the current connection by the next one of the listener. A new connection comes from an
- * agent that replaces the previous one, which may have been killed. */
+/* Accept a connection, which replaces the current one. A new connection comes from an agent that
+ * replaces the previous agent, which may have been killed. */
 void accept_connection(int listen_fd);
 void drop_connection(void);
 
@@ -16,7 +16,7 @@ void drop_connection(void);
  * the state of all execs. */
 void send_event(uint32_t kind, uint64_t exec, int64_t a, int64_t b, int fd);
 /* Send an UPDATE for each exec with `update_due`. An UPDATE contains the current state, not a
- * change, so one that does not fit into the socket now is sent later with newer values. */
+ * change. So if it does not fit into the socket now, it is sent later with newer values. */
 void send_updates(void);
 
 #endif

@@ -7,7 +7,7 @@
 #include <sys/epoll.h>
 #include <time.h>
 
-/* What a watched descriptor belongs to. Stored in the upper half of the epoll data, with an index
+/* The kind of a watched descriptor. It is stored in the upper half of the epoll data, with an index
  * in the lower half. */
 enum source {
     SOURCE_LISTENER = 1,
@@ -18,7 +18,7 @@ enum source {
     SOURCE_FORWARD,  /* index: 2 * forward + endpoint */
     SOURCE_SYSTEM_FILES,
     SOURCE_CALLS,
-    /* Of virtual machines. */
+    /* These are used only for virtual machines. */
     SOURCE_CHANNEL,
     SOURCE_NEW_PEER,
     SOURCE_NEW_STREAM,

@@ -31,8 +31,11 @@ enum { AGENT = 0, PORT = 1 };
 static struct forward {
     bool used, connecting;
     bool watch_failed; /* epoll failed for a socket: close the forward after the current event */
-    uint32_t peer_address; /* where a connection of another sandbox goes; 0: it is one of the agent */
-    uint32_t next_address; /* where it goes if that is refused; 0: nowhere */
+    /* The target address of a connection from another sandbox; 0 if the connection comes from the
+     * agent. */
+    uint32_t peer_address;
+    /* The fallback address, if the connection is refused; 0 if there is none. */
+    uint32_t next_address;
     int family;
     uint16_t port;
     struct endpoint endpoints[2];
@@ -71,14 +74,15 @@ static void close_forward(struct forward *forward, bool aborted)
     forward->used = false;
 }
 
-/* Without events of its sockets, the forward would hang forever. */
+/* Close a forward whose sockets could not be added to epoll. Without events, it would hang
+ * forever. */
 static void close_if_unwatched(struct forward *forward)
 {
     unsigned char status = ENOMEM;
     if (!forward->used || !forward->watch_failed)
         return;
     if (forward->connecting && write(forward->endpoints[AGENT].fd, &status, 1) != 1) {
-        /* The agent has closed its socket; it needs no answer. */
+        /* The agent has closed its socket, so it does not need the status. */
     }
     close_forward(forward, true);
 }
@@ -159,7 +163,7 @@ static void continue_connecting(struct forward *forward, int which)
 
 /* ── copying ──────────────────────────────────────────────────────────────────────────────── */
 
-/* Write buffered data of one endpoint to the other. False: the other one is closed. */
+/* Write the buffered data of `from` to `to`. Returns false if `to` is closed. */
 static bool flush(struct endpoint *from, const struct endpoint *to)
 {
     while (from->begin < from->end) {
@@ -176,7 +180,8 @@ static bool flush(struct endpoint *from, const struct endpoint *to)
     return true;
 }
 
-/* Read from the port, and put the data into a frame. False: the connection was aborted. */
+/* Read from the port, and put the data into a frame. Returns false if the connection was
+ * aborted. */
 static bool read_port(struct endpoint *port)
 {
     struct frame_header frame;
@@ -190,7 +195,7 @@ static bool read_port(struct endpoint *port)
     return true;
 }
 
-/* Read from the agent: the length of a frame, or data of the frame. False: the connection was
+/* Read the length or the data of a frame from the agent. Returns false if the connection was
  * aborted. */
 static bool read_agent(struct forward *forward, struct endpoint *agent)
 {
@@ -222,15 +227,16 @@ static bool read_agent(struct forward *forward, struct endpoint *agent)
     return forward->frame <= FRAME_BYTES_MAX;
 }
 
-/* The agent has received everything from the port, including the last frame. Only then may it close
- * its socket without aborting the connection; data that it sent before is still written to the
- * port. */
+/* Return whether the agent has received everything from the port, including the last frame. Only
+ * then may the agent close its socket without aborting the connection. Data that it sent before is
+ * still written to the port. */
 static bool agent_has_all(const struct endpoint *port)
 {
     return port->finished && port->begin == port->end;
 }
 
-/* Watch each socket for what it can do next, or close the forward if both have finished. */
+/* Watch each socket for the events that it needs next, or close the forward if both sides have
+ * finished. */
 static void update_watches(struct forward *forward)
 {
     struct endpoint *agent = &forward->endpoints[AGENT], *port = &forward->endpoints[PORT];
@@ -278,7 +284,7 @@ static struct forward *find_free_forward(void)
     return NULL;
 }
 
-/* Return why a new forward to a port is not possible now, as an errno; or 0. */
+/* Return 0 if a new forward to a port is possible now, or else an errno. */
 static int check_forward(int64_t port)
 {
     return terminating ? ESHUTDOWN : port < 1 || port > UINT16_MAX ? EINVAL : find_free_forward() ? 0 : ENOBUFS;

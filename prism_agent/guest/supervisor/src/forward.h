@@ -21,13 +21,16 @@
 
 /* Start the connection that a REQUEST_FORWARD asks for. Returns 0 or an errno. */
 int start_forward(const struct message *request);
-/* Do the same for a socket that is connected already. After a success `fd` is -1: the forward has it. */
+/* Like start_forward(), for a socket that is already connected. On success, the forward owns the
+ * socket, and `*fd` is set to -1. */
 int forward_socket(int *fd, int64_t port);
-/* Connections from other sandboxes to a virtual machine have a forward at each end of its channel, and no status
- * byte. In the guest, this one connects to `address`, so they do not reach what listens only on loopback.
- * If that is refused, it tries `next_address`, unless that is 0. */
+/* A connection from another sandbox to a virtual machine has a forward at each end of the VM's
+ * channel, and no status byte. This function starts the forward in the guest. It connects to
+ * `address`, so that other sandboxes cannot reach programs that listen only on loopback. If the
+ * connection is refused, it tries `next_address`, unless that is 0. */
 int forward_from_peer(int *fd, int64_t port, uint32_t address, uint32_t next_address);
-/* In the bridge, this one has the accepted connection as its port. After a success, it has both descriptors. */
+/* Start the forward in the bridge, with the accepted connection in place of a port. On success, the
+ * forward owns both descriptors. */
 int forward_accepted(int framed, int accepted);
 /* Handle epoll events of a forward's socket; see SOURCE_FORWARD for the index. */
 void handle_forward_event(uint32_t index, uint32_t events);

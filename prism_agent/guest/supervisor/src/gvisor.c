@@ -17,12 +17,13 @@
 /* The same as in launcher/volumes.c. */
 #define HELD "/dev/.held"
 
-/* If the call is NUMBER, go on with the check of its first argument, LEFT lines below this list. */
+/* If the system call is `number`, skip `left` instructions, to the check of its first argument. */
 #define IF_CALL(number, left) BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, number, left, 0)
 
-/* gVisor, unlike Linux, delivers signals to PID 1 that it has no handler for, and also SIGKILL. So the
- * system calls that send a signal to PID 1 do nothing, and report success. The same holds for limits of
- * PID 1, which root in the sandbox could set so low that no command can start any more. */
+/* Unlike Linux, gVisor delivers signals to PID 1 even if it has no handler for them, including
+ * SIGKILL. So this filter makes system calls that signal PID 1 do nothing and report success. It
+ * does the same for changes to PID 1's resource limits, which root in the sandbox could set so low
+ * that no command can start any more. */
 static int ignore_signals_and_limits(void)
 {
     struct sock_filter program[] = {
@@ -43,7 +44,8 @@ static int ignore_signals_and_limits(void)
     return prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &filter, 0, 0);
 }
 
-/* Call mount() for each path in the variables PREFIX_0, PREFIX_1, … Without `target`, that is the path itself. */
+/* Call mount() for each path in the variables PREFIX_0, PREFIX_1, … If `target` is NULL, each path
+ * is mounted on itself. */
 static int mount_each(const char *prefix, const char *target, unsigned long flags)
 {
     char name[32];
@@ -57,9 +59,10 @@ static int mount_each(const char *prefix, const char *target, unsigned long flag
     }
 }
 
-/* gVisor takes the mounts of the host for directories of one writable file system. It would let root move one
- * away and put other files there, and would keep new pipes in a read-only one in its own memory. So each
- * becomes a mount here too. A new mount inherits the flags of the one above it, so they are set last. */
+/* gVisor treats the host's mounts as directories of one writable file system. It would let root
+ * rename such a directory and put other files in its place, and it would keep new pipes of a
+ * read-only mount in its own memory. So each host mount becomes a mount inside gVisor too. A new
+ * mount inherits the flags of its parent mount, so the read-only flags are set last. */
 static int repeat_mounts(void)
 {
     if (mount_each("MOUNT", NULL, MS_BIND) != 0)
@@ -67,7 +70,7 @@ static int repeat_mounts(void)
     return mount_each("READ_ONLY", NULL, MS_REMOUNT | MS_BIND | MS_RDONLY);
 }
 
-/* Do what the function of this name in launcher/volumes.h does. */
+/* The gVisor version of hold_directories() in launcher/volumes.h. */
 static int hold_directories(void)
 {
     if (!getenv("HELD_0"))

@@ -6,14 +6,15 @@
 #include "view/cgroup_view.h"
 #include "state.h"
 
-/* Open files with which programs begin, if the limit is higher; they can raise it. Some programs close
- * all descriptors up to this number before they start another one, which takes a millisecond. */
+/* The soft limit of open files with which programs start, if the hard limit is higher. Programs can
+ * raise it. Some programs close all descriptors up to this number before they start another
+ * program, which takes a millisecond. */
 #define OPEN_FILES_SOFT 16384
 /* Processes that the cgroup allows in addition to the sandbox's limit, as in linux/cgroups.py. */
 #define OVERHEAD_PROCESSES 2
 #define RESERVED_PROCESSES 32
-/* An exec may use the reserve if it finds fewer free processes than a shell with some programs needs,
- * or than half of a low limit. */
+/* An exec may use the reserve if fewer than this many processes are free, which is what a shell
+ * with some programs needs. With a low limit, the threshold is half of the limit. */
 #define FREE_PROCESSES_MIN 16
 
 /* The niceness of an exec that may use the reserve. Otherwise it would wait for its turn among all the
@@ -24,8 +25,8 @@
 static struct rlimit open_files, processes;
 static int niceness;
 
-/* Return how many processes an exec can start. Normally this is the sandbox's limit. After a fork bomb
- * it is more, so that the owner can look and clean up; then only the cgroup limits them. */
+/* Return how many processes an exec can start. Normally this is the sandbox's limit. After a fork
+ * bomb, only the cgroup limits the exec, so that the owner can investigate and clean up. */
 static rlim_t find_processes_max(void)
 {
     int64_t max = read_pids("max"), current = read_pids("current");

@@ -2,10 +2,10 @@
 #ifndef PRISM_LIMITS_H
 #define PRISM_LIMITS_H
 
-/* Find out the limits of an exec that starts now. Called before the fork. */
+/* Compute the limits of an exec that starts now. Call this before the fork. */
 void choose_limits(void);
 
-/* In the child: apply them. */
+/* Apply the chosen limits. Call this in the child. */
 void apply_limits(void);
 
 #endif

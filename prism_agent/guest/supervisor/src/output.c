@@ -168,7 +168,7 @@ void check_drained(struct exec *exec)
     exec->window = -1;
     exec->update_due = true;
     write_header(exec);
-    /* The program of this terminal has ended. Closing the master hangs up on its background
+    /* The program of this terminal has ended. Closing the master sends a hangup to its background
      * processes. */
     if (exec->terminal)
         close_output(&exec->pipes[0]);

@@ -10,15 +10,18 @@ void write_header(struct exec *exec);
 void read_exec_error(struct exec *exec);
 /* Add a pipe to the epoll set, or remove it. */
 void set_output_watched(struct exec *exec, int stream, bool watched);
-/* Get disk space for the next output. False: there is none now. */
+/* Allocate disk space for the next output. Returns false if the disk is full. */
 bool reserve_output(struct exec *exec, size_t bytes);
-/* Add output for which there is space to the ring, at most READ_BYTES. False: the disk fails. */
+/* Append at most READ_BYTES of output to the ring, after reserve_output(). Returns false if the
+ * write fails. */
 bool append_output(struct exec *exec, int stream, const char *data, size_t bytes);
-/* Copy one read of output into the ring. False: nothing can be copied now. */
+/* Read from the pipe once, and append the data to the ring. Returns false if nothing can be copied
+ * now. */
 bool copy_output(struct exec *exec, int stream);
-/* Try again after the window, the disk or the rate held output back. */
+/* Resume copying after the window, a full disk or the rate limit has paused it. */
 void resume_output(struct exec *exec);
-/* Set the state to DRAINED if the exec has exited and all output from before is in the ring. */
+/* Set the state to DRAINED if the exec has exited, and all output that it wrote before is in the
+ * ring. */
 void check_drained(struct exec *exec);
 void close_output(struct output_pipe *pipe);
 

@@ -9,11 +9,11 @@
 #include "protocol.h"
 
 #define LISTENS 0x0a
-/* The kernel lists sockets that listen first. gVisor does not, but a sandbox with many connections
- * must not hold up this process. */
+/* Linux lists listening sockets first, so the first lines are enough. gVisor does not, but a
+ * sandbox with many connections must not block this process. */
 #define LINES_MAX 4096
 
-/* Add a port to a sorted array, whose free places are 0. If it is full, it keeps the lowest. */
+/* Add a port to a sorted array whose free slots are 0. A full array keeps the lowest ports. */
 static void add_port(uint16_t *ports, uint16_t port)
 {
     for (int i = 0; i < PORTS_MAX && port != 0 && port != ports[i]; i++)

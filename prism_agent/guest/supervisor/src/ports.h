@@ -2,7 +2,7 @@
 #ifndef PRISM_PORTS_H
 #define PRISM_PORTS_H
 
-/* Answer a REQUEST_PORTS. */
+/* Respond to a REQUEST_PORTS. */
 void answer_ports(void);
 
 #endif

@@ -20,7 +20,7 @@
 #include "view/cgroup_view.h"
 #include "vm/init.h"
 
-/* Time until terminals are hung up again, if processes are left in them. */
+/* Time until SIGHUP is sent again, if processes remain in the sessions of terminals. */
 #define HANG_UP_NS 500000000
 
 /* Return the session id of a process from /proc/PID/stat, or -1 if the process is gone. */
@@ -92,8 +92,8 @@ static bool handles_sigterm(pid_t pid)
         return false;
     if (strstr(status, "\nSigIgn:"))
         return !has_signal(status, "\nSigIgn:", SIGTERM);
-    /* gVisor does not say which signals a process ignores. A shell that is still there after a
-     * SIGTERM is mostly an interactive one. */
+    /* gVisor does not report which signals a process ignores. A shell that still runs after a
+     * SIGTERM is usually interactive, and so ignores it. */
     return !is_shell(status);
 }
 
@@ -172,7 +172,8 @@ bool hang_up_terminals(void)
     while (!busy && (entry = readdir(directory)))
         busy = atoi(entry->d_name) > 1 && handles_sigterm((pid_t)atoi(entry->d_name));
     if (!busy) {
-        /* A shell that starts another one at this moment passes no signal on to it. */
+        /* Repeat the signal later: a shell that is starting another shell right now does not pass
+         * the signal on. */
         next_ns = now_ns(CLOCK_MONOTONIC) + HANG_UP_NS;
         rewinddir(directory);
         while ((entry = readdir(directory))) {
@@ -191,16 +192,17 @@ bool hang_up_terminals(void)
 static void record_exit(struct exec *exec, int status)
 {
     struct ring_header *header = &exec->header;
-    /* Nobody can end the other processes later: signals and the timeout are for execs that run. */
+    /* Kill the exec's other processes now. It is not possible later, because signals and the
+     * timeout apply only to running execs. */
     if (header->killed || (WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL &&
                            count_oom_kills() > exec->oom_kills))
         kill_exec(exec);
     forget_groups((int)(exec - execs));
-    /* If this process did not answer in time, the agent has killed the exec. */
+    /* If the supervisor did not respond in time, the agent has killed the exec for its timeout. */
     if (WIFSIGNALED(status) && WTERMSIG(status) == SIGKILL && exec->deadline_ns &&
         exec->deadline_ns <= now_ns(CLOCK_MONOTONIC))
         header->reason = REASON_TIMEOUT;
-    /* It ended by itself when its time was over. */
+    /* The exec exited by itself just when its timeout expired. */
     if (!WIFSIGNALED(status) && header->reason == REASON_TIMEOUT)
         header->reason = REASON_NONE;
     exec->pid = 0;

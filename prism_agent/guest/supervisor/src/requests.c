@@ -92,7 +92,7 @@ static int handle_exec_request(const struct message *request, struct exec *exec)
 void terminate(void)
 {
     terminating = true;
-    /* Output that the rate holds back would be lost when this process exits. */
+    /* Lift the rate limit, because throttled output would be lost when this process exits. */
     set_rate(0);
     if (!stop_init()) {
         kill(-1, SIGTERM);
@@ -133,7 +133,7 @@ void limit_lease(uint64_t left_ns)
         lease_end_ns = now_ns(CLOCK_BOOTTIME) + left_ns;
 }
 
-/* Extend the time limits of execs by a pause that ends now. */
+/* Extend the timeouts of execs by the duration of a pause that has just ended. */
 static int add_pause(int64_t paused_ns)
 {
     if (paused_ns < 0 || paused_ns > INT64_MAX / 4)

@@ -6,20 +6,23 @@
 
 #include "protocol.h"
 
-/* Time for the programs of a sandbox when the machine shuts down. systemd waits 90 s for them all. */
+/* The grace period of a sandbox's programs when the machine shuts down. systemd waits 90 s for all
+ * sandboxes together. */
 #define SHUTDOWN_NS 10000000000
 
-/* Handle a request. Descriptors that it keeps are replaced by -1 in `fds`, which has EXEC_FDS places. */
+/* Handle a request. `fds` has EXEC_FDS entries; descriptors that the request keeps are replaced by
+ * -1. */
 void handle_request(const struct message *request, int *fds, int fd_count);
-/* Receive one request for such a function. False: there is no other request, or no connection any more. */
+/* Receive one request, and pass it to `handle`. Returns false if no request is pending, or the
+ * connection is closed. */
 bool receive_request(void (*handle)(const struct message *, int *fds, int fd_count));
 
 /* Return the time until the lease ends, or UINT64_MAX without a lease. */
 uint64_t lease_left_ns(void);
-/* Let the sandbox be killed after this time at the latest. */
+/* Shorten the lease, so that the sandbox is killed after this time at the latest. */
 void limit_lease(uint64_t left_ns);
 
-/* Send SIGTERM to all other processes. This process exits after the last of them. */
+/* Send SIGTERM to all other processes. The supervisor exits when they have all ended. */
 void terminate(void);
 
 #endif

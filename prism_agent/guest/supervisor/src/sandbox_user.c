@@ -18,7 +18,8 @@ int become_sandbox_user(const char *user)
     gid_t gid = (gid_t)strtoul(next, &next, 10);
     while (*next && count < GROUPS_MAX)
         groups[count++] = (gid_t)strtoul(next, &next, 10);
-    /* So that the program can open /dev/stdout and its terminal. */
+    /* Give the standard streams to the user, so that the program can open /dev/stdout and its
+     * terminal. */
     for (int fd = 0; fd < 3; fd++)
         if (fchown(fd, uid, (gid_t)-1) != 0) {
             /* For example /dev/null. It still works through its descriptor. */

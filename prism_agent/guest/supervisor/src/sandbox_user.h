@@ -2,8 +2,8 @@
 #ifndef PRISM_SANDBOX_USER_H
 #define PRISM_SANDBOX_USER_H
 
-/* Become a user for good: UID GID [GROUP]…, separated by spaces. NULL keeps the current user, because
- * the sandbox has only one. Returns 0, or -1 if that fails. */
+/* Permanently switch to a user, given as UID GID [GROUP]…, separated by spaces. NULL keeps the
+ * current user, because the sandbox has only one. Returns 0, or -1 on failure. */
 int become_sandbox_user(const char *user);
 
 #endif

@@ -167,7 +167,8 @@ static void run_child(int input, int output, int errors, int exec_error, bool te
     sigprocmask(SIG_SETMASK, &none, NULL);
     apply_limits();
     umask(022);
-    /* Only the supervisor needs it, to write into the memory of a process that asks it (calls/affinity.c). */
+    /* Only the supervisor needs this capability, to write the results of intercepted calls into
+     * other processes (calls/affinity.c). */
     if (!in_machine)
         prctl(PR_CAPBSET_DROP, CAP_SYS_PTRACE);
     if (become_sandbox_user(spec_user) != 0)
@@ -190,8 +191,8 @@ int set_window_size(int master, int64_t rows, int64_t columns)
 }
 
 /* Open a new terminal of the sandbox's devpts; `ends` are its master and its slave. Returns 0 or an
- * errno. The slave is opened through the master, and the master in a file system in which nobody can
- * create files: root in the sandbox can replace all else in /dev. */
+ * errno. The slave is opened through the master, and the master is opened in a file system in which
+ * nobody can create files, because root in the sandbox can replace everything else in /dev. */
 static int open_terminal(int ends[2], int64_t rows, int64_t columns)
 {
     int locked = 0, number;
@@ -221,8 +222,8 @@ static int start_process(struct exec *exec, int input, int64_t flags, uint32_t a
     for (int i = exec->terminal ? 2 : 0; i < 3 && !error; i++)
         if (pipe2(pipes[i], O_CLOEXEC) != 0)
             error = errno;
-        /* So programs of all users can open /dev/stdout and /dev/stderr. Only processes that have the
-         * pipe can do this. gVisor does not need it, and refuses it. */
+        /* This mode lets programs of all users open /dev/stdout and /dev/stderr. Only processes
+         * that have the pipe can open it. gVisor does not need the change, and refuses it. */
         else if (fchmod(pipes[i][1], 0666) != 0 && !shared_directory)
             error = errno;
     if (!error && exec->terminal)
@@ -310,7 +311,8 @@ int start_exec(const struct message *request, int *fds, int fd_count)
         return error;
     }
     if (with_stdin && terminal) {
-        /* If this fails, the program gets no input. The start succeeds, since it runs already. */
+        /* If this fails, the program gets no input. The start still succeeds, because the program
+         * is already running. */
         exec->stdin_write = fcntl(exec->pipes[0].fd, F_DUPFD_CLOEXEC, 0);
     } else if (with_stdin) {
         exec->stdin_write = fds[3];
@@ -320,8 +322,8 @@ int start_exec(const struct message *request, int *fds, int fd_count)
         exec->deadline_ns = now_ns(CLOCK_MONOTONIC) + (uint64_t)request->a;
     exec->header.pid = pid_for_programs(exec->pid);
     if (request->b & EXEC_CONFIRM) {
-        /* The child's end of the pipe is closed when it executes the program. Until then it waits for
-         * answers to its calls. */
+        /* The child's end of the pipe is closed when it executes the program. Until then, handle
+         * its intercepted system calls, because it waits for them. */
         struct pollfd events[] = {{exec->exec_error, POLLIN, 0},
                                   {sees_new_groups ? CALLS_FD : -1, POLLIN, 0}};
         while (poll(events, 2, -1) > 0 && !events[0].revents)

@@ -55,16 +55,17 @@ extern rlim_t open_files_max, processes_max;
 /* TERMINATE was received: no exec is started any more. */
 extern bool terminating;
 
-/* When the sandbox is killed, by CLOCK_BOOTTIME; 0: never. The agent extends it regularly. A
- * sandbox with a lease is started again on another node when its own node is considered lost; the
- * lease makes sure that this one has ended by then, even if its agent is dead. */
+/* The time at which the sandbox is killed, by CLOCK_BOOTTIME; 0: never. The agent extends the lease
+ * regularly. A sandbox with a lease is restarted on another node when its own node is considered
+ * lost. The lease guarantees that this instance has ended by then, even if its agent is dead. */
 extern uint64_t lease_end_ns;
 
 /* The directory shared with the agent, if no descriptors can be passed (shared_directory.c); or
  * NULL. */
 extern const char *shared_directory;
 
-/* This is the supervisor in a virtual machine. Its rings and its agent are behind a channel (vm/guest.h). */
+/* Whether this supervisor runs in a virtual machine. If so, it reaches its rings and its agent
+ * through a channel (vm/guest.h). */
 extern bool in_machine;
 
 /* Return an entry for the table that has no descriptors yet. */

@@ -18,7 +18,7 @@
  * signals that it has a handler for, and SIGTERM only counts if it comes from outside. All tables are
  * static, so that no request can exhaust its memory.
  *
- * Modules only use those below them:
+ * Each module uses only the modules that are listed below it:
  *
  *   supervisor                                        main loop and timers
  *   requests                                          requests of the agent
@@ -28,7 +28,8 @@
  *   connection, output, input, shared_directory       what execs need
  *   state, epoll, rate, limits, sandbox_user, gvisor  helpers
  *
- * The folder `launcher` has the programs that run on the host, and `vm` what virtual machines need. */
+ * The folder `launcher` has the programs that run on the host, and `vm` has the code for virtual
+ * machines. */
 #define _GNU_SOURCE
 #include <fcntl.h>
 #include <signal.h>
@@ -82,8 +83,8 @@ static void handle_requests(void)
         ;
 }
 
-/* Return whether the time limit of an exec is over. After a pause of the sandbox, a request may have
- * extended it. */
+/* Return whether the timeout of an exec has expired. After a pause of the sandbox, a pending
+ * request may extend the timeout. */
 static bool is_overdue(const struct exec *exec)
 {
     if (!exec->deadline_ns || exec->deadline_ns > now_ns(CLOCK_MONOTONIC))
@@ -136,7 +137,7 @@ static int run_timers(void)
     return (int)(wait_ns / 1000000 < 60000 ? wait_ns / 1000000 + 1 : 60000);
 }
 
-/* End the sandbox in order, but soon. */
+/* Stop the sandbox gracefully, and kill it after SHUTDOWN_NS. */
 static void shut_down(void)
 {
     limit_lease(SHUTDOWN_NS);
@@ -194,7 +195,7 @@ static void serve(void)
     }
 }
 
-/* Answer programs that ask about the machine, if the launcher has prepared this. */
+/* Serve the system files and the intercepted system calls, if the launcher has set them up. */
 static void serve_programs(void)
 {
     static const int inherited[] = {SYSTEM_FILES_FD, CPUINFO_FD, MEMINFO_FD, CALLS_FD};
@@ -211,9 +212,9 @@ static bool prepare(void)
     sigset_t handled;
     if (prctl(PR_SET_DUMPABLE, 0) != 0)
         return false;
-    /* Block no others. The kernel discards signals that PID 1 does not handle, but it queues those
-     * that are blocked, and code in the sandbox could fill the signal queue of its user. Of each of
-     * these two, it queues only one. */
+    /* Block only these two signals. The kernel discards signals that PID 1 does not handle, but it
+     * queues blocked signals, so code in the sandbox could fill the signal queue of its user. For
+     * these two signals, the kernel queues only one instance each. */
     sigemptyset(&handled);
     sigaddset(&handled, SIGCHLD);
     sigaddset(&handled, SIGTERM);

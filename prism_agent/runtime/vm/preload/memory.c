@@ -2,12 +2,13 @@
  *
  *   PRISM_MEMORY=BYTES,LISTENER,FILE,OFFSET,PARTS
  *
- * QEMU takes the memory for a shared file, and so leaves it out of the state that it saves. In truth it is
- * the saved memory in the read-only FILE (-1: none), and a page is copied when the guest changes it.
- * The file PARTS lists where that memory has data: a start and a size for each part.
+ * QEMU treats the memory as a shared file, and so omits it from the state that it saves. In fact,
+ * it is a copy-on-write mapping of the saved memory in the read-only FILE (-1: none). The file
+ * PARTS lists where that memory has data: a start and a size for each part.
  *
- * For each connection to the socket LISTENER, a helper creates a process with a copy of the memory. That
- * process sends the address, and waits until the connection ends. The agent reads it through /proc. */
+ * For each connection to the socket LISTENER, a helper forks a process with a copy of the memory.
+ * That process sends the memory's address, and waits until the connection ends. The agent reads the
+ * memory through /proc. */
 #ifdef __x86_64__
 #define _GNU_SOURCE
 #include <linux/audit.h>
@@ -42,8 +43,8 @@ static _Noreturn void fail(const char *what)
 #define RETURN_IF(value, action) BPF_JUMP(BPF_JMP | BPF_JEQ, value, 0, 1), BPF_STMT(BPF_RET, action)
 #define KILL_UNLESS(value) BPF_JUMP(BPF_JMP | BPF_JEQ, value, 1, 0), BPF_STMT(BPF_RET, SECCOMP_RET_KILL_PROCESS)
 
-/* QEMU's own filter forbids new processes, so the helper is created before it. A QEMU that was taken over
- * controls the helper too, and must gain nothing by that. */
+/* QEMU's own seccomp filter forbids new processes, so the helper is created before that filter is
+ * installed. A compromised QEMU controls the helper too, and must gain nothing from it. */
 static bool confine(void)
 {
     struct sock_filter rules[] = {
@@ -60,7 +61,8 @@ static bool confine(void)
            prctl(PR_SET_NAME, "prism-memory") == 0 && prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &filter) == 0;
 }
 
-/* It shares all memory with QEMU, also the locks of the C library. So it only makes system calls. */
+/* The helper shares all memory with QEMU, including the locks of the C library. So it makes only
+ * raw system calls. */
 static int help(void *unused)
 {
     (void)unused;
@@ -74,7 +76,8 @@ static int help(void *unused)
         }
         if (pid > 0)
             syscall(SYS_wait4, pid, NULL, 0, NULL);
-        /* Only now, so that the agent knows when the copy takes no memory any more. */
+        /* Close the connection only now, so that the agent knows when the copy's memory has been
+         * freed. */
         syscall(SYS_close, connection);
     }
     return 0;

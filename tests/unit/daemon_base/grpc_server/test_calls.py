@@ -252,7 +252,7 @@ async def test_call_that_does_not_end_is_cancelled_when_the_server_stops(bench: 
 async def test_call_that_is_on_its_way_when_the_server_stops_is_served(
     bench: Bench, is_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "_NOTICE_S", 20.0)
+    monkeypatch.setattr(connections, "_STOP_ACK_TIMEOUT_S", 20.0)
     reader, writer = await asyncio.open_connection("127.0.0.1", bench.server.address.port)
     writer.write(client.BEGINNING)
     data = await reader.read(9)  # the settings
@@ -279,7 +279,7 @@ async def test_call_that_is_on_its_way_when_the_server_stops_is_served(
 async def test_client_that_still_sends_gets_its_answers_when_the_server_stops(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connections, "_CLOSE_S", 20.0)
+    monkeypatch.setattr(connections, "_CLOSE_TIMEOUT_S", 20.0)
     begun = asyncio.Event()
     begin = partial(asyncio.get_running_loop().call_soon_threadsafe, begun.set)
     async with asyncio.TaskGroup() as tasks:

@@ -16,7 +16,7 @@ from tests.integration.agent.steps import wait_until
 
 
 def test_clients_that_begin_no_tls_handshake_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("prism_daemon_base.grpc_server.listener._HANDSHAKE_S", 1000.0)
+    monkeypatch.setattr("prism_daemon_base.grpc_server.listener._HANDSHAKE_TIMEOUT_S", 1000.0)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (200, 200))
 
     async def connect_many() -> None:

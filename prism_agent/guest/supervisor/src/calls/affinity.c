@@ -16,7 +16,7 @@
 #define WORD_BITS 64
 #define WORDS (CPUS_MAX / WORD_BITS)
 
-/* Read on which CPUs a process may run. Returns the size of the kernel's answer in bytes, or 0. */
+/* Read the CPU affinity of a process. Returns the size of the kernel's CPU mask in bytes, or 0. */
 static size_t read_allowed_cpus(uint32_t pid, uint64_t cpus[WORDS])
 {
     static const char label[] = "\nCpus_allowed:\t";

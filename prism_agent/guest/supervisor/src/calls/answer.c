@@ -14,7 +14,8 @@ bool write_answer(int listener, const struct seccomp_notif *call, uint64_t addre
     int memory = open(path, O_WRONLY | O_CLOEXEC);
     if (memory < 0)
         return false;
-    /* Only now it is certain that the file does not belong to a later process with the same number. */
+    /* Check after open() that the call is still pending. Otherwise the file could belong to a later
+     * process that reuses the pid. */
     bool written = ioctl(listener, SECCOMP_IOCTL_NOTIF_ID_VALID, &call->id) == 0 &&
                    pwrite(memory, data, size, (off_t)address) == (ssize_t)size;
     close(memory);

@@ -12,10 +12,12 @@
 
 #include "../state.h"
 
-/* More than twice the processes that a sandbox can have (PROCESSES_MAX in prism_contract/limits.py): each
- * can keep two groups in the table, its own and one whose other processes have ended. */
+/* More than twice the number of processes that a sandbox can have (PROCESSES_MAX in
+ * prism_contract/limits.py). Each process can keep two groups in the table: its own, and one whose
+ * other processes have ended. */
 #define GROUPS_MAX 70000
-/* Groups that have ended are removed when there are twice as many as after the last time. */
+/* Ended groups are removed when the table has doubled since the last cleanup, but not before it has
+ * this many entries. */
 #define CLEAN_MIN 64
 
 static struct group {
@@ -77,19 +79,20 @@ void add_first_group(int exec, pid_t group)
 static int inherit_owner(pid_t pid, pid_t id)
 {
     pid_t group = getpgid(pid);
-    /* It has ended. Others may still be in its group, which must not lose its owner. */
+    /* The process has ended. Its group may still have other processes, so it must keep its
+     * owner. */
     if (group < 0)
         return 0;
     struct group *current = find_group(group);
     return set_owner(id, current ? current->exec : -1);
 }
 
-/* Return the process of a thread, or -1 if it has ended or the memory is used up. */
+/* Return the pid of a thread's process, or -1 if the thread has ended or memory is exhausted. */
 static pid_t process_of(pid_t thread)
 {
     char path[64], text[512];
     int process = -1;
-    /* Mostly it is the first thread, which has the same number. */
+    /* Usually this is the main thread, whose id is the pid. */
     if (syscall(SYS_tgkill, thread, thread, 0) == 0)
         return thread;
     snprintf(path, sizeof path, "/proc/%d/status", (int)thread);

@@ -1,11 +1,11 @@
 /* Remembers which process groups belong to an exec, so that SIGKILL reaches all its processes.
  *
- * A program can leave the session and the process group in which it was started. Its parent may have
- * ended, and then nothing in /proc tells to which exec it belongs. But each new group begins with a call
- * that the supervisor sees first (listener.h).
+ * A program can leave the session and the process group in which it was started. If its parent has
+ * ended too, nothing in /proc shows to which exec it belongs. But each new group is created by a
+ * system call that the supervisor intercepts (listener.h).
  *
- * The kernel signals a group at once, so a fork bomb cannot outrun it. Nothing here needs memory, so a
- * program that has used it up cannot hold up its end. */
+ * The kernel signals a whole group atomically, so a fork bomb cannot outrun the signal. This code
+ * allocates no memory, so a program that has exhausted the memory can still be killed. */
 #ifndef PRISM_GROUPS_H
 #define PRISM_GROUPS_H
 
@@ -18,14 +18,16 @@ extern bool sees_new_groups;
 /* Add the group of an exec's first process, which has its pid. `exec` is the index in the exec table. */
 void add_first_group(int exec, pid_t group);
 
-/* A thread is about to create a session. Returns 0 or an errno to refuse it. */
+/* Record that a thread is about to create a session. Returns 0, or an errno to refuse the call. */
 int follow_new_session(pid_t thread);
-/* A thread is about to call setpgid(pid, group). Returns 0 or an errno to refuse it. */
+/* Record that a thread is about to call setpgid(pid, group). Returns 0, or an errno to refuse the
+ * call. */
 int follow_new_group(pid_t thread, pid_t pid, pid_t group);
 
 /* Send SIGKILL to all groups of an exec. */
 void kill_groups(int exec);
-/* Forget the groups of an exec that has ended. What it left running can no longer be killed with it. */
+/* Forget the groups of an exec that has ended. Afterwards, kill_groups() no longer reaches its
+ * background processes. */
 void forget_groups(int exec);
 
 #endif

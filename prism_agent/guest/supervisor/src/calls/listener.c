@@ -57,7 +57,8 @@ void answer_call(int listener)
         answer.error = -follow_new_session(thread);
     else
         answer.error = -follow_new_group(thread, (pid_t)call.data.args[0], (pid_t)call.data.args[1]);
-    /* The kernel runs the call. The arguments above are numbers, which no other thread can change. */
+    /* Let the kernel run the call. This is safe, because the checked arguments are plain numbers,
+     * which no other thread can change. */
     if (call.data.nr != SYS_sysinfo && answer.val == 0 && answer.error == 0)
         answer.flags = SECCOMP_USER_NOTIF_FLAG_CONTINUE;
     if (ioctl(listener, SECCOMP_IOCTL_NOTIF_SEND, &answer) != 0) {

@@ -3,14 +3,15 @@
 #ifndef PRISM_LISTENER_H
 #define PRISM_LISTENER_H
 
-/* Number under which the supervisor inherits the descriptor from the launcher. */
+/* The descriptor number of the seccomp listener, which the supervisor inherits from the
+ * launcher. */
 #define CALLS_FD 242
 
 /* Redirect the calls of this process and its children. Returns the descriptor for answer_call(), or -1
  * with errno. Needs CAP_SYS_ADMIN in the user namespace. */
 int redirect_calls(void);
 
-/* Answer one call, if there is one. */
+/* Handle one intercepted system call, if one is pending. */
 void answer_call(int listener);
 
 #endif

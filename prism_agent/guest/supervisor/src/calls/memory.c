@@ -15,7 +15,7 @@ int answer_sysinfo(int listener, const struct seccomp_notif *call)
     struct timespec uptime;
     double loads[3];
     int64_t processes = read_pids("current");
-    /* All bytes are set, so none of the supervisor's memory gets out. */
+    /* Initialize all bytes, so that none of the supervisor's memory leaks. */
     struct sysinfo answer = {0};
     read_loads(loads);
     clock_gettime(CLOCK_BOOTTIME, &uptime);

@@ -68,7 +68,8 @@ static const int capabilities[] = {
     CAP_SETPCAP,     CAP_SETUID, CAP_SYS_CHROOT,   CAP_NET_BIND_SERVICE,
 };
 
-/* The supervisor also needs this one, for calls/affinity.c. Execs do not get it (start.c). */
+/* The supervisor also needs this capability, for calls/affinity.c. Execs do not get it
+ * (start.c). */
 #define SUPERVISOR_CAPABILITY CAP_SYS_PTRACE
 
 /* Read one setting. Sources of mounts are opened at once, because STAGE may hide them later.
@@ -155,7 +156,7 @@ static int make_mount_point(int source, const char *path)
     return made == 0 || errno == EEXIST ? 0 : -1;
 }
 
-/* Mount all host files and directories. Their paths begin at the directory `top`. */
+/* Mount all host files and directories. Their target paths are relative to the directory `top`. */
 static int mount_binds(const char *top)
 {
     struct mount_attr read_only = {.attr_set = MOUNT_ATTR_RDONLY | MOUNT_ATTR_NOSUID | MOUNT_ATTR_NODEV};
@@ -187,8 +188,9 @@ static int change_root(void)
     return 0;
 }
 
-/* Write a small file in /etc, with the rights of the sandbox's root. Code of an earlier run may have
- * replaced the file by anything, or filled the disk: this must not keep the sandbox from starting. */
+/* Write a small file in /etc, with the privileges of the sandbox's root. Code of an earlier run may
+ * have replaced the file by anything, or filled the disk. Neither may prevent the sandbox from
+ * starting. */
 static void write_file(int etc, const char *name, const char *text)
 {
     int flags = O_WRONLY | O_CREAT | O_TRUNC | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC;
@@ -213,7 +215,8 @@ void write_names(const char *hostname, const char *resolv)
         launch_failed("/etc");
         return;
     }
-    /* The hostname has a line of its own, as the first name: `hostname -f` shows that one. */
+    /* The hostname is the first name on its own line, because `hostname -f` shows the first
+     * name. */
     snprintf(text, sizeof text, "127.0.0.1 localhost\n127.0.0.1 %s\n::1 localhost ip6-localhost\n",
              hostname);
     write_file(etc, "hosts", text);
@@ -241,9 +244,8 @@ static int install_filters(void)
     return 0;
 }
 
-/* Become root of the user namespace. */
-/* Let the supervisor see some system calls. Without this, a program starts as many threads as the machine
- * has CPUs, and processes that leave the session of their exec outlive its time limit. */
+/* Let the supervisor intercept some system calls. Without this, a program starts as many threads as
+ * the machine has CPUs, and processes that leave the session of their exec outlive its timeout. */
 static void begin_calls(void)
 {
     int listener = redirect_calls();
@@ -258,7 +260,8 @@ static int forbid_user_namespaces(void)
     struct statfs system;
     int fd = open("/proc/sys/user/max_user_namespaces", O_WRONLY | O_NONBLOCK | O_CLOEXEC);
     errno = fd < 0 ? errno : ENOTSUP;
-    /* In another file system, this would be a file of the image, and no setting. */
+    /* On any file system other than procfs, this would be a file of the image, and not a kernel
+     * setting. */
     if (fd < 0 || fstatfs(fd, &system) != 0 || system.f_type != PROC_SUPER_MAGIC ||
         write(fd, "0", 1) != 1 || close(fd) != 0)
         return launch_failed("forbid user namespaces");
@@ -323,8 +326,9 @@ static int become_supervisor(int users, uid_t first_id, int program, int ready)
     return launch_failed("execute the supervisor");
 }
 
-/* Write the names into the root file system at ROOT, and let code of an earlier run mislead only a
- * process that has no rights outside. Returns 0 or an exit status. */
+/* Write the name files in /etc of the root file system at ROOT. A child process without privileges
+ * on the host does this, because code of an earlier run may have planted links there. Returns 0 or
+ * an exit status. */
 static int write_names_at_root(int users)
 {
     int status = 1;
@@ -358,8 +362,8 @@ static int execute_program(int users, uid_t first_id)
     return launch_failed(settings.program);
 }
 
-/* Let the clocks that count from the start of the machine begin now. So `uptime` shows the time since
- * the start of the sandbox. */
+/* Create a time namespace whose monotonic and boot clocks start now, so that `uptime` shows the
+ * time since the start of the sandbox. */
 static int begin_time(void)
 {
     struct timespec monotonic, boot;
@@ -408,7 +412,7 @@ int create_sandbox(int users, uid_t first_id, int argc, char **argv)
         sethostname(settings.hostname, strlen(settings.hostname)) != 0 ||
         pipe2(ready, O_CLOEXEC) != 0)
         return launch_failed("create namespaces");
-    if (begin_time() != 0) /* then `uptime` shows the machine's */
+    if (begin_time() != 0) /* Without a time namespace, `uptime` shows the machine's uptime. */
         launch_failed("create a time namespace");
     pid_t pid = fork();
     if (pid < 0)
@@ -418,8 +422,8 @@ int create_sandbox(int users, uid_t first_id, int argc, char **argv)
         _exit(become_supervisor(users, first_id, program, ready[1]));
     }
     close(ready[1]);
-    /* One byte when PID 1 is complete. Then the end, when it has executed the supervisor: from then
-     * on the agent finds it by its arguments. */
+    /* PID 1 writes one byte when its setup is complete. The pipe is closed when PID 1 has executed
+     * the supervisor; from then on the agent can find it by its arguments. */
     if (settings.system_files && read(ready[0], &byte, 1) == 1)
         serve_system_files_until(ready[0], first_id);
     if (read(ready[0], &byte, 1) != 1 || read(ready[0], &byte, 1) != 0)

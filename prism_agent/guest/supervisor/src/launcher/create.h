@@ -51,8 +51,9 @@
  *
  * - Its own limits in place of the machine's memory, CPUs and uptime (../view/file_server.h, ../calls/affinity.h).
  *
- * The image and code of an earlier run decide what is in the root file system. So all mounts there use
- * descriptors of directories, whose paths were resolved inside it (inside.h, kernel_files.h).
+ * The image and code of an earlier run control the contents of the root file system. So all mounts
+ * there use descriptors of directories whose paths were resolved inside that file system (inside.h,
+ * kernel_files.h).
  *
  * All mounts exist only in the sandbox's mount namespace. The kernel removes them with the last
  * process. */

@@ -76,7 +76,7 @@ static int make_directories(int dev, const char *name)
     return 0;
 }
 
-/* Create a device. Where that is forbidden, as in some containers, mount the host's. */
+/* Create a device file. If that is forbidden, as in some containers, bind-mount the host's file. */
 static int make_device(int dev, const struct device *device, uid_t owner)
 {
     if (make_directories(dev, device->name) != 0)

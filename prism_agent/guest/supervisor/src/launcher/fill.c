@@ -20,9 +20,10 @@
 #include "launch.h"
 #include "root.h"
 
-/* The copy is made in the first directory of the volume. When it is complete, it gets the second name,
- * and its files are moved up. So a start that fails or is killed leaves no half of a database: the next
- * one removes the first directory, and continues with the second one. */
+/* The files are first copied into the volume's directory UNFINISHED. When the copy is complete,
+ * that directory is renamed to FINISHED, and its files are moved up. So a start that fails or is
+ * killed leaves no partial data: the next start removes UNFINISHED, and continues to move the files
+ * of FINISHED. */
 #define UNFINISHED ".prism-copy"
 #define FINISHED ".prism-copied"
 
@@ -64,7 +65,7 @@ bool is_empty(int directory)
     return !name;
 }
 
-/* A file with several names, and the path of its copy. */
+/* A file with several hard links, and the path of its copy. */
 struct linked {
     unsigned long long inode;
     char path[];
@@ -132,7 +133,8 @@ static int copy_entry(int directory, const char *name, unsigned long long mount_
     if (statx(directory, name, AT_SYMLINK_NOFOLLOW, STATX_BASIC_STATS | STATX_MNT_ID, &status) != 0)
         return -1;
     mode_t mode = status.stx_mode;
-    /* What is mounted there is not the image's. A sandbox cannot create devices. */
+    /* Skip other mounts, which are not part of the image, and devices, which a sandbox cannot
+     * create. */
     if (status.stx_mnt_id != mount_id || S_ISCHR(mode) || S_ISBLK(mode))
         return 0;
     if (S_ISDIR(mode)) {
@@ -153,8 +155,8 @@ static int copy_entry(int directory, const char *name, unsigned long long mount_
     } else if (mknod(path, mode & S_IFMT, 0) != 0) {
         return -1;
     }
-    /* In this order, because a new owner removes the capabilities and the setuid bit. An agent
-     * without root may lack the id. */
+    /* Set the owner first, because chown() clears the capabilities and the setuid bit. For an agent
+     * without root, the id may be unmapped (EINVAL). */
     if (lchown(path, status.stx_uid, status.stx_gid) != 0 && errno != EINVAL)
         return -1;
     if (source >= 0) {
@@ -167,7 +169,8 @@ static int copy_entry(int directory, const char *name, unsigned long long mount_
     return utimensat(AT_FDCWD, path, (struct timespec[]){time, time}, AT_SYMLINK_NOFOLLOW);
 }
 
-/* Copy all files of a directory into the one at `path`, whose length limits the depth. */
+/* Copy all files of a directory into the directory `path`. The size of that buffer limits the
+ * depth. */
 static int copy_entries(DIR *entries, unsigned long long mount_id)
 {
     size_t end = strlen(path);
@@ -186,13 +189,14 @@ static int remove_one(const char *name, const struct stat *status, int kind, str
     return remove(name);
 }
 
-/* Remove a file of any kind, with all below it. Return whether it is gone. */
+/* Remove a file or a directory tree. Return whether it is gone. */
 static bool remove_tree(const char *name)
 {
     return nftw(name, remove_one, 16, FTW_DEPTH | FTW_PHYS) == 0 || errno == ENOENT;
 }
 
-/* Move the files of a complete copy to their places, if there is one. Files that are there stay. */
+/* If there is a complete copy, move its files to the top of the volume. Existing files are not
+ * replaced. */
 static int move_up(int volume)
 {
     DIR *entries = open_entries(volume, FINISHED);
@@ -211,12 +215,13 @@ static int copy_image(int volume, int image)
     if (!top || mkdir(path, 0700) != 0 || statx(image, "", AT_EMPTY_PATH, STATX_MNT_ID, &status) != 0 ||
         !(entries = open_entries(image, ".")) || copy_entries(entries, status.stx_mnt_id) != 0)
         return -1;
-    /* After a power failure, the name must not be there without the data. */
+    /* Sync before the rename, so that FINISHED never exists without its data after a power
+     * failure. */
     return syncfs(dirfd(top)) != 0 ? -1 : rename("/" UNFINISHED, "/" FINISHED);
 }
 
-/* Wait until no other launcher fills the volume. The lock is one byte of a file of the agent, so that no
- * sandbox can hold it. It ends with the process. */
+/* Wait until no other launcher is filling the volume. The lock is on one byte of a file that
+ * belongs to the agent, so that no sandbox can hold it. It is released when the process exits. */
 static int lock_volume(int volume, int locks)
 {
     struct stat status;
@@ -226,7 +231,7 @@ static int lock_volume(int volume, int locks)
     return fcntl(locks, F_SETLKW, &byte);
 }
 
-/* Return 0, or the number of the error. */
+/* Return 0 or an errno. */
 static int fill(int volume, int image, int users, int locks)
 {
     alarm(COPY_TIMEOUT_S);
@@ -234,8 +239,9 @@ static int fill(int volume, int image, int users, int locks)
     if ((locks >= 0 && lock_volume(volume, locks) != 0) || fchdir(volume) != 0 || chroot(".") != 0 ||
         (users != IDS_AS_THEY_ARE && become_root(users) != 0) || move_up(volume) != 0)
         return errno;
-    /* What cannot be removed is the work of a sandbox, and counts as contents. But a virtual machine can
-     * remove nothing from a read-only volume, and must not start with half a copy. */
+    /* Files that cannot be removed were created by a sandbox, and count as contents of the volume.
+     * But a virtual machine cannot remove anything from a read-only volume, and must not start with
+     * a partial copy. */
     if (!remove_tree("/" FINISHED) || !remove_tree("/" UNFINISHED))
         return errno == EROFS && is_empty(volume) ? EROFS : 0;
     if (!is_empty(volume))
@@ -260,7 +266,7 @@ static bool has(int directory, const char *name)
 int fill_volume(int volume, int image, int users, int locks)
 {
     int status;
-    /* In this order, because another launcher may be at work. */
+    /* The order of these checks matters, because another launcher may be filling the volume. */
     if ((is_empty(image) || !is_empty(volume)) && !has(volume, UNFINISHED) && !has(volume, FINISHED))
         return 0;
     pid_t pid = fork();

@@ -6,10 +6,11 @@
 
 bool is_empty(int directory);
 
-/* Copy what the directory `image` has into the mount `volume`, if that is empty. A child process does
- * this as root of the user namespace `users`, so it has no more rights than the sandbox. If several
- * sandboxes start at once, one copies and the others wait for their lock in the file `locks`; that is -1
- * if no other sandbox has the mount. Returns 0, or -1 with errno. */
+/* Copy the contents of the directory `image` into the mount `volume`, if the volume is empty. A
+ * child process does this as root of the user namespace `users`, so it has no more privileges than
+ * the sandbox. If several sandboxes start at once, one copies, and the others wait for a lock in
+ * the file `locks`. `locks` is -1 if no other sandbox has the mount. Returns 0, or -1 with
+ * errno. */
 int fill_volume(int volume, int image, int users, int locks);
 
 #endif

@@ -13,11 +13,12 @@
 
 /* Like IMAGE_MOUNTS_MAX in prism_contract/limits.py. */
 #define IMAGES_MAX 16
-/* Of all images. The launcher gets fewer descriptors than this. */
+/* The total for all images. The launcher receives fewer descriptors than this. */
 #define LAYERS_MAX 256
 /* The kernel reads the options of a mount from one page. */
 #define OPTIONS_MAX 4096
-/* A tmpfs in which one image is put together. Unmounting it leaves only the part that the sandbox gets. */
+/* A tmpfs in which one image is assembled. After it is unmounted, only the part that the sandbox
+ * gets remains. */
 #define PLACE STAGE "/i"
 
 static struct image {
@@ -51,7 +52,7 @@ int add_image_layer(int mount_fd, bool of_snapshot)
     return 0;
 }
 
-/* Attach a layer, and let its descriptor stand for the directory with its files. */
+/* Attach a layer, and replace its descriptor by one of the directory that has its files. */
 static int attach_layer(struct layer *layer, int number, int users)
 {
     char path[32];
@@ -64,8 +65,8 @@ static int attach_layer(struct layer *layer, int number, int users)
     return layer->fd < 0 ? -1 : close(top);
 }
 
-/* The options are those of mount_overlay() in root.c. Without an upper directory, the kernel wants two lower
- * ones, so there are empty ones below the layers. */
+/* Mount the layers with the same options as mount_overlay() in root.c. Without an upper directory,
+ * the kernel requires two lower directories, so empty ones are added below the layers. */
 static int mount_layers(const struct image *image, int users)
 {
     char options[OPTIONS_MAX];
@@ -99,7 +100,7 @@ int open_image(int number, int users)
         mount_layers(&images[number], users) != 0)
         return -1;
     int root = open(PLACE "/root", O_PATH | O_DIRECTORY | O_CLOEXEC);
-    /* The links of the image lead only to its own files. */
+    /* Symbolic links are resolved inside the image. */
     int part = open_inside(root, images[number].subpath, O_PATH);
     if (part < 0 || fstat(part, &status) != 0)
         return -1;

@@ -1,11 +1,13 @@
-/* Puts together the images and snapshots that a sandbox mounts beside its root file system. Each one is an
- * overlay without an upper directory, so nothing can write to it. volumes.h mounts it. */
+/* Assembles the images and snapshots that a sandbox mounts in addition to its root file system.
+ * Each is an overlay without an upper directory, so nothing can write to it. volumes.h mounts the
+ * result. */
 #ifndef PRISM_IMAGES_H
 #define PRISM_IMAGES_H
 
 #include <stdbool.h>
 
-/* Begin an image, of which the directory or file `subpath` is mounted. Returns its number, or -1 with errno. */
+/* Add an image whose directory or file `subpath` will be mounted. Returns the image's number, or -1
+ * with errno. */
 int begin_image(const char *subpath);
 /* Add a layer to the last image, topmost first. Returns 0, or -1 with errno. */
 int add_image_layer(int mount_fd, bool of_snapshot);

@@ -5,12 +5,12 @@
 /* Open a path below a directory. No link is followed, and ".." does not lead out of the directory.
  * All paths on a disk are opened with this function: another node may have written it (docs/adr/0172). */
 int open_below(int directory, const char *name, int flags);
-/* Do the same for a directory with a single name, and create it if it is missing. */
+/* Like open_below(), for a direct subdirectory. Create it if it is missing. */
 int open_or_make(int parent, const char *name);
 
-/* Open a path below `root`, the descriptor of a sandbox's root directory. Links and ".." of the sandbox
- * end at this directory, also if code changes the path at the same time. Links of /proc, which lead to
- * anywhere, are refused. Returns a descriptor, or -1 with errno. */
+/* Open a path below `root`, the descriptor of a sandbox's root directory. Neither links nor ".."
+ * can lead out of this directory, even if code changes the path at the same time. The magic links
+ * of /proc, which can lead anywhere, are refused. Returns a descriptor, or -1 with errno. */
 int open_inside(int root, const char *path, int flags);
 
 #endif

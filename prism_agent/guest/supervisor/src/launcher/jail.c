@@ -24,14 +24,14 @@
 #define LIST_MAX 1024
 #define PROGRAMS_MAX 4
 #define SHARES_MAX 64
-/* A server keeps each file open that the guest knows. */
+/* A file server keeps a descriptor open for each file that the guest has looked up. */
 #define OPEN_FILES (1024 * 1024)
-/* The launcher's descriptors are below this (wait.c). */
+/* The launcher's descriptor numbers are below this value (wait.c). */
 #define FDS_END 1024
 /* The users of QEMU and the bridge, as offsets in the ids of the sandbox. */
 #define QEMU_USER 1
 #define BRIDGE_USER 2
-/* Their group, by which the firewall knows the sockets of QEMU (network/policy.py). */
+/* The group of both users. The firewall recognizes QEMU's sockets by it (network/policy.py). */
 #define NO_GROUP 65534
 
 struct list {
@@ -140,7 +140,7 @@ static int enter_root(int users, uid_t first_id)
         mount("proc", "proc", "proc", MS_RDONLY | MS_NOSUID | MS_NODEV | MS_NOEXEC, "hidepid=2") ||
         mkdir("shares", 0700) || chown("shares", first_id, first_id))
         return launch_failed("create the root directory of the jail");
-    /* QEMU passes the guest's queries on to this server. */
+    /* QEMU forwards the guest's DNS queries to the server in this file. */
     if (make_directory("etc") || mknod("etc/resolv.conf", S_IFREG | 0644, 0) || write_value("etc/resolv.conf", resolv))
         return launch_failed("/etc/resolv.conf");
     if (make_directory("dev") || make_device("dev/null", 1, 3, 0666, 0) || make_device("dev/random", 1, 8, 0666, 0) ||
@@ -156,7 +156,7 @@ static int enter_root(int users, uid_t first_id)
     return 0;
 }
 
-/* Become a user of the host without any capability, for good, and install the filters. */
+/* Permanently become a host user without any capability, and install the seccomp filters. */
 static int give_up_rights(uid_t user)
 {
     if (setgroups(0, NULL) || setresgid(NO_GROUP, NO_GROUP, NO_GROUP) || setresuid(user, user, user))
@@ -232,7 +232,7 @@ int create_jail(int users, uid_t first_id, int argc, char **argv)
         return launch_failed("fork");
     if (pid == 0)
         _exit(become_bridge(users, first_id, own_program));
-    /* The pipe ends when all programs are executed, or have failed. */
+    /* The pipe is closed when all programs have been executed or have failed. */
     close(ready[1]);
     return read(ready[0], &(char){0}, 1) == 0 && dprintf(pid_fd, "%d", pid) > 0 ? 0 : launch_failed("report the pid");
 }

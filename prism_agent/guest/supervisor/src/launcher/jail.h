@@ -11,7 +11,7 @@
  *   read-only-volume=FD
  *   at=PATH              … at /shares/PATH, with the ids inside the sandbox; may be repeated
  *   server=PATH          a program that serves such directories. It runs as the sandbox's root
- *   program=PATH         QEMU. It runs as a user without rights, and with the filters
+ *   program=PATH         QEMU. It runs as an unprivileged user, and with the filters
  *   bridge=FDS           the bridge (../vm/bridge.h), like QEMU but as another user. The console is added
  *   argument=TEXT        an argument of the last of these; may be repeated
  *   variable=NAME=TEXT   a variable in the environment of a server or QEMU; may be repeated

@@ -112,7 +112,8 @@ static int mount_proc(void)
     return status;
 }
 
-/* Mount a directory of the agent, which is in the lowest layer, read-only over that of the image. */
+/* Mount a directory that the agent provides in the lowest layer, read-only, over the image's
+ * directory. */
 static int mount_own_directory(const char *path)
 {
     struct mount_attr read_only = {.attr_set = MOUNT_ATTR_RDONLY | MOUNT_ATTR_NODEV | NO_PROGRAMS};

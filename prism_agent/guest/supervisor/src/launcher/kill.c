@@ -11,10 +11,11 @@
 #include "launch.h"
 
 /* Send SIGKILL to all processes of the current PID namespace, except for PID 1 and this process. The
- * kernel does this at once, so no process can fork meanwhile. Returns an errno. */
+ * kernel does this atomically, so no process can fork meanwhile. Returns 0 or an errno. */
 static int kill_all(void)
 {
-    /* A parent that is outside has no pid here. Otherwise these would be the processes of the machine. */
+    /* A parent outside the PID namespace has pid 0 here. Without this check, a call outside a
+     * sandbox would kill the processes of the machine. */
     if (getppid() != 0)
         return EINVAL;
     return kill(-1, SIGKILL) == 0 || errno == ESRCH ? 0 : errno;

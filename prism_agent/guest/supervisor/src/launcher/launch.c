@@ -63,8 +63,8 @@ int prepare_process(rlim_t open_files, int cgroups, char *const *procs_files)
      * control plane. */
     if (write_value("/proc/self/oom_score_adj", "500") != 0)
         return launch_failed("oom_score_adj");
-    /* Core files can contain secrets. If the machine gives them to a program, the kernel ignores a limit
-     * of 0, but not one of 1 byte. */
+    /* Core dumps can contain secrets. If the machine pipes them to a program, the kernel ignores a
+     * limit of 0, but honours a limit of 1 byte. */
     if ((set_limit(RLIMIT_CORE, 1) != 0 && set_limit(RLIMIT_CORE, 0) != 0) ||
         set_open_files_max(open_files) != 0)
         return launch_failed("setrlimit");

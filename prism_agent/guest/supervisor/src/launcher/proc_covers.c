@@ -15,13 +15,13 @@
 #include "launch.h"
 #include "root.h"
 
-/* All else at the top of /proc is covered, also what a later kernel or a driver adds. The supervisor
- * answers the files in the second line (../view/system_text.h). */
+/* Everything else at the top of /proc is masked, including files that a later kernel or a driver
+ * adds. The supervisor serves the files in the second line (../view/system_text.h). */
 static const char *const kept[] = {".",       "..",      "filesystems", "sys",  "sysvipc", "uptime", "version",
                                    "cpuinfo", "loadavg", "meminfo",     "stat", NULL};
-/* The libraries of GPUs find their driver with these. */
+/* GPU libraries need these files to find their driver. */
 static const char *const kept_with_devices[] = {"devices", "driver", "modules", NULL};
-/* The rest of /proc/sys are settings. */
+/* The machine-wide counters in /proc/sys. Its other files are settings. */
 static const char *const counters[] = {"sys/fs/aio-nr",   "sys/fs/dentry-state", "sys/fs/file-nr",
                                        "sys/fs/inode-nr", "sys/fs/inode-state",  "sys/fs/quota",
                                        "sys/kernel/pty/nr", NULL};
@@ -33,7 +33,8 @@ static bool is_among(const char *name, const char *const *names)
     return *names != NULL;
 }
 
-/* Mount the cover with the same name on a file, or else an empty one. Returns 0, or -1 with errno. */
+/* Mask a file with the replacement of the same name, or else with an empty one. Returns 0, or -1
+ * with errno. */
 static int cover(int proc, const char *path)
 {
     struct mount_attr read_only = {.attr_set = MOUNT_ATTR_RDONLY};
@@ -41,8 +42,9 @@ static int cover(int proc, const char *path)
     char own[NAME_MAX + 8];
     if (fstatat(proc, path, &status, AT_SYMLINK_NOFOLLOW) != 0)
         return errno == ENOENT ? 0 : -1;
-    /* Links lead to the files of a process. And no user of a sandbox owns a file of the kernel, so those
-     * that only their owner can read, such as kpagecgroup, are closed already. */
+    /* Links need no mask, because they lead to the files of a process. Files that only their owner
+     * can read, such as kpagecgroup, need none either, because no user of a sandbox owns a file of
+     * the kernel. */
     if (S_ISLNK(status.st_mode) || !(status.st_mode & (S_IROTH | S_IXOTH)))
         return 0;
     snprintf(own, sizeof own, "/proc/%s", basename(path));

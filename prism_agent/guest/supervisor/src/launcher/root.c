@@ -139,14 +139,16 @@ int open_on_disk(const char *path)
     return found;
 }
 
-/* Only the host's root can use the attributes with which an overlay normally marks its files. Only with
- * these does the kernel rename a directory of a layer: it notes the old path (images/changes.py). */
+/* Only the host's root can use the extended attributes with which overlayfs normally marks its
+ * files. The kernel needs these attributes to rename a directory of a layer, because it records the
+ * old path in them (images/changes.py). */
 static const char *attributes = ",redirect_dir=on";
 
-/* Mount the overlay of one tree. With `xino`, all its files have the same device number, also if its layers
- * are on different file systems: otherwise `tar` and `du` take them for other file systems. Some kernels
- * have `metacopy` by default. Then attributes on the disk would choose the data of a file. `saved` has its
- * directories in the layers of the snapshot. */
+/* Mount the overlay of one tree. With `xino`, all its files have the same device number, even if
+ * its layers are on different file systems; otherwise `tar` and `du` would treat them as other file
+ * systems. `metacopy`, which some kernels enable by default, is turned off, because it would let
+ * attributes on the disk select the data of a file. `saved` has the tree's directories in the
+ * layers of the snapshot. */
 static int mount_overlay(const struct tree *tree, int upper, int work, const int *saved)
 {
     char options[OPTIONS_MAX], path[64];
@@ -185,8 +187,8 @@ static void set_spare_files(bool present)
     close(spare);
 }
 
-/* Mount the overlay of one tree, also if code of an earlier run has used up all inodes: the kernel
- * creates some files when it mounts an overlay. Returns 0 or an exit status. */
+/* Mount the overlay of one tree, even if code of an earlier run has used up all inodes (the kernel
+ * creates some files when it mounts an overlay). Returns 0 or an exit status. */
 static int mount_tree(int number)
 {
     char upper_path[32], work_path[32];
@@ -218,8 +220,8 @@ int make_directory(const char *path)
     return mkdir(path, 0755);
 }
 
-/* Access files as the sandbox's root, and keep all capabilities. The overlays remember these rights,
- * and use them to write to the disk. The host's root has no id there. */
+/* Access files as the sandbox's root, and keep all capabilities. The overlays store these
+ * credentials, and use them to write to the disk, on which the host's root has no id. */
 static int use_files_as(uid_t owner)
 {
     struct __user_cap_header_struct header = {_LINUX_CAPABILITY_VERSION_3, 0};

@@ -6,11 +6,13 @@
 #include <stdbool.h>
 #include <sys/types.h>
 
-/* Where the file systems are put together. It is hidden by a tmpfs that only this process sees. */
+/* The directory in which the file systems are assembled. A tmpfs that only this process sees is
+ * mounted over it. */
 #define STAGE "/tmp"
 #define ROOT STAGE "/root"
 
-/* In place of a user namespace: files have their own ids, and the process is root of its kernel. */
+/* A value in place of a user namespace: file ids are not mapped, and the process is the real root
+ * of its kernel. */
 #define IDS_AS_THEY_ARE (-2)
 
 /* Add a tree at a path of the sandbox, "/" first; and a layer to the last tree, topmost first. Both
@@ -30,22 +32,23 @@ int mount_root(int users, uid_t owner, int disk);
 /* Open a directory on the disk of mount_root() with open_below(), or return -1. */
 int open_on_disk(const char *path);
 
-/* Open the directory at a path of the sandbox on which a file system can be mounted, or return -1. If
- * there is anything else, such as a link, an empty directory takes its place. */
+/* Open the directory at a path of the sandbox, to use it as a mount point; or return -1. If there
+ * is anything else at the path, such as a link, it is replaced by an empty directory. */
 int open_mount_point(const char *path);
 
 /* Return a copy of the mount at a path, or -1. It is not attached to any path. */
 int clone_mount(const char *path);
-/* Do the same for an open file or directory. */
+/* Like clone_mount(), for an open file or directory. */
 int clone_opened(int fd);
-/* Do the same for a path in the lowest layer of the root file system, which is not the image's. */
+/* Like clone_mount(), for a path in the lowest layer of the root file system. That layer is not
+ * part of the image. */
 int clone_lowest(const char *path);
 /* Attach a mount of clone_mount() at a path below `directory`, and close the descriptor: paths in the
  * sandbox could lead to it through /proc/self/fd. With the path "", cover the directory itself. */
 int attach(int mount_fd, int directory, const char *path);
 int make_directory(const char *path);
-/* Let a mount show the ids of the host as the ids in the sandbox, and the other way round. Without a user
- * namespace (-1), do nothing. */
+/* Make a mount idmapped, so that it translates between the host's ids and the sandbox's ids.
+ * Without a user namespace (-1), do nothing. */
 int map_ids(int mount_fd, int users, bool read_only);
 
 #endif

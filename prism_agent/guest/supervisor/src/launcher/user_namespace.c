@@ -20,8 +20,9 @@
 
 #include "launch.h"
 
-/* Further ids, which all sandboxes have: first id inside, first id on the host, number. With them, files
- * can belong to users of Windows or a directory service. Like _SHARED in runtime/id_ranges.py. */
+/* Additional id ranges that all sandboxes share. Each line has the first id inside, the first id on
+ * the host, and the count. With these ranges, files can belong to users of Windows or a directory
+ * service. The same as _SHARED in runtime/id_ranges.py. */
 #define SHARED_IDS "65536 2147483648 2147418112\n4294901760 4294901760 65535\n"
 
 static int write_map(pid_t pid, const char *name, uid_t first, const char *more)
@@ -51,9 +52,10 @@ static int act_as(uid_t user)
                : prctl(PR_SET_SECUREBITS, bits, 0, 0, 0);
 }
 
-/* `more` are further lines for the maps of user and group ids. The kernel counts all inotify queues and
- * watches, queued signals, message queues and locked memory of the namespace against the limits of its
- * `owner`. If that were the host's root, one sandbox could leave none for the host and the others. */
+/* `more` has additional lines for the maps of user and group ids. The kernel counts all inotify
+ * queues and watches, queued signals, message queues and locked memory of the namespace against the
+ * limits of its `owner`. If the owner were the host's root, one sandbox could exhaust these limits
+ * for the host and all other sandboxes. */
 static int make_namespace(uid_t first, const char *more, uid_t owner)
 {
     uid_t own = geteuid();
@@ -86,15 +88,16 @@ int make_user_namespace(uid_t first)
     /* An agent in a user namespace of its own has no further ids. */
     if (first == 1)
         return make_namespace(first, "", geteuid());
-    /* The owner has all capabilities in the namespace when it is outside. So it is not the sandbox's
-     * root, as which file calls run. */
+    /* A process of the owner outside the namespace has all capabilities in it. So the owner must
+     * not be the sandbox's root, because file calls run as that user. */
     return make_namespace(first, SHARED_IDS, first + IDS_PER_SANDBOX - 1);
 }
 
 int forbid_shared_users(void)
 {
-    /* The kernel counts for each real user id how many pipes and other things it uses, and one sandbox must
-     * not use up what another one needs. The first argument is the new real id, or -1 to keep it. */
+    /* The kernel limits pipes and other resources per real user id, and one sandbox must not
+     * exhaust the limit of an id that other sandboxes share. The first argument is the new real id,
+     * or -1 to keep it. */
     struct sock_filter program[] = {
         BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
         BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_setuid, 2, 0),

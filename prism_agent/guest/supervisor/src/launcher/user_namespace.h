@@ -11,8 +11,9 @@
  * descriptor of the namespace; -1 with errno if that fails. */
 int make_user_namespace(uid_t first);
 
-/* Keep this process and its children from becoming users that other sandboxes have too. They can only own
- * files. Returns 0, or -1 with errno. Needs CAP_SYS_ADMIN in the user namespace. */
+/* Prevent this process and its children from switching to user ids that are shared with other
+ * sandboxes. Such ids can only own files. Returns 0, or -1 with errno. Needs CAP_SYS_ADMIN in the
+ * user namespace. */
 int forbid_shared_users(void);
 
 /* Execute a program as root of the sandboxes, for an agent in a user namespace of its own. The program

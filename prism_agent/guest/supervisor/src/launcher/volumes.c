@@ -23,13 +23,14 @@
 #define VOLUMES_MAX (16 + 64 + 1 + 256)
 #define MODE_NEW 0755
 #define MODE_BITS 07777
-/* The name of an own directory until all mounts are complete. So after a start that was interrupted, it
- * is still filled, and not yet sealed. */
+/* The temporary name of a directory on the sandbox's disk, until all mounts are complete. So after
+ * an interrupted start, the directory still counts as new: it is filled, and not yet sealed. */
 #define NEW_NAME "%s.new"
-/* A directory beside the own ones: the disk has had a complete start with a read-only volume. Since then,
- * programs may have put their files at the path of that volume, by renaming a directory above it. */
+/* A marker directory on the sandbox's disk. It records that a start with a read-only volume has
+ * completed. Since then, programs may have put their own files at the path of that volume, by
+ * renaming a directory above it. */
 #define HAS_READ "reader"
-/* Where hold_directories() mounts. The same as in ../gvisor.c. */
+/* The directory at which hold_directories() creates its mounts. The same as in ../gvisor.c. */
 #define HELD "/dev/.held"
 
 static struct volume {
@@ -40,12 +41,13 @@ static struct volume {
     int mount_fd;
     int image; /* the directory from which it is filled, or -1 */
     bool read_only, is_sealed, is_filled, is_file, is_new;
-    bool of_host; /* files of the host keep its ids, which are nobody's in the sandbox */
-    unsigned long long mount_id; /* when it is mounted */
+    /* Files of the host keep the host's ids, and belong to `nobody` in the sandbox. */
+    bool of_host;
+    unsigned long long mount_id; /* set once it is mounted */
 } volumes[VOLUMES_MAX];
 static int volume_count;
 static int fill_locks = -1;
-static int own_directories = -1; /* their parent */
+static int own_directories = -1; /* The parent of the mounted directories on the sandbox's disk. */
 static bool is_new_reader;
 
 void set_fill_locks(int fd)
@@ -167,7 +169,7 @@ static unsigned long long mount_id_of(int fd)
     return statx(fd, "", AT_EMPTY_PATH, STATX_MNT_ID, &status) == 0 ? status.stx_mnt_id : 0;
 }
 
-/* Return the mounted volume that has a directory, or NULL. */
+/* Return the mounted volume that contains a directory, or NULL. */
 static const struct volume *volume_of(int directory)
 {
     unsigned long long id = mount_id_of(directory);
@@ -188,8 +190,9 @@ static bool is_protected(const struct volume *volume)
     return false;
 }
 
-/* Open a directory of the root file system, or a link there. An earlier run of the sandbox may have made
- * the link, to cover read-only files with a mount that it can write to. */
+/* Open a directory of the root file system, following links. Refuse a link into a protected volume:
+ * an earlier run of the sandbox may have created it, to cover read-only files with a writable
+ * mount. */
 static int open_in_root(int root, const char *path)
 {
     int found = open_inside(root, path, O_PATH | O_DIRECTORY);
@@ -201,9 +204,10 @@ static int open_in_root(int root, const char *path)
     return -1;
 }
 
-/* Open one part of a path. `path` is the path from the root directory to this part, and `parent` the
- * directory above. Links of the image are followed, but not those in a volume: another sandbox could
- * mount a volume over the programs of this one. */
+/* Open one component of a path. `path` leads from the root directory to this component, and
+ * `parent` is its parent directory. Links of the image are followed, but links in a volume are not:
+ * with such a link, another sandbox could get a volume mounted over the programs of this
+ * sandbox. */
 static int open_part(int root, int parent, const char *path)
 {
     const struct volume *volume = volume_of(parent);
@@ -244,8 +248,8 @@ static int open_directory(int root, const char *path)
     return parent;
 }
 
-/* Open the place for a file, and create an empty file there if it is missing. A link at this place is
- * replaced: that of an image often leads to the library of another version. */
+/* Open the mount point for a file, and create an empty file there if it is missing. A link at this
+ * path is replaced, because an image's link often points to another version of the library. */
 static int open_file(int root, const char *path)
 {
     char above[PATH_MAX];
@@ -313,8 +317,9 @@ static int make_read_only(int mount_fd)
     return mount_setattr(mount_fd, "", AT_EMPTY_PATH, &attributes, sizeof attributes);
 }
 
-/* Give the files of a volume the user ids inside the sandbox. Before Linux 6.3, that is impossible for a
- * tmpfs, which holds secrets. Its files then belong to nobody, but all users can read them. */
+/* Map the ids of a volume's files to the ids inside the sandbox. Before Linux 6.3, that is
+ * impossible for a tmpfs, such as the one that holds secrets. Its files then belong to `nobody`,
+ * but all users can read them. */
 static int map_volume(const struct volume *volume, int users)
 {
     struct statfs system;
@@ -380,7 +385,8 @@ static int mount_volume(const char *top, int root, struct volume *volume, int us
         launch_failed("copy the files of the image into the volume (with nocopy, it begins empty)");
         return -1;
     }
-    /* An own directory first gets the mount points inside it. A volume belongs to others too. */
+    /* A directory on the sandbox's disk becomes read-only later, after the mount points inside it
+     * have been created. A volume is shared with other sandboxes, so it becomes read-only now. */
     if (volume->read_only && !volume->own && make_read_only(volume->mount_fd) != 0)
         return -1;
     volume->mount_id = mount_id_of(volume->mount_fd);
@@ -394,7 +400,8 @@ int mount_volumes(const char *path, int users, uid_t owner)
     if (volume_count == 0)
         return 0;
     int root = open(path, O_PATH | O_DIRECTORY | O_CLOEXEC);
-    /* Before the first mount, which can hide the directory of a later one. */
+    /* Open the image's directories first, because a mount can hide the directory of a later
+     * mount. */
     for (each = volumes; each < end; each++)
         each->image = each->is_filled ? open_in_image(root, each->path) : -1;
     for (each = volumes; each < end; each++)
@@ -443,7 +450,7 @@ int hold_directories(void)
     close(root);
     if (place < 0)
         return 0;
-    /* The empty directory covers the last one. */
+    /* Cover the last mounted directory with the empty directory. */
     int empty = clone_opened(place);
     return empty < 0 || attach(empty, place, "") != 0 ? launch_failed(HELD) : close(place);
 }

@@ -20,7 +20,8 @@
 
 #define SOCKET_FD 3
 #define FIRST_FD 4
-/* The most that the kernel passes in one message. Each layer of an image is one. */
+/* The maximum number of descriptors that the kernel passes in one message. Each layer of an image
+ * needs one. */
 #define FDS_MAX 253
 #define USERS_FD 900
 #define PACKET_BYTES_MAX (128 * 1024)
@@ -42,25 +43,26 @@ static int make_network(uid_t first_id)
         return -1;
     int result = ioctl(control, SIOCSIFFLAGS, &loopback);
     close(control);
-    /* The namespace belongs to the host's users, so the sandbox's root has no capability over it.
-     * As in Docker, everybody may use ports below 1024, and ping. */
+    /* The network namespace belongs to the host's user namespace, so the sandbox's root has no
+     * capability over it. As in Docker, everybody may use ports below 1024, and ping. */
     if (result != 0 || write_value("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0") != 0)
         return -1;
     snprintf(groups, sizeof groups, "%u %u", first_id, first_id + IDS_PER_SANDBOX - 1);
     return write_value("/proc/sys/net/ipv4/ping_group_range", groups);
 }
 
-/* Create the namespaces of a sandbox that are the same for all. Returns the user namespace or -1. */
+/* Create the namespaces that do not depend on a sandbox's settings. Returns the user namespace, or
+ * -1. */
 static int make_namespaces(uid_t first_id)
 {
-    /* Unmounting on the host still works: it is passed on to this copy of the mounts. */
+    /* Unmounting on the host still works, because it propagates to this copy of the mounts. */
     if (unshare(CLONE_NEWNS) != 0 || mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL) != 0 ||
         make_network(first_id) != 0)
         return -1;
     return make_user_namespace(first_id);
 }
 
-/* Give a descriptor a number from `minimum` on. */
+/* Move a descriptor to the lowest free number that is at least `minimum`. */
 static int move_descriptor(int fd, int minimum)
 {
     int moved = fcntl(fd, F_DUPFD_CLOEXEC, minimum);
@@ -106,7 +108,7 @@ int wait_to_launch(int argc, char **argv)
         return launch_failed("close inherited descriptors");
     /* The packet's descriptors need the numbers from FIRST_FD on. */
     if ((users = make_namespaces(first_id)) < 0 || (users = move_descriptor(users, USERS_FD)) < 0)
-        /* The error is kept until the packet has brought a log to write it to. */
+        /* Report the error later, when the packet has delivered the descriptor of the log. */
         error = errno;
     ssize_t length = receive_packet(&fd_count);
     if (length == 0)

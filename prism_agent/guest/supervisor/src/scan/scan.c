@@ -12,9 +12,10 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-/* Each level keeps a descriptor. No path that a program can open has more parts. */
+/* Each level keeps a descriptor open. No path that a program can open has more components than
+ * this. */
 #define DEPTH_MAX 2048
-/* data/snapshots/budget.py allows no more either. */
+/* The same limit as in data/snapshots/budget.py. */
 #define FILES_MAX 1500000
 
 struct buffer {
@@ -31,7 +32,7 @@ static _Noreturn void fail(const char *reason)
     exit(1);
 }
 
-/* Fail because of what the sandbox has made, and not because of the node. */
+/* Fail because of the sandbox's files, and not because of a problem of the node. */
 static _Noreturn void refuse(const char *reason)
 {
     fprintf(stderr, "%s\n", reason);
@@ -65,7 +66,7 @@ static void print(const void *data, size_t size)
 
 static struct scanned_file describe(const struct stat *status)
 {
-    /* All whiteouts are links to one inode, whose times say nothing. */
+    /* All whiteouts are hard links to one inode, so its times are meaningless. */
     if (S_ISCHR(status->st_mode) && status->st_rdev == 0)
         return (struct scanned_file){.mode = S_IFCHR};
     return (struct scanned_file){
@@ -124,7 +125,8 @@ static void scan_directory(int directory, const char *name, uint32_t depth)
     for (uint32_t i = 0; i < header.count; i++, child += strlen(child) + 1) {
         if (((struct scanned_file *)files.data)[i].mode != S_IFDIR)
             continue;
-        /* Overlays keep unfinished files in N/work/work, and fsck what it has found. */
+        /* Skip the unfinished files that overlayfs keeps in N/work/work, and the files that fsck
+         * puts in lost+found. */
         if (!lists_all && ((depth == 2 && strcmp(name, "work") == 0 && strcmp(child, "work") == 0) ||
                            (depth == 0 && strcmp(child, "lost+found") == 0)))
             continue;

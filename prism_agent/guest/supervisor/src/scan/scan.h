@@ -1,16 +1,17 @@
-/* `prism-supervisor scan` runs on the node, and lists the directory that is its standard input, with all
- * below it. It follows no links. In Python this would take four times as long, at each snapshot.
+/* `prism-supervisor scan` runs on the node, and recursively lists the directory that is its
+ * standard input. It follows no links. The scan runs for each snapshot, and would take four times
+ * as long in Python.
  *
- * For each directory, before those in it, the output has a `struct scanned_directory`, its name, a
- * `struct scanned_file` for each entry, and the names of the entries, each with a zero at its end.
- * data/snapshots/scan.py reads it. */
+ * For each directory, the output has a `struct scanned_directory`, the directory's name, a `struct
+ * scanned_file` for each entry, and the NUL-terminated names of the entries. Its subdirectories
+ * follow. data/snapshots/scan.py reads the output. */
 #ifndef PRISM_SCAN_H
 #define PRISM_SCAN_H
 
 #include <stdbool.h>
 #include <stdint.h>
 
-/* Of a directory that is an entry, only the type is set. */
+/* If an entry is a directory, only the type in `mode` is set. */
 struct scanned_file {
     uint64_t inode;
     int64_t size, changed_ns, modified_s;
@@ -19,14 +20,15 @@ struct scanned_file {
 
 struct scanned_directory {
     uint32_t depth, name_bytes, count, names_bytes;
-    /* Taken after its entries were listed. So its time shows each change during the listing. */
+    /* The directory's status, read after its entries were listed. So its time reveals any change
+     * during the listing. */
     struct scanned_file self;
 };
 
 /* The exit status if an entry has vanished, or was replaced, during the scan. The output is valid. */
 #define SCAN_CHANGED 3
 
-/* Returns an exit status; messages go to standard error. Of a volume, no directory is left out. */
+/* Returns an exit status; messages go to standard error. For a volume, no directory is skipped. */
 int scan(bool is_volume);
 
 #endif

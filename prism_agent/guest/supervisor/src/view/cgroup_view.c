@@ -51,8 +51,8 @@ static int64_t find_field(const char *text, const char *name)
     return 0;
 }
 
-/* Return the memory of the machine. Not with sysinfo(), which this process answers itself (calls/memory.h),
- * as it does for /proc/meminfo. */
+/* Return the memory size of the machine. Neither sysinfo() nor the path /proc/meminfo can be used,
+ * because this process serves both itself (calls/memory.h). */
 static int64_t read_machine_memory(void)
 {
     char text[TEXT_BYTES];
@@ -93,7 +93,7 @@ struct memory_view read_memory(void)
 /* Return the number of CPUs of the machine. */
 static int count_all_cpus(void)
 {
-    /* Not `online`, which this process serves itself (system_files.h). */
+    /* Do not read `online`, because this process serves that file itself (system_text.h). */
     int fd = open("/sys/devices/system/cpu/present", O_RDONLY | O_CLOEXEC);
     char text[64];
     ssize_t length = fd < 0 ? 0 : read(fd, text, sizeof text - 1);

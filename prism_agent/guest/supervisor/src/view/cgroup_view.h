@@ -13,7 +13,7 @@ struct memory_view {
 
 struct memory_view read_memory(void);
 
-/* Return the number of CPUs that match the CPU limit, rounded up. At most those of the machine. */
+/* Return the CPU limit in whole CPUs, rounded up, but at most the number of CPUs of the machine. */
 int count_cpus(void);
 
 /* Read the CPU time of all processes so far, in hundredths of a second. */

@@ -15,10 +15,10 @@
 #include "../launcher/inside.h"
 #include "system_text.h"
 
-/* A node id consists of the owner's user id, and the number of the file plus this. */
+/* A FUSE node id consists of the owner's user id, and the file's index plus FIRST_FILE. */
 #define FIRST_FILE 2
 #define OWNER_SHIFT 8
-/* The kernel never forgets the attributes, because nothing changes them. */
+/* The kernel may cache the attributes forever, because they never change. */
 #define VALID_S 1000000000
 
 struct request {
@@ -30,7 +30,7 @@ struct request {
     };
 };
 
-/* Open a file under a certain number. Returns 0, or -1 with errno. */
+/* Open a file with a given descriptor number. Returns 0, or -1 with errno. */
 static int open_as(int number, const char *path, int flags)
 {
     int fd = open(path, flags | O_CLOEXEC);
@@ -81,7 +81,7 @@ static void reply(const struct request *request, int error, const void *data, si
     struct fuse_out_header header = {(uint32_t)(sizeof header + length), -error, request->header.unique};
     struct iovec parts[] = {{&header, sizeof header}, {(void *)(uintptr_t)data, length}};
     if (writev(SYSTEM_FILES_FD, parts, length ? 2 : 1) < 0) {
-        /* The process that waited for the answer has ended. */
+        /* The process that waited for the reply has ended. */
     }
 }
 
@@ -123,7 +123,8 @@ static void answer_read(const struct request *request)
         reply(request, EISDIR, NULL, 0);
         return;
     }
-    /* Later parts of a file belong to the same content as the first one. */
+    /* Generate the content only for the first read, so that later parts of the file are consistent
+     * with it. */
     if (offset == 0 || node != request->header.nodeid)
         content = write_system_text(&system_files[number], &length);
     node = request->header.nodeid;
@@ -167,7 +168,7 @@ int serve_system_files(uid_t owner)
     case FUSE_FORGET:
     case FUSE_BATCH_FORGET:
     case FUSE_INTERRUPT:
-        break; /* These have no answer. */
+        break; /* These requests have no reply. */
     default:
         reply(&request, ENOSYS, NULL, 0);
     }

@@ -1,11 +1,11 @@
 /* Serves files in /proc and /sys that describe the sandbox instead of the machine (system_text.h).
  *
- * They are a FUSE file system of the sandbox's own. Its server is the supervisor: so what a read costs
- * is charged to the sandbox, no process of the host answers to code in a sandbox, and the files work
- * for as long as the sandbox runs.
+ * The files are in a FUSE file system that belongs to the sandbox, and the supervisor is its
+ * server. So the cost of a read is charged to the sandbox, no host process serves requests from
+ * code in a sandbox, and the files work for as long as the sandbox runs.
  *
  * The kernel looks up the files when they are mounted, before there is a supervisor. Until then the
- * launcher serves them. Both keep no state, so any of them can answer any request. */
+ * launcher serves them. Neither server keeps state, so either can handle any request. */
 #ifndef PRISM_FILE_SERVER_H
 #define PRISM_FILE_SERVER_H
 
@@ -23,11 +23,11 @@ int mount_file_server(const char *stage);
 /* Mount the files below `root`, the sandbox's root directory. Returns 0, or -1 with errno. */
 int mount_system_files(const char *stage, const char *root);
 
-/* Answer one request, if there is one. `owner` is the host's user id of the files' owner; it counts
- * only for the launcher. Returns -1 if the file system is not mounted. */
+/* Serve one request, if one is pending. `owner` is the host's user id of the files' owner; it
+ * matters only in the launcher. Returns -1 if the file system is not mounted. */
 int serve_system_files(uid_t owner);
 
-/* Answer requests until another descriptor can be read. */
+/* Serve requests until the descriptor `readable` becomes readable. */
 void serve_system_files_until(int readable, uid_t owner);
 
 #endif

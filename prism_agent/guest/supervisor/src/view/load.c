@@ -7,10 +7,11 @@
 #include "cgroup_view.h"
 
 #define NS_PER_SAMPLE 5000000000
-/* Of the CPU time, which is in hundredths of a second. */
+/* The length of one tick of CPU time, which is a hundredth of a second. */
 #define NS_PER_TICK 10000000
 
-/* Linux takes a sample every five seconds; here each read adds the average since the read before. */
+/* Linux takes a sample every five seconds. Here, each read adds the average since the previous
+ * read. */
 void read_loads(double averages[3])
 {
     /* exp(-5 s / period) for the periods of 1, 5 and 15 minutes. */

@@ -76,7 +76,8 @@ static void write_meminfo(void)
 
 static void write_stat(void)
 {
-    /* The time when this was first read. Before that, the sandbox counts as busy or idle as a whole. */
+    /* The assumed start time, set at the first read. It is chosen so that the CPU time used until
+     * then counts as fully busy time. */
     static uint64_t start_ns;
     int64_t user, system, cpus = count_cpus(), now_ticks;
     uint64_t boot_ns = now_ns(CLOCK_BOOTTIME);
@@ -95,7 +96,7 @@ static void write_stat(void)
         (long long)not_negative(read_pids("current")));
 }
 
-/* Write the machine's description of as many CPUs as the sandbox has. */
+/* Write the machine's /proc/cpuinfo, truncated to the number of CPUs that the sandbox has. */
 static void write_cpuinfo(void)
 {
     ssize_t length;
@@ -126,8 +127,8 @@ static void write_online(void)
     put(cpus > 1 ? "0-%d\n" : "%d\n", cpus - 1);
 }
 
-/* Programs tell by this id whether the machine was started again. That of the node would also show
- * which sandboxes share it. */
+/* Programs use the boot id to detect a reboot. The sandbox gets its own id, because the node's id
+ * would also reveal which sandboxes share a node. */
 static void write_boot_id(void)
 {
     static uint8_t id[16];

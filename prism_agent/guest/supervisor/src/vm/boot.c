@@ -62,7 +62,8 @@ static int open_source(const char *source)
 {
     char path[64];
     struct stat status;
-    /* With a slash at its end, this mounts a directory that is a file system of its own on the node. */
+    /* The suffix "/." triggers the mount of a directory that is a separate file system on the
+     * node. */
     snprintf(path, sizeof path, "%s/.", source);
     if (stat(path, &status) == 0)
         return clone_mount(path);
@@ -139,7 +140,7 @@ static int apply(const char *key, const char *value, int *disk)
     return 0;
 }
 
-/* Apply all settings, and return the mount of the own disk. */
+/* Apply all settings, and return the mount of the sandbox's disk. */
 static int apply_settings(void)
 {
     char *text = calloc(1, SETTINGS_BYTES_MAX + 1);
@@ -159,7 +160,8 @@ static void set_up_kernel(void)
         /* As in Docker, everybody may use ports below 1024, and ping. */
         {"/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"},
         {"/proc/sys/net/ipv4/ping_group_range", "0 2147483647"},
-        /* A machine that is killed loses what is not on its disk yet. */
+        /* Write back early, because a machine that is killed loses data that is not on its disk
+         * yet. */
         {"/proc/sys/vm/dirty_expire_centisecs", "200"},
         {"/proc/sys/vm/dirty_writeback_centisecs", "200"},
     };
@@ -178,7 +180,7 @@ static void open_channel(void)
         if (glob("/dev/vport*", 0, NULL, &found) != 0 ||
             (channel_fd = open(found.gl_pathv[0], O_RDWR | O_NONBLOCK | O_CLOEXEC)) < 0)
             usleep(1000);
-    /* It reads as ended until QEMU has said that its other end is open. */
+    /* Reads return end of file until QEMU has reported that the other end is open. */
     while (read(channel_fd, &(char){0}, 1) == 0)
         usleep(1000);
 }
@@ -203,7 +205,7 @@ static void enter_sandbox(int disk)
     must(create_cgroups(processes), "create the cgroups");
     if (open_mounts(IDS_AS_THEY_ARE) != 0)
         _exit(1);
-    /* The first root directory of a kernel cannot be unmounted, only covered. */
+    /* The kernel's initial root file system cannot be unmounted, only covered. */
     must(chdir(ROOT) || mount(".", "/", NULL, MS_MOVE, NULL) || chroot(".") || chdir("/") ? -1 : 0, "change the root");
     if (mount_volumes("/", IDS_AS_THEY_ARE, 0) != 0)
         _exit(1);
@@ -238,7 +240,8 @@ void boot_machine(void)
     }
     waitpid(pid, NULL, 0);
     sync();
-    /* The bridge ends the machine when it has read all output. It cannot, if the last frame is incomplete. */
+    /* The bridge stops the machine when it has read all output. If the last frame is incomplete, it
+     * cannot, so power off after a delay. */
     send_frame(FRAME_END, 0, NULL, 0);
     flush_channel();
     sleep(5);

@@ -1,8 +1,9 @@
-/* Runs as /init of a virtual machine: makes a sandbox of it.
+/* Runs as /init of a virtual machine, and sets the machine up as a sandbox.
  *
- * The agent puts the file /settings beside it, with strings of the form KEY=VALUE, each followed by a NUL
- * byte. They are applied in their order. Those of ../launcher/create.h that mount something mean the same,
- * but name a SOURCE in place of a descriptor: a directory, or a device with EROFS.
+ * The agent puts the file /settings beside this program, with strings of the form KEY=VALUE, each
+ * followed by a NUL byte. They are applied in order. The mount settings have the same meaning as in
+ * ../launcher/create.h, but name a SOURCE in place of a descriptor: a directory, or a device with
+ * EROFS.
  *
  *   module=FILE       a module of the kernel to load
  *   modules=DEVICE    the disk with those that are loaded later (modules.h)
@@ -19,8 +20,9 @@
  *   gateway=ADDRESS   the default route
  *   outside=ADDRESS   a loopback address that is reached through the gateway; may be repeated
  *
- * The supervisor gets a PID namespace, so that programs do not see the kernel's threads, and so that all
- * programs end with it. This process then writes the disk, and ends the machine. */
+ * The supervisor gets a PID namespace, so that programs do not see the kernel's threads, and so
+ * that all programs end with the supervisor. This process then syncs the disk, and powers off the
+ * machine. */
 #ifndef PRISM_VM_BOOT_H
 #define PRISM_VM_BOOT_H
 

@@ -25,14 +25,16 @@
 #include "saving.h"
 #include "streams.h"
 
-/* What the start log keeps of the console, to which a guest can write without end. */
+/* Maximum console output that the start log keeps. A guest can write to its console without
+ * limit. */
 #define CONSOLE_BYTES_MAX (256 * 1024)
-/* Time until output is tried again for which the disk has no space. */
+/* Delay before output is written again, after the disk had no space for it. */
 #define RETRY_MS 100
 
 static int peers_fd = -1;
 static int control_fd, streams_fd, status_fd, saving_fd, console_fd;
-/* HELLO requests that the guest has not answered. Its answer proves that it has handled all earlier ones. */
+/* Number of HELLO requests to which the guest has not responded yet. Its response proves that it
+ * has handled all earlier requests. */
 static unsigned hellos;
 static int64_t agent_version;
 static bool awaits_ports;
@@ -83,7 +85,8 @@ static int pass_exec_on(const struct message *request, int *fds, int fd_count)
     exec->stdin_write = fds[3];
     send_spec(fds[0]);
     struct exec_frame frame = {*request, (uint64_t)ring.st_size};
-    /* After a pause, the guest would see that the time is over before it learns of the pause. */
+    /* The bridge enforces the timeout. After a pause, the guest would see the timeout expire before
+     * it learns of the pause. */
     exec->deadline_ns = request->a > 0 ? now_ns(CLOCK_MONOTONIC) + (uint64_t)request->a : 0;
     frame.request.a = 0;
     send_frame(FRAME_EXEC, stream, &frame, sizeof frame);
@@ -131,7 +134,8 @@ static void handle_agent_request(const struct message *request, int *fds, int fd
 
 /* ── frames of the guest, which are hostile ───────────────────────────────────────────────── */
 
-/* The agent gets only answers to its own requests. More would fill its socket, which ends the connection. */
+/* Forward only responses to the agent's own requests. More events would fill its socket, which ends
+ * the connection. */
 static void handle_event(const struct message *event)
 {
     struct exec *exec = find_exec(event->exec);
@@ -156,7 +160,8 @@ static void handle_event(const struct message *event)
     }
 }
 
-/* Take from the guest's header how an exec is doing. Offsets and times are those of the bridge. */
+/* Copy the state of an exec from the guest's header. Offsets and times come from the bridge, not
+ * from the guest. */
 static void take_header(struct exec *exec, const struct ring_header *told)
 {
     struct ring_header *header = &exec->header;
@@ -254,7 +259,7 @@ static void accept_stream(void)
         return;
     }
     if (fd >= 0 && write(fd, &(char){ENOBUFS}, 1) != 1) {
-        /* The agent does not wait for the answer any more. */
+        /* The agent no longer waits for the response. */
     }
     close_fd(&fd);
 }
@@ -294,7 +299,8 @@ static void handle_signals(int signal_fd)
     }
 }
 
-/* Write headers again for which the disk had no space. Returns whether some are left. */
+/* Retry writing the headers for which the disk had no space. Returns whether some are still
+ * unsaved. */
 static bool save_headers(void)
 {
     bool is_left = false;
@@ -313,11 +319,12 @@ static void handle_agent_requests(void)
         ;
 }
 
-/* Tell the guest of time limits that are over. Returns the nanoseconds until the next one. */
+/* Notify the guest of expired timeouts. Returns the nanoseconds until the next timeout. */
 static uint64_t check_time_limits(void)
 {
     uint64_t now = now_ns(CLOCK_MONOTONIC), left = UINT64_MAX;
-    /* After a pause, the requests that wait include the one that reports it. */
+    /* Handle pending requests first: after a pause, one of them reports the pause and extends the
+     * timeouts. */
     handle_agent_requests();
     for (struct exec *exec = execs; exec < execs + EXECS_MAX; exec++) {
         if (!exec->used || !exec->deadline_ns)
@@ -339,7 +346,8 @@ static _Noreturn void serve(int signal_fd)
             read_channel();
         uint64_t left_ns = check_time_limits(), wait_ms = save_headers() || is_stalled ? RETRY_MS : 60000;
         uint64_t left_ms = (left_ns < lease_left_ns() ? left_ns : lease_left_ns()) / 1000000;
-        /* The answer to HELLO needs room in the agent's socket. All updates follow it anyway. */
+        /* Leave space in the agent's socket for the response to HELLO. All updates are sent after
+         * that response anyway. */
         for (int i = 0; hellos > 0 && i < EXECS_MAX; i++)
             execs[i].update_due = false;
         send_updates();

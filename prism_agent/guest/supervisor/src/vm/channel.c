@@ -10,16 +10,18 @@
 
 #include "../state.h"
 
-/* Unsent bytes at which the guest waits, and up to which the memory for them is kept. */
+/* The usual size of the send buffer. Above it, the guest waits until the data is sent. A much
+ * larger buffer is freed once it is empty. */
 #define UNSENT_BYTES_USUAL (256 * 1024)
-/* A frame of each stream, and some large specs. A guest that leaves more unread is ended. */
+/* Enough for one frame of each stream, and some large specs. A guest that leaves more data unread
+ * is killed. */
 #define UNSENT_BYTES_MAX (96 * 1024 * 1024)
 
 int channel_fd = -1;
 
 static char *unsent;
 static size_t unsent_begin, unsent_end, unsent_capacity;
-/* How much of it may be sent during a hold; otherwise SIZE_MAX. */
+/* How many of the unsent bytes may be sent during a hold; SIZE_MAX if there is no hold. */
 static size_t sendable_bytes = SIZE_MAX;
 static char received[2 * (sizeof(struct frame) + CHANNEL_DATA_MAX)];
 static size_t received_bytes, handled_bytes;

@@ -1,8 +1,8 @@
 /* The channel between the bridge on the node and the supervisor in a virtual machine: frames on a stream of
  * bytes (docs/adr/0160). The bridge trusts no frame.
  *
- * A saved machine meets the bridge of another build. After each change that one of them would not understand,
- * raise FORMAT in prism_agent/runtime/vm/saving.py. */
+ * A saved machine may be resumed with the bridge of another build. After each incompatible change,
+ * increase FORMAT in prism_agent/runtime/vm/saving.py. */
 #ifndef PRISM_VM_CHANNEL_H
 #define PRISM_VM_CHANNEL_H
 
@@ -14,10 +14,11 @@
 
 #define CHANNEL_DATA_MAX (64 * 1024)
 #define SEED_BYTES 32
-/* In the purpose of a stream, beside a port: another sandbox has connected to it (../forward.h). */
+/* A flag that is combined with a port in the purpose of a stream. It means that the connection
+ * comes from another sandbox (../forward.h). */
 #define FOR_PEER (1u << 30)
 
-/* After each name: what `id` means, and the data. */
+/* The comment after each name gives the meaning of `id`, and then the data. */
 enum frame_kind {
     /* In both directions. */
     FRAME_MESSAGE = 1, /* -, struct message */
@@ -57,17 +58,17 @@ struct exec_frame {
     uint64_t ring_bytes; /* size of the ring file */
 };
 
-/* Must not block. */
+/* The channel's descriptor. It must be non-blocking. */
 extern int channel_fd;
 
-/* Add a frame to those that flush_channel() sends. */
+/* Queue a frame. flush_channel() sends it. */
 void send_frame(enum frame_kind kind, uint64_t id, const void *data, size_t bytes);
 /* Send the content of a file as the spec for the next frame. */
 void send_spec(int fd);
 /* Send the frames. The guest waits until all are sent, because the bridge always reads. The bridge never
  * waits. Returns whether all are sent. */
 bool flush_channel(void);
-/* Keep back the frames that are added from now on, or end that. */
+/* With `holds`, keep back the frames that are queued from now on. Without it, release them. */
 void hold_channel(bool holds);
 /* While a frame is handled: return whether bytes of a later one have been read already. */
 bool has_further_frames(void);

@@ -27,9 +27,10 @@
 #include "resuming.h"
 #include "streams.h"
 
-/* The spec of the next exec; -1: none of it has come. */
+/* The spec of the next exec; -1 if no part of it has arrived. */
 static int spec_fd = -1;
-/* In a process for STREAM_FOR_DISK: the agent may have frozen the disk, and may be gone. */
+/* Set in a process for STREAM_FOR_DISK. It thaws the disk when the stream ends, because the agent
+ * may have frozen the disk and then died. */
 static bool thaws_disk;
 
 /* ── file calls ───────────────────────────────────────────────────────────────────────────── */
@@ -147,7 +148,7 @@ static bool handle_bridge_frame(const struct frame *frame, const char *data)
         if (spec_fd < 0)
             spec_fd = memfd_create("spec", MFD_CLOEXEC);
         if (write(spec_fd, data, frame->bytes) < 0) {
-            /* The start finds that the spec is incomplete. */
+            /* Ignore the error: start_exec() detects that the spec is incomplete. */
         }
         break;
     case FRAME_EXEC:

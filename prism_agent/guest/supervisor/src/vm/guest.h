@@ -1,4 +1,5 @@
-/* What the supervisor does in a virtual machine in place of talking to the agent: it talks to the bridge. */
+/* The supervisor's side of the channel. In a virtual machine, it talks to the bridge instead of the
+ * agent. */
 #ifndef PRISM_VM_GUEST_H
 #define PRISM_VM_GUEST_H
 

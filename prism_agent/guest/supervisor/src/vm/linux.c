@@ -27,8 +27,9 @@
 #define RESERVED_BYTES (12 * 1024 * 1024)
 #define ALL_CGROUPS "/mounts/cgroups"
 #define PROGRAMS ALL_CGROUPS "/programs"
-/* The cgroup of execs, below that of all programs. A cgroup with processes cannot have limited cgroups
- * below it, as Docker needs them. systemd knows this name, and takes the cgroup above for its own. */
+/* The cgroup of execs, below the cgroup of all programs. It is needed because a cgroup with
+ * processes cannot have child cgroups with limits, which Docker needs. systemd recognizes this
+ * name, and treats the parent cgroup as its own. */
 #define EXECS "init.scope"
 #define NO_PROGRAMS (MS_NOSUID | MS_NODEV | MS_NOEXEC)
 #define COUNT(array) (sizeof(array) / sizeof *(array))
@@ -38,7 +39,8 @@ static int program_count_fd = -1;
 
 /* ── cgroups ──────────────────────────────────────────────────────────────────────────────── */
 
-/* The limits also hold in cgroups that programs create. So memory and processes are left for the supervisor. */
+/* The limits also apply to cgroups that programs create. So memory and processes always remain for
+ * the supervisor. */
 int create_cgroups(const char *processes_max)
 {
     char bytes[32];
@@ -115,7 +117,8 @@ static int open_in_overlay(const char *path)
     return directory;
 }
 
-/* An overlay cannot be on an overlay. So programs that keep containers get directories of the own disk. */
+/* overlayfs cannot be stacked on overlayfs. So container engines get directories on the sandbox's
+ * disk. */
 static void mount_storage(const char *path)
 {
     char name[64];
@@ -132,7 +135,8 @@ static void mount_storage(const char *path)
 
 int complete_linux(int modules)
 {
-    /* Their mount points are in the lowest layer (runtime/vm/launch.py), so that they are no changes of an image. */
+    /* These mount points are in the lowest layer (runtime/vm/launch.py), so that they do not count
+     * as changes to the image. */
     static const char *const storage[] = {"/var/lib/containerd", "/var/lib/containers", "/var/lib/docker"};
     char path[128];
     struct utsname kernel;

@@ -35,14 +35,16 @@ static char *name_of(const char *path)
     return normalize(strndup(basename(path), strcspn(basename(path), ".")));
 }
 
-/* A line of modules.dep has a module, and then all that it needs, in the reverse order of loading. */
+/* A line of modules.dep has a module, and then its dependencies, in the reverse order of
+ * loading. */
 static bool load_line(char *line)
 {
     char path[256];
     const char *file = strsep(&line, ": \n");
     if (line && !load_line(line))
         return false;
-    /* The kernel checks the signature of a file before it sees that it has the module already. */
+    /* Skip a loaded module, because the kernel verifies the signature of a file before it notices
+     * that the module is already loaded. */
     snprintf(path, sizeof path, "/sys/module/%s/initstate", name_of(file));
     FILE *state = fopen(path, "re");
     return !file[0] || (state && fgetc(state) == 'l') || load_file(file);
@@ -58,7 +60,7 @@ static bool load_named(const char *name)
     return false;
 }
 
-/* The process is short, so it frees nothing. */
+/* The process is short-lived, so it frees nothing. */
 int load_modules(const char *name)
 {
     char line[512], pattern[256], module[256], *wanted = normalize(strdup(name));

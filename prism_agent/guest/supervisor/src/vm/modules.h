@@ -1,12 +1,13 @@
-/* Loads modules of the kernel when a program needs them. The kernel then runs this program, outside the
- * sandbox, so an image needs no `modprobe`. The agent puts them on a disk (runtime/vm/modules.py). */
+/* Loads kernel modules on demand. The kernel runs this program outside the sandbox, so an image
+ * needs no `modprobe`. The agent puts the modules on a disk (runtime/vm/modules.py). */
 #ifndef PRISM_VM_MODULES_H
 #define PRISM_VM_MODULES_H
 
-/* Where that disk is, outside the sandbox. */
+/* The mount point of that disk, outside the sandbox. */
 #define MODULES "/mounts/modules"
 
-/* Load the modules that have a name or an alias, with those that they need. Returns an exit status. */
+/* Load the modules that have a name or an alias, with their dependencies. Returns an exit
+ * status. */
 int load_modules(const char *name);
 
 #endif

@@ -6,11 +6,11 @@
 
 /* The IPv4 address of eth0; INADDR_NONE without a network. */
 extern uint32_t own_address;
-/* Its address in a private network; 0: it is in none. */
+/* The guest's address in a private network; 0 if it is in none. */
 extern uint32_t member_address;
 
 int start_loopback(void);
-/* Start eth0, in a network with 24 bits. */
+/* Bring up eth0 with an address in a /24 network. */
 int set_own_address(const char *address);
 /* Replace the address in the private network; "0.0.0.0" removes it. */
 int set_member_address(const char *address);

@@ -7,7 +7,8 @@
 /* The mount of the disk. */
 extern int own_disk_fd;
 
-/* Open the mount of a device, and let its file system fill the device: the limit may have been raised. */
+/* Open the mount of a device, and grow its file system to fill the device, because the disk limit
+ * may have been raised. */
 void open_own_disk(const char *path, const char *device);
 /* Returns false with errno if that fails. */
 bool freeze_disk(void);

@@ -29,7 +29,8 @@
 #include "streams.h"
 
 #define BOOT_ID "/proc/sys/kernel/random/boot_id"
-/* Podman keeps the boot ID there. Since release 5, all its commands fail if the machine has another one. */
+/* Podman stores the boot ID in these files. Since Podman 5, all its commands fail if the machine's
+ * boot ID differs from the stored one. */
 #define PODMAN_STATE "{/run/libpod,/run/user/*/libpod/tmp,/tmp/*-run-*/libpod/tmp}/alive"
 
 static int random_fd = -1, secrets_fd = -1, boot_id_fd = -1;
@@ -64,7 +65,8 @@ static int freeze_programs(bool is_frozen)
 
 void hold_machine(uint64_t number)
 {
-    /* The disk first: its data may depend on a program, such as a server of FUSE. */
+    /* Freeze the disk first, because flushing its data may depend on a program, such as a FUSE
+     * server. */
     char error = (char)(freeze_disk() ? freeze_programs(true) : errno);
     send_frame(FRAME_HELD, number, &error, 1);
     flush_channel();
@@ -79,7 +81,7 @@ void thaw_unless_resumed(const struct frame *frame)
         freeze_programs(false);
 }
 
-/* ── what differs in a machine that goes on ───────────────────────────────────────────────── */
+/* ── changes in a machine that was resumed ────────────────────────────────────────────────── */
 
 static int reseed(const char *seed)
 {
@@ -91,8 +93,9 @@ static int reseed(const char *seed)
     return ioctl(random_fd, RNDADDENTROPY, &entropy) || ioctl(random_fd, RNDRESEEDCRNG) ? errno : 0;
 }
 
-/* The kernel cannot change its boot ID, so a file covers it. The /proc of an init system stays as it is: journalctl
- * finds entries by the ID that journald has read. A copy must go on whatever root has made of /proc. */
+/* The kernel cannot change its boot ID, so a file is mounted over it. The /proc of an init system
+ * is left unchanged, because journalctl finds entries by the ID that journald has read. Errors are
+ * ignored: a copy must resume regardless of what root has done to /proc. */
 static void renew_boot_id(void)
 {
     glob_t found;
@@ -123,7 +126,8 @@ static void remove_secrets(void)
 struct outside {
     struct in_addr address;
     struct in6_addr network6;
-    uint32_t lost_address; /* that it had in a private network, and has no more; 0: none */
+    /* The address that the guest had in a private network, and no longer has; 0 if there is none. */
+    uint32_t lost_address;
 };
 
 static bool leads_outside(const struct inet_diag_msg *found, const struct outside *outside)
@@ -138,7 +142,8 @@ static bool leads_outside(const struct inet_diag_msg *found, const struct outsid
     return ipv4 ? ipv4 == outside->address.s_addr : memcmp(source, &outside->network6, 8) == 0;
 }
 
-/* The other end of these connections was the earlier QEMU. A program that only reads would wait forever. */
+/* Reset the connections to the outside. Their other end was the previous QEMU, so a program that
+ * only reads would wait forever. */
 static void end_connections(uint8_t family, const struct outside *outside)
 {
     static _Alignas(struct nlmsghdr) char found[32 * 1024];
@@ -194,7 +199,8 @@ static int apply_settings(char *text, const char *end)
     }
     if (!new_hostname || !new_resolv)
         return ENOMEM;
-    /* Otherwise the files keep what programs have added to them. */
+    /* Rewrite the files only after a change, so that they otherwise keep what programs have
+     * added. */
     if (new_hostname != hostname || new_resolv != resolv) {
         write_names(hostname = new_hostname, resolv = new_resolv);
         sethostname(hostname, strlen(hostname));

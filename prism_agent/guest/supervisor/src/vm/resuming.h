@@ -1,7 +1,8 @@
-/* The guest's part in saving a machine, and in letting it go on (docs/architecture.md).
+/* The guest's part in saving a machine, and in resuming it (docs/architecture.md).
  *
- * A machine is saved with frozen programs. The next frame tells it whether it is the original, or goes on
- * from the saved state. Then the spec before FRAME_RESUME has settings like those of boot.h:
+ * A machine is saved with frozen programs. The next frame shows whether the machine is the
+ * original, or was resumed from the saved state. In the second case, the spec before FRAME_RESUME
+ * has settings as in boot.h:
  *
  *   sandbox=ID, hostname=NAME, resolv=TEXT, processes=N, member=ADDRESS
  *   address=ADDRESS, network6=ADDRESS   connections from there, or from these 64 bits, lead to the outside
@@ -11,7 +12,8 @@
 
 #include "channel.h"
 
-/* Open what is needed later, while the first root directory is in reach. The names are those of the boot. */
+/* Open the files that resuming needs, while the initial root directory is still accessible. The
+ * arguments are the values at boot. */
 void prepare_resuming(const char *sandbox_id, const char *hostname, const char *resolv);
 /* Call this for each frame of the bridge, before it is handled. */
 void thaw_unless_resumed(const struct frame *frame);

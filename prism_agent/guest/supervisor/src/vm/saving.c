@@ -19,7 +19,7 @@
 #define POLL_MS 100
 
 static int saving_fd = -1;
-/* The number of the last FRAME_HOLD. The answer to an earlier one may still come. */
+/* The number of the last FRAME_HOLD. The response to an earlier one may still arrive. */
 static uint64_t holds;
 static bool awaits_hold, awaits_resume, has_frozen_disk;
 
@@ -63,8 +63,8 @@ static void answer(int64_t error, bool with_execs)
 
 /* ── saving ───────────────────────────────────────────────────────────────────────────────── */
 
-/* Do nothing but read the guest's last frames, until the agent says more. So the table of execs is that of
- * the guest at the moment in which it is saved. */
+/* Only read the guest's last frames, until the agent sends its next request. So the exec table
+ * matches the guest's table at the moment at which the guest is saved. */
 static void hold(bool (*read_channel)(void))
 {
     send_frame(FRAME_HOLD, ++holds, NULL, 0);
@@ -82,7 +82,7 @@ static void hold(bool (*read_channel)(void))
     send_frame(FRAME_CLOCK, now_ns(CLOCK_REALTIME), NULL, 0);
 }
 
-/* ── going on ─────────────────────────────────────────────────────────────────────────────── */
+/* ── resuming ─────────────────────────────────────────────────────────────────────────────── */
 
 /* Enter an exec in the table. Another node may have written `saved`. Returns 0 or an errno. */
 static int adopt_exec(const struct saved_exec *saved, int *ring)

@@ -1,4 +1,4 @@
-/* The bridge's part in saving a machine, and in letting it go on. agent.h describes the requests. */
+/* The bridge's part in saving a machine, and in resuming it. agent.h describes the requests. */
 #ifndef PRISM_VM_SAVING_H
 #define PRISM_VM_SAVING_H
 

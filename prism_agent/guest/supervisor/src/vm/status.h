@@ -1,13 +1,14 @@
-/* Tells the bridge of the guest's processes, disk usage and OOM kills. */
+/* Reports the guest's processes, disk usage and OOM kills to the bridge. */
 #ifndef PRISM_VM_STATUS_H
 #define PRISM_VM_STATUS_H
 
 #include <stdbool.h>
 #include <stdint.h>
 
-/* Tell the bridge of the guest's status if that has changed, or if the bridge is new. */
+/* Send the guest's status to the bridge if it has changed, or if the bridge is new. */
 void report_status(bool is_new);
-/* Do that once a second. Takes the time of the monotonic clock, and returns that of the next look. */
+/* Call report_status() once a second. Takes the time of the monotonic clock, and returns the time
+ * of the next check. */
 uint64_t report_status_if_due(uint64_t now);
 
 #endif

@@ -10,7 +10,7 @@
 #include "../epoll.h"
 #include "../state.h"
 
-/* More than a socket of the agent holds. */
+/* Larger than the buffer of the agent's socket. */
 #define REST_BYTES (4 * 1024 * 1024)
 
 static struct stream {
@@ -18,8 +18,8 @@ static struct stream {
     int fd; /* -1: FRAME_CLOSE was sent */
     unsigned flags;
     uint64_t exec;
-    uint32_t events; /* that it is watched for; 0: it is not in the epoll set */
-    bool waits;      /* for FRAME_TAKEN */
+    uint32_t events; /* the watched events; 0: it is not in the epoll set */
+    bool waits;      /* whether it waits for FRAME_TAKEN */
     bool hung_up;    /* the peer of the descriptor has closed it */
     char *unwritten; /* the rest of the last FRAME_DATA, or NULL */
     size_t begin, end;
@@ -116,7 +116,7 @@ void close_stream_of(uint64_t exec)
             close_stream(&streams[id]);
 }
 
-/* Write data, and return how much is done with. */
+/* Write data, and return how many bytes were written or discarded. */
 static size_t write_some(struct stream *stream, const char *data, size_t bytes)
 {
     ssize_t done = write(stream->fd, data, bytes);
@@ -124,7 +124,7 @@ static size_t write_some(struct stream *stream, const char *data, size_t bytes)
         return (size_t)done;
     if (errno == EAGAIN || errno == EINTR)
         return 0;
-    /* A socket may still have data to read: it ends after that. */
+    /* A socket may still have data to read, so it is closed only after that data. */
     if (!(stream->flags & STREAM_READS))
         close_stream(stream);
     return bytes;
@@ -140,7 +140,7 @@ static void report_taken(struct stream *stream)
 static void take_data(struct stream *stream, const char *data, size_t bytes)
 {
     if (stream->unwritten || !(stream->flags & STREAM_WRITES)) {
-        close_stream(stream); /* the other end breaks the rules */
+        close_stream(stream); /* the peer violates the protocol */
         return;
     }
     size_t done = write_some(stream, data, bytes);
@@ -170,7 +170,8 @@ void handle_stream_frame(const struct frame *frame, const char *data)
     else if (frame->kind == FRAME_TAKEN)
         stream->waits = false;
     else if (frame->kind == FRAME_HANG_UP && in_machine)
-        /* Take all the rest, so that the end is noticed also if the program does not read. */
+        /* Enlarge the buffer to accept all remaining data, so that the end is noticed even if the
+         * program does not read. */
         setsockopt(stream->fd, SOL_SOCKET, SO_SNDBUFFORCE, &(int){REST_BYTES}, sizeof(int));
     update_watch(stream);
 }

@@ -1,11 +1,12 @@
-/* Streams on the channel. Each joins a descriptor of the bridge with one in the guest. When one of them
- * ends, the other one gets all data and is closed. Only the bridge chooses their numbers. */
+/* Streams on the channel. Each connects a descriptor of the bridge with a descriptor in the guest.
+ * When one descriptor ends, the other gets all remaining data and is closed. Only the bridge
+ * chooses the stream numbers. */
 #ifndef PRISM_VM_STREAMS_H
 #define PRISM_VM_STREAMS_H
 
 #include "channel.h"
 
-/* The stdin of all execs, 256 forwards, and file calls. */
+/* Enough for the stdin of all execs, 256 forwards, and file calls. */
 #define STREAMS_MAX 1024
 #define NO_STREAM STREAMS_MAX
 
@@ -23,8 +24,8 @@ bool is_free_stream(uint32_t id);
 uint32_t find_stream_of(uint64_t exec, bool *waits);
 /* In a guest that has a new bridge: end all streams without a frame, except for the stdin of running execs. */
 void forget_streams(void);
-/* Begin a stream, which takes over a descriptor that does not block. With -1 it ends at once. `exec` is the
- * number of the exec whose stdin it is, or 0. */
+/* Open a stream, which takes ownership of a non-blocking descriptor. With the descriptor -1, the
+ * stream ends at once. `exec` is the number of the exec whose stdin it is, or 0. */
 void open_stream(uint32_t id, int fd, unsigned flags, uint64_t exec);
 /* End the stdin of an exec. */
 void close_stream_of(uint64_t exec);
