@@ -9,18 +9,18 @@ from prism_contract.limits import MIB
 STARTS_MAX_DEFAULT: Final = 8
 
 #: Threads for calls that block. They mostly wait for the kernel. Python's default, 6 on two cores,
-#: is less than the number of starts at once, and a sync of the journal would wait for the starts.
+#: is less than the number of concurrent starts, so a sync of the journal would wait for the starts.
 THREADS_MAX: Final = 32
 
 # ── execs ──
 
 #: Output of one exec that is kept on disk. Newer output replaces the oldest.
 RING_BYTES: Final = 16 * MIB
-#: The rings of a sandbox's execs get smaller when together they come near this size, but not
-#: smaller than the minimum. So the 640 execs that can write at once keep less than 2 GiB.
+#: When the ring buffers of a sandbox's execs together approach this size, each gets smaller, but
+#: not smaller than the minimum. So the 640 execs that can write at once keep less than 2 GiB.
 RINGS_BYTES: Final = 1024 * MIB
 RING_ON_DISK_BYTES_MIN: Final = 1 * MIB
-#: Time for which a client waits for output that finds no space on the node's disk.
+#: How long a client waits for output that cannot be stored because the node's disk is full.
 DISK_FULL_WAIT_S: Final = 3.0
 #: Maximum output in one read, and so in one message to a client.
 READ_BYTES: Final = 1 * MIB
@@ -38,8 +38,7 @@ REQUESTS_KEPT_MAX: Final = 4096
 #: After a restart of the agent, clients have this time to attach again. Until then execs do not
 #: overwrite output that was not read.
 ATTACH_GRACE_S: Final = 10.0
-#: After this time, an exec does not wait any more for a client that does not read its output, if
-#: the client wants that.
+#: If a client asks to skip unread output, an exec waits only this long for the client to read.
 UNREAD_GRACE_S: Final = 10.0
 #: The grace period if the client reports that nobody reads. It is not 0, because reading may be
 #: about to start.
@@ -58,7 +57,7 @@ FILL_TIMEOUT_S: Final = 620.0
 #: After this time, a start that fills volumes no longer counts for --max-starts: it waits for the
 #: disk.
 SLOW_START_S: Final = 2.0
-#: After this time, the resume of a saved machine no longer counts for --max-starts. It needs less
+#: After this time, the resume of a saved VM no longer counts for --max-starts. A resume needs less
 #: than a second, but a hostile guest can stall each step.
 SLOW_RESUME_S: Final = 5.0
 #: Total timeout to set up the files and the command of a new sandbox. A guest with its own kernel
@@ -79,12 +78,12 @@ SUPERVISOR_UNSENT_MAX: Final = 4096
 SUPERVISOR_MESSAGES_PER_S: Final = 500
 SUPERVISOR_MESSAGES_BURST: Final = 4096
 SUPERVISOR_MESSAGES_PER_EXEC: Final = 6
-#: A reconnect counts as this many messages: the agent looks at each exec again.
+#: A reconnect counts as this many messages, because the agent then checks each exec again.
 SUPERVISOR_MESSAGES_PER_RECONNECT: Final = 250
 #: The agent does not read from a supervisor for this time after it exceeded the rate limit.
 SUPERVISOR_PAUSE_S: Final = 0.02
-#: Time for a supervisor to end an exec after its time limit or a SIGKILL. Then the agent checks
-#: whether the supervisor answers, again and again until the exec has ended.
+#: Time for a supervisor to end an exec after its time limit or a SIGKILL. After that, the agent
+#: checks at the second interval whether the supervisor answers, until the exec has ended.
 END_GRACE_S: Final = 1.0
 OVERDUE_INTERVAL_S: Final = 10.0
 #: Time between two attempts to reconnect to a supervisor.
@@ -92,22 +91,22 @@ RECONNECT_S: Final = 0.05
 
 # ── sandboxes ──
 
-#: Time between two attempts to kill or delete a sandbox. For a delete it doubles each time, up to
-#: the maximum, because other sandboxes can prevent it for long.
+#: Time between two attempts to kill or delete a sandbox. For a delete, the time doubles up to the
+#: maximum, because other sandboxes can block the delete for a long time.
 DELETE_RETRY_S: Final = 1.0
 DELETE_RETRY_MAX_S: Final = 30.0
 #: Time between two attempts to sync the journal to disk.
 SYNC_RETRY_S: Final = 1.0
-#: If the agent is gone, a supervisor ends its sandbox this long after the lease. The leader waits
-#: longer before it starts the sandbox on another node: a tenth of the lease and 2 s.
+#: If the agent is gone, a supervisor ends its sandbox this long after the lease has expired. The
+#: leader waits longer before it starts the sandbox on another node: a tenth of the lease plus 2 s.
 LEASE_GRACE_S: Final = 1.0
 
 # ── reports to the leader ──
 
 #: Reports in one message; the protocol defines this limit.
 REPORTS_MAX: Final = 1000
-#: Time between two messages with reports, normally and during a burst. A message costs as much as
-#: many reports in it.
+#: Time between two messages with reports, normally and during a burst. Reports are batched, because
+#: the overhead of one message equals the cost of many reports.
 REPORT_LINGER_S: Final = 0.01
 REPORT_LINGER_MAX_S: Final = 0.04
 #: Delay of the READY report if a client is already waiting to run something in the sandbox. The
@@ -132,8 +131,8 @@ REMOVE_DEPTH_MAX: Final = 128
 #: Watches in one sandbox, and on the node. Each has its own thread, which mostly waits.
 FILE_WATCHES_MAX: Final = 16
 FILE_WATCHES_NODE_MAX: Final = 256
-#: Directories of one watch, of all watches in a sandbox, and on the node. Each keeps its inode in
-#: the kernel's memory, which takes 1 to 2 KiB.
+#: Maximum watched directories for one watch, one sandbox, and the node. Each directory keeps its
+#: inode in the kernel's memory, which takes 1 to 2 KiB.
 WATCHED_DIRECTORIES_MAX: Final = 10_000
 WATCHED_DIRECTORIES_SANDBOX_MAX: Final = 20_000
 WATCHED_DIRECTORIES_NODE_MAX: Final = 100_000
@@ -146,8 +145,8 @@ WATCH_FOUND_MAX: Final = 30_000
 WATCH_BYTES_MAX: Final = 1 * MIB
 #: A watch collects changes for this time, so that a client gets few messages.
 WATCH_BATCH_S: Final = 0.02
-#: After it has processed changes, a watch waits for this multiple of the processor time that it
-#: took, up to the maximum. So a program that always changes files does not slow down the agent.
+#: After a watch has processed changes, it sleeps for this multiple of the CPU time that it used, up
+#: to the maximum. So a program that changes files constantly does not slow down the agent.
 WATCH_PAUSE_FACTOR: Final = 9
 WATCH_PAUSE_MAX_S: Final = 2.0
 #: Time for file calls to end when their sandbox ends. One step of a call is at most 1 MiB.

@@ -137,8 +137,8 @@ def _to_capacity(flags: dict[str, Any]) -> CapacityFlags:
 def _become_root_of_namespace(data_dir: Path | None, *, is_purge: bool = False) -> None:
     """Enter a user namespace in which this process is root. Does nothing if it runs as root.
 
-    There the agent works almost as with root on the node, and its sandboxes have a root user. The
-    process must have only one thread, and no event loop.
+    In that namespace the agent works almost as if it were root on the node, and its sandboxes have
+    a root user. The process must have only one thread, and no event loop.
 
     Args:
         data_dir: The agent's data directory; None: it has none, because it only tests runtimes.
@@ -161,7 +161,7 @@ def _become_root_of_namespace(data_dir: Path | None, *, is_purge: bool = False) 
 
 
 def _find_namespace(data_dir: Path) -> int | None:
-    """Return the namespace of the agent's running sandboxes, because it can manage them only there.
+    """Return the user namespace of the running sandboxes. The agent can manage them only there.
 
     Returns:
         A descriptor of the user namespace; None if no sandbox runs.

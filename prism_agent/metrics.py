@@ -1,4 +1,4 @@
-"""The agent's Prometheus metrics. No label has a sandbox's ID or name, to keep series few."""
+"""The agent's Prometheus metrics. To limit cardinality, no label has a sandbox's ID or name."""
 
 import collections
 from collections.abc import Callable, Iterator
@@ -98,11 +98,11 @@ class DataMetrics(Collector):
             "object_store, leader, region.",
             labels=["source"],
         )
-        # A rate needs a value from before the first bytes.
-        known = collections.Counter(registry=0, neighbour=0)
+        # Start the counters at 0: Prometheus needs an earlier sample to compute a rate.
+        totals = collections.Counter(registry=0, neighbour=0)
         for fetcher in self._fetchers:
-            known.update(dict(fetcher.received_bytes))
-        for source, size_bytes in sorted(known.items()):
+            totals.update(dict(fetcher.received_bytes))
+        for source, size_bytes in sorted(totals.items()):
             received.add_metric([source], size_bytes)
         yield received
         yield CounterMetricFamily(

@@ -16,20 +16,20 @@ _WAIT_S: Final = 15.0
 
 
 def placeholder(name: str) -> str:
-    """Return what programs see instead of a secret. It is the same in each sandbox and copy."""
+    """Return the text that programs see instead of a secret. It is the same in all sandboxes."""
     return f"prism-secret-{name.rpartition('/')[2]}"
 
 
 class SecretStore:
     """The values of the secrets that the leader has sent.
 
-    They have the names that the specs of sandboxes contain, which include the project. Sandboxes
-    only get a placeholder of secrets that are for hosts.
+    Secrets are stored under the names in sandbox specs, which include the project. If a secret is
+    meant for requests to hosts, the sandbox gets only a placeholder.
     """
 
     def __init__(self) -> None:
         self._values: dict[str, str] = {}
-        #: Headers in which hosts get secrets, if they are set.
+        #: The HTTP header in which each secret is sent to hosts, for secrets that specify one.
         self._headers: dict[str, str] = {}
         #: Called with the name of each secret that has changed.
         self.on_change: Callable[[str], None] = lambda _: None
@@ -37,12 +37,12 @@ class SecretStore:
         self._changed = asyncio.Event()
 
     def put(self, name: str, value: str, header: str = "") -> None:
-        """Store the value of a secret, or replace it. An empty one removes the secret.
+        """Store or replace the value of a secret. An empty value removes the secret.
 
         Args:
             name: Name of the secret.
             value: Its value.
-            header: Header for the hosts that get it; see `HeaderSecret`.
+            header: The HTTP header in which the secret is sent to hosts; see `HeaderSecret`.
         """
         self._values.pop(name, None)
         self._headers.pop(name, None)
@@ -60,12 +60,12 @@ class SecretStore:
         Raises:
             WrongStateError: A secret is still missing after some seconds.
         """
-        missing = self._missing(spec)
+        missing = self._first_missing(spec)
         if not missing:
             return
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_WAIT_S):
-                while missing := self._missing(spec):
+                while missing := self._first_missing(spec):
                     await self._changed.wait()
         if missing:
             name = missing.rpartition("/")[2]
@@ -78,29 +78,29 @@ class SecretStore:
                 retry_after_s=1.0,
             )
 
-    def _missing(self, spec: sandbox_pb2.SandboxSpec) -> str:
+    def _first_missing(self, spec: sandbox_pb2.SandboxSpec) -> str:
         return next(
             (use.name for use in spec.secrets if not use.hosts and use.name not in self._values), ""
         )
 
-    def _text(self, use: sandbox_pb2.SecretUse) -> str:
+    def _value_for_sandbox(self, use: sandbox_pb2.SecretUse) -> str:
         return placeholder(use.name) if use.hosts else self._values[use.name]
 
     def header_secret(self, name: str) -> tuple[str, str]:
-        """Return value and header of a secret for hosts; empty if they are not known."""
+        """Return the value and the HTTP header of a secret; empty strings if they are unknown."""
         return self._values.get(name, ""), self._headers.get(name, "")
 
     def values(self, spec: sandbox_pb2.SandboxSpec) -> list[str]:
-        """Return the values of a sandbox's secrets, as far as they are known."""
+        """Return the values of a sandbox's secrets. Secrets that have not arrived are omitted."""
         return [self._values[use.name] for use in spec.secrets if use.name in self._values]
 
     def environment(self, spec: sandbox_pb2.SandboxSpec) -> dict[str, str]:
-        """Return the environment variables of a sandbox that have secrets. Call `wait` before."""
-        return {use.env: self._text(use) for use in spec.secrets if use.env}
+        """Return the environment variables of a sandbox that have secrets. Call `wait` first."""
+        return {use.env: self._value_for_sandbox(use) for use in spec.secrets if use.env}
 
     def files(self, spec: sandbox_pb2.SandboxSpec) -> list[tuple[str, str]]:
-        """Return the paths and contents of a sandbox's files with secrets. Call `wait` before."""
-        return [(use.path, self._text(use)) for use in spec.secrets if use.path]
+        """Return the paths and contents of a sandbox's files with secrets. Call `wait` first."""
+        return [(use.path, self._value_for_sandbox(use)) for use in spec.secrets if use.path]
 
 
 def download_mode(spec: sandbox_pb2.SandboxSpec) -> Mode:

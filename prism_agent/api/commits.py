@@ -71,7 +71,7 @@ class Committer:
             sandbox_id: The sandbox.
             reference: Reference for the new image.
             changes: Instructions of a Dockerfile that change the settings of the image.
-            settings: Settings of the new image, as JSON; empty: those of the sandbox's image.
+            settings: Settings of the new image, as JSON; empty: keep those of the sandbox's image.
             exclude: Absolute paths in the sandbox whose changes are left out.
             size_bytes_max: The remaining quota of the project for this image; 0: no limit.
             is_cache: Whether this node may evict the new image.
@@ -105,17 +105,17 @@ class Committer:
                     name.owner, configure, store.read_config(base).decode(), changes, settings
                 )
                 transfer.size_bytes_max, transfer.is_cache = size_bytes_max, is_cache
-                read = partial(self._read, disk, base, exclude)
+                read = partial(self._archive_from_disk, disk, base, exclude)
                 if disk.layers and not disk.is_of_guest:  # the disk has only some of the changes
                     layers = self._snapshots.layers
                     hold = stack.enter_context(layers.holding())
                     saved = await layers.save(disk, record.wanted.project, hold)
                     blobs = [blob_id for blob_id, _ in saved.layers]
-                    read = partial(self._read_saved, blobs, disk, base, exclude)
+                    read = partial(self._archive_from_layers, blobs, disk, base, exclude)
                 layer = await store.transfers.store(transfer, read, is_of_guest=disk.is_of_guest)
             return await imports.commit(store, transfer, base, config, layer)
 
-    def _read_saved(
+    def _archive_from_layers(
         self, blobs: Sequence[str], disk: SourceDisk, base: Image, exclude: Sequence[str]
     ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox, from the layers of its last save."""
@@ -125,18 +125,18 @@ class Committer:
                 raise SandboxGoneError("the sandbox was stopped meanwhile")
 
         layers = self._snapshots.layers
-        left_out = [os.fsencode(path.strip("/")) for path in (*exclude, TRUST_DIRECTORY)]
+        excluded = [os.fsencode(path.strip("/")) for path in (*exclude, TRUST_DIRECTORY)]
         with contextlib.closing(ImageFiles()) as files:
             read = partial(layers.read, blobs)
             view = View(files, base, layers.tree(blobs), read, Layout(), check_stop)
             try:
-                yield from write_layer(view, left_out)
+                yield from write_layer(view, excluded)
             except OSError as error:
                 if not isinstance(error.filename, bytes):
                     raise
                 raise not_copied(error.filename, error) from None
 
-    def _read(
+    def _archive_from_disk(
         self, disk: SourceDisk, base: Image, exclude: Sequence[str]
     ) -> Generator[bytes, None, None]:
         """Yield the archive with the changes in a sandbox.
@@ -145,18 +145,18 @@ class Committer:
         their writes block until the archive is complete.
         """
         with contextlib.ExitStack() as stack:
-            left_out = [*exclude, TRUST_DIRECTORY]
+            excluded = [*exclude, TRUST_DIRECTORY]
             if disk.guest is not None and disk.is_of_guest:
-                inside = read_changes(Path(), base.layers, left_out)
-                parts = disk.guest.read_own_disk(inside, disk.stop.is_set)
+                guest_changes = read_changes(Path(), base.layers, excluded)
+                parts = disk.guest.read_own_disk(guest_changes, disk.stop.is_set)
             else:
-                parts = read_changes(self._open(disk, stack), base.layers, left_out)
+                parts = read_changes(self._open_disk(disk, stack), base.layers, excluded)
             for data in stack.enter_context(contextlib.closing(parts)):
                 if disk.stop.is_set():
                     raise SandboxGoneError("the sandbox was stopped meanwhile")
                 yield data
 
-    def _open(self, disk: SourceDisk, stack: contextlib.ExitStack) -> Path:
+    def _open_disk(self, disk: SourceDisk, stack: contextlib.ExitStack) -> Path:
         """Return a directory with the files of a disk, which do not change until `stack` ends."""
         if disk.path.is_dir():
             return disk.path  # a file that becomes shorter meanwhile is an error

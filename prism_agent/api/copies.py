@@ -29,15 +29,15 @@ from prism_contract.names import shorten
 
 _Context: TypeAlias = grpc.aio.ServicerContext[Any, Any]
 
-#: The fastest level of zstd that makes programs a third as large. It compresses 400 MB a second.
-_LEVEL: Final = 1
+#: The fastest zstd level that compresses programs to a third of their size. It handles 400 MB/s.
+_ZSTD_LEVEL: Final = 1
 #: Threads that read and compress chunks. The pool is separate, so that requests from many nodes
 #: cannot use up the agent's other threads.
 _THREADS_MAX: Final = 4
 #: Maximum chunks in one request, and chunks that one thread reads at a time.
-_CHUNKS_MAX, _STEP_CHUNKS = 4096, 4
-#: Folders of the object store whose tables stay in memory, and chunks in one request to it.
-_FOLDERS_MAX, _STORED_STEP_CHUNKS = 8, 32
+_CHUNKS_MAX, _BATCH_CHUNKS = 4096, 4
+#: Object store folders whose tables are cached, and chunks in one request to the object store.
+_FOLDERS_MAX, _OBJECT_STORE_BATCH_CHUNKS = 8, 32
 
 
 class ImageTransferService(
@@ -59,7 +59,7 @@ class ImageTransferService(
         self._store = store
         self._snapshots = snapshots
         self._bucket = bucket
-        self._stored = functools.lru_cache(_FOLDERS_MAX)(StoreSource)
+        self._store_source = functools.lru_cache(_FOLDERS_MAX)(StoreSource)
         self._node_name = node_name
         #: Returns a disk that this node offers, by the ids of the move and of the blob.
         self.find_moving: Callable[[str, str], Blob | None] = lambda *_: None
@@ -76,7 +76,7 @@ class ImageTransferService(
         else:
             image = self._store.find(request.image)
         if image is None:
-            raise self._not_here(f"image {shorten(without_owner(request.image))}")
+            raise self._not_found(f"image {shorten(without_owner(request.image))}")
         record = self._store.record(image)
         return image_pb2.FindImageResponse(
             config=self._store.read_config(image),
@@ -105,25 +105,25 @@ class ImageTransferService(
                 yield each
             return
         numbers, loop = request.chunks, asyncio.get_running_loop()
-        with contextlib.ExitStack() as kept:
-            blob = await self._open(request, kept)
+        with contextlib.ExitStack() as pins:
+            blob = await self._open(request, pins)
             # The blob id is a digest of the content. A caller that does not know the id must not
             # learn whether this node has the data.
             if blob is None or blob.id != request.blob:
-                raise self._not_here("the data")
+                raise self._not_found("the data")
             if any(each >= blob.index.count for each in numbers):
                 raise InvalidArgumentError("chunks: the blob has no such chunks", field="chunks")
             if request.fetch_missing and request.digest:
                 await self._store.loader.run(self._store.fetcher.fetch, blob, numbers)
             for start in range(0, 0 if numbers else len(blob.index.data), CHUNK_BYTES_MAX):
                 yield await loop.run_in_executor(self._threads, _read_index, blob, start)
-            for start in range(0, len(numbers), _STEP_CHUNKS):
-                step = numbers[start : start + _STEP_CHUNKS]
-                for each in await loop.run_in_executor(self._threads, _read_chunks, blob, step):
+            for start in range(0, len(numbers), _BATCH_CHUNKS):
+                batch = numbers[start : start + _BATCH_CHUNKS]
+                for each in await loop.run_in_executor(self._threads, _read_chunks, blob, batch):
                     yield each
 
     async def _open(
-        self, request: image_pb2.ReadChunksRequest, kept: contextlib.ExitStack
+        self, request: image_pb2.ReadChunksRequest, pins: contextlib.ExitStack
     ) -> Blob | None:
         run = functools.partial(asyncio.get_running_loop().run_in_executor, self._threads)
         if request.move_id and not request.digest:
@@ -131,17 +131,17 @@ class ImageTransferService(
         if (snapshot := self._snapshots.find(key_of(request.image))) is not None:
             if request.blob not in snapshot.blobs:
                 return await run(self._snapshots.indexes.blob, snapshot)
-            return await self._open_layer(request.blob, kept)
+            return await self._open_layer(request.blob, pins)
         image = self._store.load(request.digest, None)  # knowing the blob id is the permission
         if image is not None and request.blob in self._store.record(image).blobs:
-            kept.enter_context(self._store.keep(image))
+            pins.enter_context(self._store.keep(image))
             with contextlib.suppress(FileNotFoundError):
                 return await run(self._store.chunks.open, request.blob)
         return None
 
-    async def _open_layer(self, blob_id: str, kept: contextlib.ExitStack) -> Blob | None:
+    async def _open_layer(self, blob_id: str, pins: contextlib.ExitStack) -> Blob | None:
         layers = self._snapshots.layers
-        kept.enter_context(layers.holding([blob_id]))
+        pins.enter_context(layers.holding([blob_id]))
         try:
             loop = asyncio.get_running_loop()
             return await loop.run_in_executor(self._threads, layers.chunks.open, blob_id)
@@ -150,13 +150,13 @@ class ImageTransferService(
 
     # ── for nodes and regions without the object store ──
 
-    def _bucket_with(self, folder: str) -> Bucket:
+    def _require_bucket(self, folder: str) -> Bucket:
         if self._bucket is None or not FOLDER.fullmatch(folder):
-            raise self._not_here("the data")
+            raise self._not_found("the data")
         return self._bucket
 
     async def _find_stored(self, folder: str) -> image_pb2.FindImageResponse:
-        record = await self._store.loader.run(read_record, self._bucket_with(folder), folder)
+        record = await self._store.loader.run(read_record, self._require_bucket(folder), folder)
         if not all(0 <= size <= AMOUNT_MAX for _, size in record.layers):
             raise ObjectStoreError("it sends wrong data")
         blobs = [blob for blob, _ in record.layers]
@@ -172,24 +172,26 @@ class ImageTransferService(
         self, request: image_pb2.ReadChunksRequest
     ) -> AsyncIterator[image_pb2.ReadChunksResponse]:
         if not ID.fullmatch(request.blob):
-            raise self._not_here("the data")
-        source = self._stored(self._bucket_with(request.stored_folder), request.stored_folder)
+            raise self._not_found("the data")
+        source = self._store_source(
+            self._require_bucket(request.stored_folder), request.stored_folder
+        )
         run, numbers = self._store.loader.run, request.chunks
         try:
             if not numbers:
                 index, first_reads = await run(source.read_index, request.blob)
                 for start in range(0, len(index), CHUNK_BYTES_MAX):
                     yield await run(_part_of_index, index, () if start else first_reads, start)
-            for start in range(0, len(numbers), _STORED_STEP_CHUNKS):
-                step = numbers[start : start + _STORED_STEP_CHUNKS]
+            for start in range(0, len(numbers), _OBJECT_STORE_BATCH_CHUNKS):
+                batch = numbers[start : start + _OBJECT_STORE_BATCH_CHUNKS]
                 frames: list[tuple[int, bytes]]
-                frames = await run(list, source.read_frames(request.blob, step))
+                frames = await run(list, source.read_frames(request.blob, batch))
                 for number, frame in frames:
                     yield image_pb2.ReadChunksResponse(chunk=number, data=frame)
         except SourceError as error:
             raise ObjectStoreError(f"{source.name}: {error}") from None
 
-    def _not_here(self, what: str) -> NotFoundError:
+    def _not_found(self, what: str) -> NotFoundError:
         return NotFoundError(f"{what} is not on node {self._node_name}", reason="IMAGE_NOT_FOUND")
 
 
@@ -200,12 +202,12 @@ def _read_index(blob: Blob, start: int) -> image_pb2.ReadChunksResponse:
 def _part_of_index(
     index: bytes | memoryview, first_reads: Sequence[int], start: int
 ) -> image_pb2.ReadChunksResponse:
-    data = zstandard.compress(index[start : start + CHUNK_BYTES_MAX], _LEVEL)
+    data = zstandard.compress(index[start : start + CHUNK_BYTES_MAX], _ZSTD_LEVEL)
     return image_pb2.ReadChunksResponse(data=data, first_reads=first_reads)
 
 
 def _read_chunks(blob: Blob, numbers: Sequence[int]) -> list[image_pb2.ReadChunksResponse]:
-    compressor, responses = zstandard.ZstdCompressor(_LEVEL), []
+    compressor, responses = zstandard.ZstdCompressor(_ZSTD_LEVEL), []
     for number in numbers:
         with contextlib.suppress(OSError):  # the other node asks another source
             if (data := blob.read(number)) is not None:

@@ -1,4 +1,4 @@
-"""The services with which other nodes read answers, and the leader has recordings saved."""
+"""The services that send stored HTTP responses to other nodes, and save recordings."""
 
 import contextlib
 from collections.abc import AsyncIterator

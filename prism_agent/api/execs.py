@@ -30,9 +30,9 @@ _CELLS_MAX: Final = 65_535
 _ARGV_LISTED_MAX: Final = 160
 #: Maximum sandboxes in a response with usage history. Each takes 5 KB and 1 ms.
 _HISTORIES_MAX: Final = 100
-#: When this process has started.
+#: The time at which this process started.
 _START_TIME_NS: Final = time.time_ns()
-#: Pause between two responses of a watch: a burst of short commands is one response.
+#: Pause between two responses of a watch, so that a burst of short commands is sent as one.
 _WATCH_PAUSE_S: Final = 0.2
 #: Half of the groups that the supervisor can set. The other half is for the user's own groups.
 _GROUPS_MAX: Final = 32
@@ -158,7 +158,7 @@ class AgentService(PortService):
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
         exec_ = await execs.start(start)
-        yield _started(exec_)
+        yield _started_response(exec_)
         if start.detach:
             return
         async for response in _stream(execs, exec_, 0, request_iterator, start):
@@ -180,7 +180,7 @@ class AgentService(PortService):
         if start.is_repeated and (history := self._sandboxes.histories.find(start.sandbox)):
             history.raise_if_recovered()
         exec_ = execs.get(start.exec_id)
-        yield _started(exec_)
+        yield _started_response(exec_)
         if start.input_only:
             await _handle_requests(execs, exec_, request_iterator)
             return
@@ -192,8 +192,8 @@ class AgentService(PortService):
     ) -> sandbox_pb2.ListExecsResponse:
         """Return the known execs of a sandbox, with shortened commands."""
         execs = self._sandboxes.execs(request.sandbox, running=False)
-        found = execs.listed(with_helpers=request.with_helpers)
-        infos = [each.info(_ARGV_LISTED_MAX) for each in found]
+        listed = execs.listed(with_helpers=request.with_helpers)
+        infos = [each.info(_ARGV_LISTED_MAX) for each in listed]
         return sandbox_pb2.ListExecsResponse(execs=infos)
 
     async def WatchExecs(
@@ -205,22 +205,22 @@ class AgentService(PortService):
             SandboxGoneError: The sandbox ended.
         """
         execs = self._sandboxes.execs(request.sandbox, running=False)
-        #: Whether each exec ran when it was sent last.
+        # For each exec, whether it was running at the time of the last response.
         sent: dict[str, bool] | None = None
         while True:
-            changed, is_over = execs.changed, execs.ended
-            found = execs.listed(with_helpers=request.with_helpers)
+            changed, has_ended = execs.changed, execs.ended
+            listed = execs.listed(with_helpers=request.with_helpers)
             infos = [
                 each.info(_ARGV_LISTED_MAX)
-                for each in found
+                for each in listed
                 if sent is None or sent.get(each.record.exec_id) is not each.running
             ]
             is_first = sent is None
             # An exec can end while the client receives this response.
-            sent = {each.record.exec_id: each.running for each in found}
+            sent = {each.record.exec_id: each.running for each in listed}
             if infos or is_first:
                 yield sandbox_pb2.WatchExecsResponse(execs=infos)
-            if is_over:
+            if has_ended:
                 raise SandboxGoneError("the sandbox ended")
             await asyncio.sleep(_WATCH_PAUSE_S)
             await changed.wait()
@@ -250,7 +250,7 @@ class AgentService(PortService):
     async def MeasureSandboxes(
         self, request: sandbox_pb2.MeasureSandboxesRequest, context: _Context
     ) -> sandbox_pb2.MeasureSandboxesResponse:
-        """Measure the usage of sandboxes. Those without processes on this node are left out."""
+        """Measure the usage of sandboxes. Sandboxes without processes on this node are omitted."""
         if len(request.sandbox_ids) > limits.PAGE_SIZE_MAX:
             raise InvalidArgumentError(
                 f"sandbox_ids: {len(request.sandbox_ids)} IDs; use up to {limits.PAGE_SIZE_MAX}",
@@ -284,7 +284,7 @@ class AgentService(PortService):
             yield response
 
 
-def _started(exec_: Exec) -> sandbox_pb2.ExecResponse:
+def _started_response(exec_: Exec) -> sandbox_pb2.ExecResponse:
     started = sandbox_pb2.ExecStarted(
         exec_id=exec_.record.exec_id, stdin_sequence=exec_.input.sequence, pid=exec_.pid
     )
@@ -323,8 +323,10 @@ async def _stream(
             raise failure
 
     async with BackgroundTask(handle_requests()):
-        reads = (lambda: is_reading) if start.skip_unread_output else None
-        async for response in streams.follow(execs, exec_, after_sequence, check, is_reading=reads):
+        is_client_reading = (lambda: is_reading) if start.skip_unread_output else None
+        async for response in streams.follow(
+            execs, exec_, after_sequence, check, is_reading=is_client_reading
+        ):
             yield response
 
 

@@ -21,7 +21,7 @@ from prism_contract.rpc.status import failure_metadata
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 _MODE_MAX: Final = 0o777
-#: A Timestamp reaches to the year 9999, but the kernel stores times as 64 bits of nanoseconds.
+#: A Timestamp can hold dates up to the year 9999, but the kernel uses 64 bits of nanoseconds.
 _SECONDS_MAX: Final = 2**63 // 10**9 - 1
 #: Time in which a client may send the rest of its data after a write has failed.
 _DRAIN_S: Final = 3.0
@@ -176,10 +176,10 @@ def _check_mode(mode: int) -> None:
         )
 
 
-def _modified_ns(first: sandbox_pb2.WriteFileRequest) -> int | None:
-    if not first.HasField("modify_time"):
+def _modified_ns(request: sandbox_pb2.WriteFileRequest) -> int | None:
+    if not request.HasField("modify_time"):
         return None
-    modify_time = first.modify_time
+    modify_time = request.modify_time
     if not (abs(modify_time.seconds) <= _SECONDS_MAX and 0 <= modify_time.nanos < 10**9):
         raise InvalidArgumentError("modify_time: out of range", field="modify_time")
     return modify_time.seconds * 10**9 + modify_time.nanos

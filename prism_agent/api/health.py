@@ -32,7 +32,7 @@ class Health:
         node_id: The ID of this node.
         data_dir: The data directory; the check covers its file system.
         runtimes: The status of each runtime when the agent started.
-        cgroup: A description of the cgroups in use, and of what is missing (empty: nothing).
+        cgroup: A description of the cgroups in use, and of any missing features (empty: none).
         cgroups: The cgroups of the sandboxes; None: they have none.
         journal: The journal of the sandboxes.
         egress: Whether sandboxes can have a network.
@@ -87,23 +87,25 @@ class Health:
         for each in self._runtimes:
             if not each.ready:
                 text += f"; not {each.name}: {each.message[:300]}"
-        real = any(Capability.PROGRAMS in each.capabilities for each in ready)
-        return _check("runtime", _OK if real else _WARNING, text)
+        runs_programs = any(Capability.PROGRAMS in each.capabilities for each in ready)
+        return _check("runtime", _OK if runs_programs else _WARNING, text)
 
     def _check_cgroup(self) -> node_pb2.HealthCheck:
-        found, missing = self._cgroup
+        description, missing = self._cgroup
         if missing:
             return _check("cgroup", _WARNING, missing)
-        return _check("cgroup", _OK, found)
+        return _check("cgroup", _OK, description)
 
     def _check_disk(self) -> node_pb2.HealthCheck:
         usage = psutil.disk_usage(str(self._data_dir))
         text = f"{usage.free / 2**30:.1f} GiB of {usage.total / 2**30:.1f} GiB are free"
         if shortage := disk_shortage(self._data_dir) or self._journal.disk.problem():
             text += f"; the node takes no new sandboxes: it {shortage}"
-        share = usage.free / usage.total
-        warning = bool(shortage) or share < 0.1
-        return _check("disk", _CRITICAL if share < 0.02 else _WARNING if warning else _OK, text)
+        free_fraction = usage.free / usage.total
+        warning = bool(shortage) or free_fraction < 0.1
+        return _check(
+            "disk", _CRITICAL if free_fraction < 0.02 else _WARNING if warning else _OK, text
+        )
 
     def _check_journal(self) -> node_pb2.HealthCheck:
         problem = self._journal.problem

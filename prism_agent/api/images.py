@@ -38,7 +38,7 @@ _PROGRESS_INTERVAL_S: Final = 0.5
 #: listed.
 _LISTED_MAX: Final = 2000
 #: The free disk space is checked each time that this much of an archive has arrived.
-_CHECK_BYTES: Final = 64 * MIB
+_SPACE_CHECK_INTERVAL_BYTES: Final = 64 * MIB
 #: Limits for the instructions and the excluded paths of a commit, and for all its texts together.
 _CHANGES_MAX, _COMMIT_BYTES_MAX = 1000, 512 * KIB
 
@@ -90,10 +90,10 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         async def pull() -> PrismError | None:
             nonlocal registry_problem
             try:
-                found, registry_problem = await self._pull(request, record)
-                await (self._objects or self._store).complete(found, record)
+                image, registry_problem = await self._pull(request, record)
+                await (self._objects or self._store).complete(image, record)
                 if request.save_as:
-                    await self._store.save_as(found, request.save_as)
+                    await self._store.save_as(image, request.save_as)
             except PrismError as error:
                 if error.reason == PermissionDeniedError.reason and is_object(request.image):
                     # Only the former leader knows of this pull. The client repeats it.
@@ -103,7 +103,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
 
         async with asyncio.TaskGroup() as tasks:
             pulling = tasks.create_task(pull())
-            # Only this task writes. A write that is cancelled on its way makes the next one fail.
+            # Only this task writes, because a write that is cancelled midway makes the next write
+            # fail.
             while not (await asyncio.wait([pulling], timeout=_PROGRESS_INTERVAL_S))[0]:
                 if progress != sent:
                     sent = progress
@@ -118,7 +119,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             response.image.copies.add(node_id=self._node_id, node_name=self._node_name)
         else:
             stored = self._find(request.image)
-            response.image.CopyFrom(self._proto(stored))
+            response.image.CopyFrom(self._to_proto(stored))
             for layer in self._store.record(stored.image).layers:
                 response.layer_bytes[layer.digest] = layer.size_bytes
         await context.write(response)
@@ -133,8 +134,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 return await self._objects.pull(image, on_progress), ""
             return await self._store.pull(image, on_progress, size_bytes_max=bytes_max), ""
         except RegistryError as error:
-            accepts = request.accept_cached and not image.startswith(SNAPSHOT)
-            if not accepts or (cached := self._store.find(image)) is None:
+            accepts_cached = request.accept_cached and not image.startswith(SNAPSHOT)
+            if not accepts_cached or (cached := self._store.find(image)) is None:
                 raise
             return cached, error.message
 
@@ -151,7 +152,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
     ) -> image_pb2.ListImagesResponse:
         """Return all images of this node in one page."""
         self._check_node(request.node)
-        images = [self._proto(each) for each in self._store.list()[:_LISTED_MAX]]
+        images = [self._to_proto(each) for each in self._store.list()[:_LISTED_MAX]]
         for image in images:
             image.ClearField("config")
         return image_pb2.ListImagesResponse(images=images)
@@ -162,7 +163,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         """Return one image."""
         self._check_node(request.node)
         stored = self._find(request.image)
-        image = self._proto(stored)
+        image = self._to_proto(stored)
         image.config_json = self._store.read_config(stored.image).decode()
         return image
 
@@ -190,16 +191,16 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         if first is None:
             raise InvalidArgumentError("data: the archive is missing", field="data")
         self._check_node(first.node)
-        owner, given = split_owner(first.image)
-        if given:
-            parse_image(given)
+        owner, name = split_owner(first.image)
+        if name:
+            parse_image(name)
         elif first.rootfs or first.data_set_bytes:
             raise InvalidArgumentError(
                 "image: give the image a name, because a root file system has none", field="image"
             )
         if first.data_set_bytes:
             data_set = await data_sets.receive(self._store, first, request_iterator)
-            return image_pb2.ImportImageResponse(images=[self._proto(data_set)])
+            return image_pb2.ImportImageResponse(images=[self._to_proto(data_set)])
         if first.bases or first.HasField("copy"):
             raise InvalidArgumentError("bases: only a data set can have them", field="bases")
         with (
@@ -215,7 +216,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 stored = [await imports.import_rootfs(*arguments)]
             else:
                 stored = await imports.import_archive(*arguments)
-        images = [self._proto(each) for each in stored]
+        images = [self._to_proto(each) for each in stored]
         if parse_version(first.image)[0]:  # the catalogue gets the gaps of a recording
             for image, each in zip(images, stored, strict=True):
                 image.config_json = self._store.read_config(each.image).decode(errors="replace")
@@ -244,7 +245,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             request.size_bytes_max,
             is_cache=request.is_cache,
         )
-        return self._proto(stored)
+        return self._to_proto(stored)
 
     async def ExportImage(
         self, request: image_pb2.ExportImageRequest, context: _Context
@@ -286,15 +287,15 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
                 images.
         """
         cache = self._store.cache
-        size = checked = 0
+        size = checked_size = 0
         try:
             await asyncio.to_thread(archive.write, data)
             size += len(data)
             async for request in requests:
                 await asyncio.to_thread(archive.write, request.data)
                 size += len(request.data)
-                if size - checked >= _CHECK_BYTES:
-                    checked = size
+                if size - checked_size >= _SPACE_CHECK_INTERVAL_BYTES:
+                    checked_size = size
                     count(size)
                     await cache.free_up_space("archive", 0)
             await asyncio.to_thread(archive.flush)
@@ -314,7 +315,7 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
             )
         return stored
 
-    def _proto(self, stored: StoredImage) -> image_pb2.Image:
+    def _to_proto(self, stored: StoredImage) -> image_pb2.Image:
         config = stored.image.config
         return image_pb2.Image(
             digest=stored.image.digest,

@@ -47,8 +47,8 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
     async def WriteFolder(
         self, request: agent_pb2.WriteFolderRequest, context: _Context
     ) -> agent_pb2.WriteFolderResponse:
-        """Write an object. The image of a snapshot is an object of its own."""
-        bucket = self._check(request.store, (request.folder, *request.bases))
+        """Write an object to a folder. The image of a snapshot is written as a separate object."""
+        bucket = self._require_bucket(request.store, (request.folder, *request.bases))
         if name := key_of(request.reference):
             needs = await self._write_snapshot(bucket, request, self._snapshots.find(name))
             return agent_pb2.WriteFolderResponse(needs=needs)
@@ -101,7 +101,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
             except OSError as error:
                 raise ObjectStoreError(f"the node cannot read the data: {error.strerror}") from None
             except ObjectStoreError as error:
-                _log(error)
+                _log_store_error(error)
                 raise
             finally:
                 # The leader has abandoned this folder, and may have removed it before our last
@@ -117,15 +117,18 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         self, request: agent_pb2.RemoveFolderRequest, context: _Context
     ) -> agent_pb2.RemoveFolderResponse:
         """Remove a folder that the leader has found to be unused."""
-        bucket, loop = self._check(request.store, (request.folder,)), asyncio.get_running_loop()
+        bucket, loop = (
+            self._require_bucket(request.store, (request.folder,)),
+            asyncio.get_running_loop(),
+        )
         try:
             await loop.run_in_executor(self._threads, remove_folder, bucket, request.folder)
         except ObjectStoreError as error:
-            _log(error)
+            _log_store_error(error)
             raise
         return agent_pb2.RemoveFolderResponse()
 
-    def _check(self, store: str, folders: Iterable[str]) -> Bucket:
+    def _require_bucket(self, store: str, folders: Iterable[str]) -> Bucket:
         if self._bucket is None or self._bucket.name != store:
             raise ObjectStoreError("the node does not have this object store")
         if not all(map(FOLDER.fullmatch, folders)):
@@ -133,5 +136,5 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
         return self._bucket
 
 
-def _log(error: ObjectStoreError) -> None:
+def _log_store_error(error: ObjectStoreError) -> None:
     logger.warning("cannot use the object store", extra={"error": str(error.__cause__ or error)})

@@ -12,11 +12,11 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 from prism_contract.errors import NodeLockedOutError, NodeUnreachableError
 from prism_contract.rpc.channels import open_channel
 
-#: The leader's response is cached for this time. A removed node can still read for as long.
-_VALID_S: Final = 5.0
+#: The leader's response is cached for this time, so a removed node can still read for this long.
+_CACHE_TTL_S: Final = 5.0
 #: Timeout of a request to the leader: well below the time after which the calling node tries
 #: another source.
-_ASK_S: Final = 2.0
+_LEADER_TIMEOUT_S: Final = 2.0
 #: Certificates that are remembered: several for each node of a large cluster.
 _PEERS_MAX: Final = 10_000
 
@@ -28,8 +28,8 @@ AskLeader: TypeAlias = Callable[[agent_pb2.CheckPeerRequest], Awaitable[bool | N
 class _Peer:
     #: The last answer of the leader; None: there was none.
     is_admitted: bool | None = None
-    ask_again_s: float = float("-inf")
-    asking: asyncio.Lock = field(default_factory=asyncio.Lock)
+    expires_s: float = float("-inf")
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
 class PeerCheck:
@@ -50,7 +50,7 @@ class PeerCheck:
         self._peers: dict[tuple[str, ...], _Peer] = {}
 
     async def require(self, names: Sequence[str], admission: str) -> None:
-        """Check the names of the node in a certificate, and its admission.
+        """Check that the cluster admits a certificate with these node names and this admission.
 
         Raises:
             NodeLockedOutError: The node was removed, or belongs to another cluster.
@@ -60,13 +60,13 @@ class PeerCheck:
         peer = self._peers[key] = self._peers.pop(key, _Peer())
         if len(self._peers) > _PEERS_MAX:
             del self._peers[next(iter(self._peers))]
-        async with peer.asking:
-            if peer.is_admitted is None or self._clock() >= peer.ask_again_s:
+        async with peer.lock:
+            if peer.is_admitted is None or self._clock() >= peer.expires_s:
                 asked_s = self._clock()
                 request = agent_pb2.CheckPeerRequest(names=names, admission=admission)
                 if (answer := await self._ask(request)) is not None:
                     peer.is_admitted = answer
-                peer.ask_again_s = asked_s + _VALID_S
+                peer.expires_s = asked_s + _CACHE_TTL_S
         if peer.is_admitted is None:
             raise NodeUnreachableError("this node cannot ask the leader about the caller")
         if not peer.is_admitted:
@@ -83,6 +83,6 @@ async def ask_leader(leader: Callable[[], str], request: agent_pb2.CheckPeerRequ
     try:
         async with open_channel(address) as channel:
             stub: agent_pb2_grpc.AgentGatewayAsyncStub = agent_pb2_grpc.AgentGatewayStub(channel)
-            return (await stub.CheckPeer(request, timeout=_ASK_S)).is_admitted
+            return (await stub.CheckPeer(request, timeout=_LEADER_TIMEOUT_S)).is_admitted
     except grpc.aio.AioRpcError:
         return None

@@ -48,12 +48,12 @@ class PortService(ArchiveService):
             direct = self._direct
             if start.direct:
                 with direct.allow(start.sandbox, start.port) as secret:
-                    allowed = sandbox_pb2.DirectPort(
+                    direct_port = sandbox_pb2.DirectPort(
                         address=direct.address,
                         secret=secret,
                         certified_name=agent_name(direct.node),
                     )
-                    yield sandbox_pb2.ForwardPortResponse(direct=allowed)
+                    yield sandbox_pb2.ForwardPortResponse(direct=direct_port)
                     await forward.wait_sent()  # until the client or the sandbox ends it
                 return
             try:

@@ -55,7 +55,7 @@ class Resources:
         psutil.cpu_percent(interval=None)
 
     def allocated(self) -> node_pb2.ResourceAmounts:
-        """Return what is reserved for all live sandboxes."""
+        """Return the resources that are reserved for all live sandboxes."""
         amounts = node_pb2.ResourceAmounts()
         for _, spec in self._sandboxes.live():
             amounts.cpu_millicores += spec.limits.reserved_cpu_millicores
@@ -128,20 +128,20 @@ def score(
     if allocated.slots >= offered.slots:
         return 0.0
     cpu = min(
-        _free(allocated.cpu_millicores, offered.cpu_millicores),
-        _free(used.cpu_millicores, total.cpu_millicores),
+        _free_fraction(allocated.cpu_millicores, offered.cpu_millicores),
+        _free_fraction(used.cpu_millicores, total.cpu_millicores),
     )
     memory = min(
-        _free(allocated.memory_bytes, offered.memory_bytes),
-        _free(used.memory_bytes, total.memory_bytes),
+        _free_fraction(allocated.memory_bytes, offered.memory_bytes),
+        _free_fraction(used.memory_bytes, total.memory_bytes),
     )
     disk = min(
-        _free(allocated.disk_bytes, offered.disk_bytes),
-        _free(used.disk_bytes, total.disk_bytes),
+        _free_fraction(allocated.disk_bytes, offered.disk_bytes),
+        _free_fraction(used.disk_bytes, total.disk_bytes),
     )
     load = max(0.0, 1.0 - load_per_core)
     return round(100 * (0.3 * cpu + 0.4 * memory + 0.2 * disk + 0.1 * load), 1)
 
 
-def _free(used: int, total: int) -> float:
+def _free_fraction(used: int, total: int) -> float:
     return max(0.0, 1.0 - used / total) if total > 0 else 0.0

@@ -52,7 +52,7 @@ def add_services(
     moves: MoveService,
     downloads: DownloadService,
 ) -> None:
-    """Serve the services, only to control nodes. Other agents can read chunks and answers."""
+    """Register the services for control nodes. Agents may only read chunks and responses."""
     server.add(image_pb2_grpc.add_ImageServiceServicer_to_server, images, PeerRole.CONTROL)
     server.add(
         image_pb2_grpc.add_ImageTransferServiceServicer_to_server, image_transfers, PeerRole.CONTROL
@@ -117,7 +117,7 @@ class CallerCheck:
 
         Raises:
             PermissionDeniedError: The call comes from another user of this machine.
-            PrismError: As `PeerCheck.require`.
+            PrismError: `PeerCheck.require` rejects the certificate of another agent.
         """
         if method.startswith(_PUBLIC):
             return caller.ANONYMOUS
@@ -139,8 +139,8 @@ class CallerCheck:
 
 def _original_caller() -> Caller:
     """Return the user on whose behalf a control node makes the call. Used only for logs."""
-    of_call = caller.metadata.get()
-    name = caller.metadata_text(of_call, caller.NAME)
+    metadata = caller.metadata.get()
+    name = caller.metadata_text(metadata, caller.NAME)
     if not name:
         return _CONTROL_NODE
-    return Caller(name, project=caller.metadata_text(of_call, caller.PROJECT))
+    return Caller(name, project=caller.metadata_text(metadata, caller.PROJECT))

@@ -28,8 +28,8 @@ from prism_contract.names import shorten
 _Context = grpc.aio.ServicerContext[Any, Any]
 _Response = TypeVar("_Response")
 #: Target size of one message with changes, and the overhead of each change besides its path.
-_CHANGES_BYTES, _CHANGE_BYTES = 128 * KIB, 32
-#: The years 1 to 9999, which a Timestamp can have.
+_MESSAGE_BYTES, _CHANGE_OVERHEAD_BYTES = 128 * KIB, 32
+#: The range of a Timestamp: the years 1 to 9999.
 _TIME_NS_MIN, _TIME_NS_MAX = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
 _TYPES: Final = {
     stat.S_IFREG: sandbox_pb2.FILE_TYPE_REGULAR,
@@ -43,7 +43,7 @@ _BINARIES: Final = {
     pb.CHANGES_FORMAT_PATCH_WITHOUT_BINARIES: Binaries.NAMED,
 }
 #: Errors that are caused by the path in a request.
-_OF_PATHS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES})
+_PATH_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EACCES})
 
 
 class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
@@ -59,10 +59,10 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
 
         def responses(comparison: Comparison, path: bytes) -> Iterator[pb.ListChangesResponse]:
             response, size, top = pb.ListChangesResponse(), 0, path.rstrip(b"/")
-            for found in comparison.below(path):
-                whole = top + b"/" + found.path if found.path else path
-                response.changes.append(_change(whole, found))
-                if (size := size + len(whole) + _CHANGE_BYTES) > _CHANGES_BYTES:
+            for difference in comparison.below(path):
+                full_path = top + b"/" + difference.path if difference.path else path
+                response.changes.append(_change(full_path, difference))
+                if (size := size + len(full_path) + _CHANGE_OVERHEAD_BYTES) > _MESSAGE_BYTES:
                     yield response
                     response, size = pb.ListChangesResponse(), 0
             yield response
@@ -86,7 +86,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
                     if new is not None and (name or not new.is_directory)
                 )
                 parts = write_archive(comparison.new, files)
-            return (pb.ReadChangesResponse(data=data) for data in _joined(parts))
+            return (pb.ReadChangesResponse(data=data) for data in _rechunk(parts))
 
         await self._compare(request, context, responses)
 
@@ -97,18 +97,18 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
         responses: Callable[[Comparison, bytes], Iterator[_Response]],
     ) -> None:
         def compare() -> Generator[_Response, None, None]:
-            yield from responses(reading.compare(old, new), _absolute(new, path))
+            yield from responses(reader.compare(old, new), _absolute(new, path))
 
-        path = _checked(request.path.encode() or b"/")
-        async with self._reading(request.sandbox, request.snapshot, path) as reading:
-            since = await reading.snapshot(request.since) if request.since else None
+        path = _validate_path(request.path.encode() or b"/")
+        async with self._reading(request.sandbox, request.snapshot, path) as reader:
+            since = await reader.snapshot(request.since) if request.since else None
             if request.sandbox:
-                new, record = await reading.sandbox(request.sandbox)
-                old = since or await reading.start_of(new, record)
+                new, record = await reader.sandbox(request.sandbox)
+                old = since or await reader.start_of(new, record)
             else:
-                new = await reading.snapshot(request.snapshot)
+                new = await reader.snapshot(request.snapshot)
                 old = since or FileState(new.image, (), new.spec)
-            await reading.send(compare(), context.write)
+            await reader.send(compare(), context.write)
 
     async def ReadSnapshotFile(  # type: ignore[override]  # uses context.write and yields nothing
         self, request: pb.ReadSnapshotFileRequest, context: _Context
@@ -128,8 +128,12 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             with view.open(node) as content:
                 yield from content.blocks(request.offset, node.file.size - request.offset)
 
-        async with self._opened(request.snapshot, request.path.encode()) as (reading, view, path):
-            await reading.send(read(view, path), send)
+        async with self._open_snapshot(request.snapshot, request.path.encode()) as (
+            reader,
+            view,
+            path,
+        ):
+            await reader.send(read(view, path), send)
 
     async def ReadSnapshotArchive(  # type: ignore[override]  # uses context.write, yields nothing
         self, request: pb.ReadSnapshotArchiveRequest, context: _Context
@@ -141,11 +145,11 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
 
         def read(view: View, path: bytes) -> Generator[Message, None, None]:
             top = view.resolve(path if name else path + b"/")
-            for data in _joined(write_archive(view, walk(view, top, name))):
+            for data in _rechunk(write_archive(view, walk(view, top, name))):
                 yield sandbox_pb2.ReadArchiveResponse(data=data)
 
-        async with self._opened(request.snapshot, request.path) as (reading, view, path):
-            await reading.send(read(view, path), context.write)
+        async with self._open_snapshot(request.snapshot, request.path) as (reader, view, path):
+            await reader.send(read(view, path), context.write)
 
     async def ListSnapshotFiles(
         self, request: pb.ListSnapshotFilesRequest, context: _Context
@@ -165,24 +169,32 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
                     )
             return response
 
-        async with self._opened(request.snapshot, request.path.encode()) as (reading, view, path):
-            return await reading.run(read)
+        async with self._open_snapshot(request.snapshot, request.path.encode()) as (
+            reader,
+            view,
+            path,
+        ):
+            return await reader.run(read)
 
     async def StatSnapshotFile(
         self, request: pb.StatSnapshotFileRequest, context: _Context
     ) -> sandbox_pb2.FileInfo:
         """Return the type, size, mode and time of a path."""
-        async with self._opened(request.snapshot, request.path.encode()) as (reading, view, path):
-            return await reading.run(lambda: _info(path, view.resolve(path, follows=False)))
+        async with self._open_snapshot(request.snapshot, request.path.encode()) as (
+            reader,
+            view,
+            path,
+        ):
+            return await reader.run(lambda: _info(path, view.resolve(path, follows=False)))
 
     @contextlib.asynccontextmanager
-    async def _opened(
+    async def _open_snapshot(
         self, reference: str, path: bytes
     ) -> AsyncIterator[tuple[ViewReader, View, bytes]]:
         """Return the files of a snapshot, and the absolute form of a path."""
-        async with self._reading("", reference, _checked(path)) as reading:
-            state = await reading.snapshot(reference)
-            yield reading, await reading.run(lambda: reading.view(state)), _absolute(state, path)
+        async with self._reading("", reference, _validate_path(path)) as reader:
+            state = await reader.snapshot(reference)
+            yield reader, await reader.run(lambda: reader.view(state)), _absolute(state, path)
 
     @contextlib.asynccontextmanager
     async def _reading(
@@ -190,10 +202,10 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
     ) -> AsyncIterator[ViewReader]:
         """Wrap `Views.reading`, and turn each OSError into an API error that names the path."""
         try:
-            async with self._views.reading(sandbox_id, reference) as reading:
-                yield reading
+            async with self._views.reading(sandbox_id, reference) as reader:
+                yield reader
         except OSError as error:
-            if error.errno in _OF_PATHS:
+            if error.errno in _PATH_ERRNOS:
                 with translate_os_errors(_text(path)):
                     raise
             text = error.strerror or str(error)
@@ -204,7 +216,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             raise WrongStateError(f"{shorten(_text(shown))}: {text}", reason=reason) from None
 
 
-def _checked(path: bytes) -> bytes:
+def _validate_path(path: bytes) -> bytes:
     if not path or 0 in path or len(path) > PATH_BYTES_MAX:
         text = f"path: {shorten(_text(path))} is not a path, such as /workspace/main.py"
         raise InvalidArgumentError(text, field="path")
@@ -212,8 +224,8 @@ def _checked(path: bytes) -> bytes:
 
 
 def _absolute(state: FileState, path: bytes) -> bytes:
-    whole = os.path.join(b"/", os.fsencode(state.image.config.working_directory), path)
-    return b"/" + b"/".join(name for name in whole.split(b"/") if name not in (b"", b"."))
+    full_path = os.path.join(b"/", os.fsencode(state.image.config.working_directory), path)
+    return b"/" + b"/".join(name for name in full_path.split(b"/") if name not in (b"", b"."))
 
 
 def _text(path: bytes) -> str:
@@ -224,14 +236,16 @@ def _type(node: Node | None) -> sandbox_pb2.FileType.ValueType:
     return _TYPES.get(stat.S_IFMT(node.file.mode) if node else 0, sandbox_pb2.FILE_TYPE_OTHER)
 
 
-def _change(path: bytes, found: Difference) -> pb.Change:
+def _change(path: bytes, difference: Difference) -> pb.Change:
     text, kind = _text(path), pb.CHANGE_TYPE_CHANGED
-    if found.old is None or found.new is None:
-        kind = pb.CHANGE_TYPE_ADDED if found.old is None else pb.CHANGE_TYPE_REMOVED
+    if difference.old is None or difference.new is None:
+        kind = pb.CHANGE_TYPE_ADDED if difference.old is None else pb.CHANGE_TYPE_REMOVED
     raw = b"" if text.encode() == path else path
-    change = pb.Change(path=text, type=kind, file_type=_type(found.new or found.old), raw_path=raw)
-    if found.old is not None and _type(found.old) != change.file_type:
-        change.replaced_type = _type(found.old)
+    change = pb.Change(
+        path=text, type=kind, file_type=_type(difference.new or difference.old), raw_path=raw
+    )
+    if difference.old is not None and _type(difference.old) != change.file_type:
+        change.replaced_type = _type(difference.old)
     return change
 
 
@@ -252,12 +266,12 @@ def _info(path: bytes, node: Node) -> sandbox_pb2.FileInfo:
     return info
 
 
-def _joined(parts: Iterable[bytes]) -> Iterator[bytes]:
+def _rechunk(parts: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the same data again, in parts of the maximum message size."""
-    held = bytearray()
+    buffer = bytearray()
     for part in parts:
-        held += part
-        while len(held) >= CHUNK_BYTES_MAX:
-            yield bytes(held[:CHUNK_BYTES_MAX])
-            del held[:CHUNK_BYTES_MAX]
-    yield bytes(held)
+        buffer += part
+        while len(buffer) >= CHUNK_BYTES_MAX:
+            yield bytes(buffer[:CHUNK_BYTES_MAX])
+            del buffer[:CHUNK_BYTES_MAX]
+    yield bytes(buffer)

@@ -123,14 +123,14 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
                 request.data_bytes_max,
                 with_memory=not request.without_memory,
             )
-            return self._proto(saved)
+            return self._to_proto(saved)
 
     async def ListSnapshots(
         self, request: snapshot_pb2.ListSnapshotsRequest, context: _Context
     ) -> snapshot_pb2.ListSnapshotsResponse:
         """Return all snapshots of this node in one page."""
         listed = [each for each in self._store.all() if not each.pack_count]
-        snapshots = [self._proto(each) for each in listed[:_LISTED_MAX]]
+        snapshots = [self._to_proto(each) for each in listed[:_LISTED_MAX]]
         for snapshot in snapshots:
             snapshot.ClearField("spec")
         response = snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)
@@ -146,7 +146,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     ) -> snapshot_pb2.Snapshot:
         """Return one snapshot."""
         snapshot = self._find(request.name)
-        proto = self._proto(snapshot)
+        proto = self._to_proto(snapshot)
         if request.with_content_digest and snapshot.has_disk:
             proto.content_digest = await self._content_digest(snapshot)
         return proto
@@ -171,7 +171,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
             raise _not_found(name, f"on node {self._node_name}")
         return snapshot
 
-    def _proto(self, snapshot: Snapshot) -> snapshot_pb2.Snapshot:
+    def _to_proto(self, snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         proto = to_proto(snapshot)
         if not snapshot.is_partial:
             proto.copies.add(node_id=self._node_id, node_name=self._node_name)

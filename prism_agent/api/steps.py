@@ -35,7 +35,7 @@ from prism_contract.names import generate_id
 from prism_daemon_base.cancellation import join_thread
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: A page of steps ends after this size.
+#: Maximum size of a page of steps. The last step of a page may exceed it.
 _PAGE_BYTES: Final = 2 * MIB
 
 
@@ -71,7 +71,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 try:
                     if head is None or not head.packs:
                         raise SnapshotError(recorder.gap or "it has no steps")
-                    version = self._version(recorder, head, request.names[record.sandbox_id])
+                    version = self._head_snapshot(recorder, head, request.names[record.sandbox_id])
                 except PrismError as error:
                     failures[record.sandbox_id] = error.message
                     continue
@@ -83,10 +83,10 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 saved.snapshot.CopyFrom(to_proto(version))
                 saved.snapshot.ClearField("spec")
             try:
-                putting = asyncio.get_running_loop().run_in_executor(
+                write = asyncio.get_running_loop().run_in_executor(
                     None, self._store.put_all, versions
                 )
-                await join_thread(putting)
+                await join_thread(write)
             except OSError as error:
                 # Otherwise no sandbox could be deleted to make room on a full disk.
                 text = f"the node cannot store it: {error.strerror or error}"
@@ -97,7 +97,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         histories.confirm(failures)
         return response
 
-    def _version(self, recorder: Recorder, head: Head, name: str) -> Snapshot:
+    def _head_snapshot(self, recorder: Recorder, head: Head, name: str) -> Snapshot:
         """Return the snapshot record that stores the head of a history.
 
         It includes the latest files only if the sandbox may be restored from them.
@@ -105,7 +105,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         record = recorder.handle.record
         has_files = recorder.is_restored and not head.is_deleted and head.files_step >= 0
         layers = (*(head.files.layers if has_files else ()), *head.packs)
-        counted = head.packs if head.files == head.packed else layers  # they share their chunks
+        # If the files and the packs share their chunks, count them only once.
+        counted = head.packs if head.files == head.packed else layers
         part = snapshot_pb2.HistoryPart(
             first_step=head.first_step, last_step=head.last_step, packs=len(head.packs),
             files_step=head.files_step if has_files else None, commands=head.commands,
@@ -173,7 +174,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                             size += step.ByteSize()
             return response
 
-        with self._using(version):
+        with self._pin_layers(version):
             await layers.prepare(version.packs)
             return await layers.run(read)
 
@@ -182,7 +183,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
     ) -> snapshot_pb2.Snapshot:
         """Make a snapshot of the files after a step."""
         version = await self._find(request.history)
-        with self._using(version) as hold:
+        with self._pin_layers(version) as hold:
             if version.image_object:  # other nodes get the image from here too
                 image = await self._images.pull(version.reference, lambda _: None)
                 await self._images.complete(image, lambda _: None)
@@ -202,12 +203,12 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         """Return a saved history. If this node does not have it, fetch it first."""
         if self._store.find(name) is None:
             await self._images.fetch(name, lambda _: None)
-        if (found := self._store.find(name)) is None:
+        if (history := self._store.find(name)) is None:
             raise SnapshotNotFoundError("the history was removed meanwhile")
-        return found
+        return history
 
     @contextlib.contextmanager
-    def _using(self, version: Snapshot) -> Iterator[Callable[[str], None]]:
+    def _pin_layers(self, version: Snapshot) -> Iterator[Callable[[str], None]]:
         try:
             with self._store.layers.holding(version.blobs) as hold:
                 yield hold

@@ -46,10 +46,10 @@ from prism_daemon_base.objects import STEP_SEPARATOR, files_in_disk
 _CALLS_MAX: Final = 32
 #: Threads that read views. More would mostly wait for each other, and delay the event loop.
 _THREADS_MAX: Final = 4
-_DEFAULTS: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
+_DEFAULT_MODES: Final = {os.fsencode(name): mode for name, mode in OF_RUNTIMES.items()}
 #: Paths that Prism writes or mounts in each sandbox. Symbolic links in them are not resolved,
 #: because a sandbox could hide other changes behind a link.
-_OF_PRISM: Final = SANDBOX_SPECIFIC_PATHS | MOUNT_POINTS | {
+_PRISM_PATHS: Final = SANDBOX_SPECIFIC_PATHS | MOUNT_POINTS | {
     os.fsencode(each.strip("/")) for each in (TRUST_DIRECTORY, SECRETS_DIRECTORY)
 }  # fmt: skip
 _Result = TypeVar("_Result")
@@ -105,22 +105,22 @@ class Views:
         owner = split_owner(reference)[0].partition(".")[0]  # the name of its project
         if (sandbox := self.sandboxes.reconciler.sandboxes.get(sandbox_id)) is not None:
             owner = sandbox.wanted.project
-        async with self._calls.turn(owner), contextlib.AsyncExitStack() as held:
-            yield ViewReader(self, owner, held)
+        async with self._calls.turn(owner), contextlib.AsyncExitStack() as stack:
+            yield ViewReader(self, owner, stack)
 
 
 class ViewReader:
     """The views and pins of one call. Its coroutines raise a PrismError or an OSError."""
 
-    def __init__(self, views: Views, owner: str, held: contextlib.AsyncExitStack) -> None:
-        self._views, self._owner, self._held = views, owner, held
+    def __init__(self, views: Views, owner: str, stack: contextlib.AsyncExitStack) -> None:
+        self._views, self._owner, self._stack = views, owner, stack
         self._layers = views.snapshots.layers
-        self._hold = held.enter_context(self._layers.holding())
+        self._hold = stack.enter_context(self._layers.holding())
         self._files, self._stop = ImageFiles(), threading.Event()
-        held.push_async_callback(asyncio.to_thread, self._files.close)
+        stack.push_async_callback(asyncio.to_thread, self._files.close)
 
     async def snapshot(self, reference: str) -> FileState:
-        """Return the files of a snapshot. Get them if they are on another node."""
+        """Return the files of a snapshot. Fetch them if they are on another node."""
         reference, _, step = reference.partition(STEP_SEPARATOR)
         views, name = self._views, key_of(reference)
         try:
@@ -135,7 +135,7 @@ class ViewReader:
             raise SnapshotNotFoundError(f"snapshot {plain_name(name)} was removed")
         if snapshot.has_disk or snapshot.is_machine:
             raise files_in_disk(f"snapshot {plain_name(name)}")
-        state = self._keep(image, snapshot.blobs, snapshot.spec)
+        state = self._pin(image, snapshot.blobs, snapshot.spec)
         if step:
             files = await views.snapshots.files_of_step(snapshot, int(step), self._hold)
             return FileState(image, files.blobs, state.spec)
@@ -153,7 +153,7 @@ class ViewReader:
                 raise WrongStateError("the image of the sandbox was removed from its node")
             saved = await self._layers.save(disk, record.wanted.project, self._hold)
             blobs = [blob_id for blob_id, _ in saved.layers]
-            return self._keep(image, blobs, record.wanted.spec), copy.copy(record)
+            return self._pin(image, blobs, record.wanted.spec), copy.copy(record)
 
     async def start_of(self, state: FileState, record: Record) -> FileState:
         """Return the files that a sandbox had at its creation.
@@ -173,11 +173,11 @@ class ViewReader:
             )
         return await self.snapshot(reference)
 
-    def _keep(self, image: Image, blobs: Sequence[str], spec: bytes) -> FileState:
+    def _pin(self, image: Image, blobs: Sequence[str], spec: bytes) -> FileState:
         for blob_id in blobs:
             self._hold(blob_id)
         if image.digest:
-            self._held.enter_context(self._views.store.keep(image))
+            self._stack.enter_context(self._views.store.keep(image))
         return FileState(image, blobs, parse_spec(spec))
 
     async def run(self, work: Callable[[], _Result]) -> _Result:
@@ -201,30 +201,38 @@ class ViewReader:
 
     def view(self, state: FileState) -> View:
         """Return a view of all files of a state."""
-        own = [each for each in state.spec.mounts if not (each.file or each.image)]
-        places = self._real_paths(state, (each.path for each in own))
-        keys = [(join(MOUNTS, own_directory(each.path).encode()), each.no_copy) for each in own]
-        return self._view(state, Layout(_DEFAULTS, dict(zip(places, keys, strict=True))))
+        own_mounts = [each for each in state.spec.mounts if not (each.file or each.image)]
+        mount_points = self._real_paths(state, (each.path for each in own_mounts))
+        keys = [
+            (join(MOUNTS, own_directory(each.path).encode()), each.no_copy) for each in own_mounts
+        ]
+        return self._view(state, Layout(_DEFAULT_MODES, dict(zip(mount_points, keys, strict=True))))
 
     def compare(self, old: FileState, new: FileState) -> Comparison:
         """Return a comparison of two states."""
-        ignored, prepared = {*_OF_PRISM}, set[bytes]()
+        ignored, prepared = {*_PRISM_PATHS}, set[bytes]()
         for state in (old, new):
             spec, config = state.spec, state.image.config
-            others = (each.path for each in spec.mounts if each.image)
-            ignored.update(self._real_paths(state, (*(it.path for it in spec.volumes), *others)))
-            made = *(each.path for each in spec.mounts), config.working_directory, *config.volumes
-            prepared.update(self._real_paths(state, made))
+            image_mounts = (each.path for each in spec.mounts if each.image)
+            ignored.update(
+                self._real_paths(state, (*(it.path for it in spec.volumes), *image_mounts))
+            )
+            created = (
+                *(each.path for each in spec.mounts),
+                config.working_directory,
+                *config.volumes,
+            )
+            prepared.update(self._real_paths(state, created))
         return Comparison(self.view(old), self.view(new), ignored, prepared)
 
     def _real_paths(self, state: FileState, paths: Iterable[str]) -> list[bytes]:
-        """Resolve paths in the image alone, whose links the sandbox cannot change."""
-        image = self._view(FileState(state.image, (), state.spec), Layout(_DEFAULTS))
+        """Resolve paths in the image only, because the sandbox cannot change the image's links."""
+        image = self._view(FileState(state.image, (), state.spec), Layout(_DEFAULT_MODES))
         return [image.real_path(os.fsencode(each)) for each in paths]
 
-    def _view(self, state: FileState, where: Layout) -> View:
+    def _view(self, state: FileState, layout: Layout) -> View:
         tree, read = self._layers.tree(state.blobs), partial(self._layers.read, state.blobs)
-        return View(self._files, state.image, tree, read, where, self._check_stop)
+        return View(self._files, state.image, tree, read, layout, self._check_stop)
 
     def _check_stop(self) -> None:
         if self._stop.is_set():

@@ -43,7 +43,7 @@ def _seconds_of(time_or_span: timestamp_pb2.Timestamp | duration_pb2.Duration) -
 
 
 def to_wanted(message: agent_pb2.Assignment) -> WantedSandbox:
-    """Convert one assignment, whose sandbox ID the caller checks."""
+    """Convert one assignment. The caller must validate its sandbox ID."""
     grace_s = limits.GRACE_S_DEFAULT
     if message.HasField("grace_period"):
         grace_s = _seconds_of(message.grace_period)

@@ -22,7 +22,7 @@ class NodeLease:
         self._fenced = False
 
     def begin(self, lease_s: float, sent_s: float) -> None:
-        """Replace the lease by that of a new session, whose registration was sent at `sent_s`."""
+        """Start the lease of a new session, whose registration was sent at `sent_s`."""
         self._lease_s, self._lease_until_s = lease_s, None
         self.renew(sent_s)
 
@@ -34,7 +34,7 @@ class NodeLease:
             self._sandboxes.restore_lease(self._lease_until_s)
 
     def renew(self, sent_s: float) -> None:
-        """Renew the lease after the answer to a message that was sent at a monotonic time."""
+        """Renew the lease, because the leader has answered a message that was sent at `sent_s`."""
         if self._lease_s <= 0:
             return
         self._lease_until_s = max(sent_s + self._lease_s, self._lease_until_s or 0.0)
@@ -59,5 +59,5 @@ class NodeLease:
                     self._sandboxes.lease_expired()
                 await asyncio.sleep(0.1)
             else:
-                left_s = (self._lease_until_s or now_s + 0.1) - now_s
-                await asyncio.sleep(min(max(left_s, 0.005), 0.5))
+                remaining_s = (self._lease_until_s or now_s + 0.1) - now_s
+                await asyncio.sleep(min(max(remaining_s, 0.005), 0.5))

@@ -56,8 +56,8 @@ from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.files import sync_directory
 from prism_daemon_base.notifier import Notifier
 
-#: A call for a move can arrive before the session announces that move. It waits for this time.
-_NAMED_S: Final = 10.0
+#: How long a call for a move waits until the session announces the move. The call can come first.
+_ANNOUNCE_TIMEOUT_S: Final = 10.0
 #: A move can take hours, so moves have threads of their own.
 _threads: Final = ThreadPoolExecutor(4, "move")
 _Result = TypeVar("_Result")
@@ -72,7 +72,7 @@ class _Move:
     #: The disks and layers that the target node may read, by blob id.
     offered: dict[str, Blob] = field(default_factory=dict)
     #: Ids of the sandboxes that have arrived on this node with the move.
-    brought: list[str] = field(default_factory=list)
+    received_ids: list[str] = field(default_factory=list)
 
     async def run(self, work: Callable[..., _Result], *arguments: object) -> _Result:
         """Run a function in a thread. Even a cancelled call waits until the function has ended."""
@@ -103,7 +103,7 @@ class Moves:
         cluster: ClusterImages,
         connections: connection_log.ConnectionLogs,
     ) -> None:
-        #: For disks that are arriving.
+        #: Temporary directory for disks that are being received.
         self._directory = data.path / "moves"
         self._sandboxes = sandboxes
         self._volumes = volumes
@@ -115,7 +115,7 @@ class Moves:
         self._changed = Notifier()
 
     def recover(self) -> None:
-        """Remove what an earlier agent process has left unfinished. Blocking."""
+        """Remove the incomplete disks that an earlier agent process has left. Blocking."""
         remove_tree(self._directory)
 
     def update(self, move_ids: Collection[str], cancelled_ids: Collection[str]) -> None:
@@ -124,7 +124,7 @@ class Moves:
             move = self._moves.pop(move_id)
             move.stop.set()
             if move_id in cancelled_ids:
-                self._sandboxes.give_up(move.brought)
+                self._sandboxes.give_up(move.received_ids)
         for move_id in move_ids:
             self._moves.setdefault(move_id, _Move())
         self._changed.notify()
@@ -135,7 +135,7 @@ class Moves:
         return None if move is None else move.offered.get(blob_id)
 
     @contextlib.asynccontextmanager
-    async def _working(self, move_id: str, ids: Iterable[str]) -> AsyncIterator[_Move]:
+    async def _announced_move(self, move_id: str, ids: Iterable[str]) -> AsyncIterator[_Move]:
         """Wait until the leader has announced a move, and yield it.
 
         An OSError in the block becomes a WrongStateError.
@@ -143,7 +143,7 @@ class Moves:
         if not all(map(is_safe_id, (move_id, *ids))):
             raise InvalidArgumentError("the move has an invalid id")
         try:
-            async with asyncio.timeout(_NAMED_S):
+            async with asyncio.timeout(_ANNOUNCE_TIMEOUT_S):
                 while move_id not in self._moves:
                     await self._changed.wait()
         except TimeoutError:
@@ -164,12 +164,15 @@ class Moves:
         offer, images = agent_pb2.OfferMoveResponse(), dict[str, Image]()
         bases: dict[str, Sequence[str]] = {}
         ids = (*request.sandbox_ids, *request.volume_ids)
-        async with self._working(request.move_id, ids) as move, contextlib.AsyncExitStack() as held:
+        async with (
+            self._announced_move(request.move_id, ids) as move,
+            contextlib.AsyncExitStack() as stack,
+        ):
             await self._complete_layers(request.sandbox_ids)
             disks = {key: self._volumes.path(key) for key in request.volume_ids}
             for key in request.sandbox_ids:
-                # The lock keeps file calls out: they would mount the disks, and thus change them.
-                record, disks[key] = await held.enter_async_context(
+                # The lock blocks file calls, which would mount the disks and so change them.
+                record, disks[key] = await stack.enter_async_context(
                     self._sandboxes.hold_stopped(key)
                 )
                 offer.disks[key].image = record.image
@@ -196,7 +199,7 @@ class Moves:
                 if path.exists():
                     disk = await move.run(self._index, key, path, bases.get(key), move)
                     move.offered[disk.id], offer.disks[key].blob = disk, disk.id
-            await held.aclose()
+            await stack.aclose()
             for image in images.values():
                 offer.host_directories.extend(image.directories)
                 if image.digest:
@@ -215,15 +218,17 @@ class Moves:
     def _index(self, key: str, path: Path, layers: Sequence[str] | None, move: _Move) -> Blob:
         """Return a disk as a blob. `layers` is None for a volume, and a list for a sandbox."""
         if layers is None:
-            # A sandbox that cancels the move mounts the volume at once.
+            # If a sandbox needs the volume, it cancels the move and mounts the volume at once.
             blob = index_files(path, None, move.stop, partial(self._volumes.mount, key, 0))
         elif is_guest_disk(path):
             wait_until_released(path)
             return index_disk(path, move.stop)
         else:
             blob = index_files(path, self._layers.tree(layers), move.stop)
-        lists = (each for each in (blob, *move.offered.values()) if isinstance(each, FilesBlob))
-        if sum(each.memory_bytes for each in lists) > MEMORY_BYTES_MAX:
+        file_lists = (
+            each for each in (blob, *move.offered.values()) if isinstance(each, FilesBlob)
+        )
+        if sum(each.memory_bytes for each in file_lists) > MEMORY_BYTES_MAX:
             raise WrongStateError("the disks that must move together have too many files")
         return blob
 
@@ -238,49 +243,56 @@ class Moves:
         records = [_record(each, request.offer) for each in request.sandboxes]
         owners = {each.sandbox_id: each for each in records}
         sizes = {it.sandbox_id: _disk_bytes(it) for it in records} | dict(request.volume_bytes)
-        draft = self._directory / request.move_id
-        working = self._working(request.move_id, sizes)
-        async with working as move, contextlib.AsyncExitStack() as held:
-            self._check_unknown(records, request.volume_bytes)
+        staging = self._directory / request.move_id
+        announced = self._announced_move(request.move_id, sizes)
+        async with announced as move, contextlib.AsyncExitStack() as stack:
+            self._check_no_earlier_copy(records, request.volume_bytes)
             for record in records:
-                await self._get_image(request, record, held)
-                await self._get_layers(request, record, held)
-            draft.mkdir(mode=0o700, parents=True)
-            held.push_async_callback(move.run, remove_tree, draft)
+                await self._fetch_image(request, record, stack)
+                await self._fetch_layers(request, record, stack)
+            staging.mkdir(mode=0o700, parents=True)
+            stack.push_async_callback(move.run, remove_tree, staging)
             sources = self._cluster.sources_of_move(request.move_id, request.source)
             for key, limit in sizes.items():
                 if blob_id := request.offer.disks[key].blob:
-                    new = draft / key, limit, owners.get(key)
-                    await move.run(self._get_content, blob_id, sources, move.stop, *new)
+                    destination = staging / key, limit, owners.get(key)
+                    await move.run(self._fetch_disk, blob_id, sources, move.stop, *destination)
                 if blob_id := request.offer.disks[key].map_blob:
-                    path, map_limit = _map_of(draft, key), map_bytes(limit)
-                    await move.run(self._get_disk, blob_id, path, sources, move.stop, map_limit)
+                    path, map_limit = _staged_map(staging, key), map_bytes(limit)
+                    await move.run(
+                        self._fetch_raw_file, blob_id, path, sources, move.stop, map_limit
+                    )
                 if blob_id := request.offer.disks[key].connections_blob:
-                    log, log_limit = _log_of(draft, key), connection_log.FILE_BYTES_MAX
-                    await move.run(self._get_disk, blob_id, log, sources, move.stop, log_limit)
+                    log, log_limit = _staged_log(staging, key), connection_log.FILE_BYTES_MAX
+                    await move.run(
+                        self._fetch_raw_file, blob_id, log, sources, move.stop, log_limit
+                    )
             # No `await` from here to the last record. The leader's next list must see either all of
             # the move's data, or a move that will add nothing more.
             if move.stop.is_set():
                 raise WrongStateError("the move was cancelled")
-            self._check_unknown(records, request.volume_bytes)
+            self._check_no_earlier_copy(records, request.volume_bytes)
             directories = self._put_in_place(
-                move, draft, records, request.volume_bytes, request.offer
+                move, staging, records, request.volume_bytes, request.offer
             )
             for each in directories:
                 await move.run(sync_directory, each)
             await move.run(self._sandboxes.sync_journal)
 
-    def _check_unknown(self, records: Iterable[Record], volume_ids: Iterable[str]) -> None:
+    def _check_no_earlier_copy(self, records: Iterable[Record], volume_ids: Iterable[str]) -> None:
         known = self._sandboxes.reconciler.sandboxes
         if any(each.sandbox_id in known for each in records) or any(
             self._volumes.path(key).exists() for key in volume_ids
         ):
             raise WrongStateError("the node still removes an earlier copy")
 
-    async def _get_image(
-        self, request: agent_pb2.ReceiveMoveRequest, record: Record, held: contextlib.AsyncExitStack
+    async def _fetch_image(
+        self,
+        request: agent_pb2.ReceiveMoveRequest,
+        record: Record,
+        stack: contextlib.AsyncExitStack,
     ) -> None:
-        """Fetch the whole image of a sandbox, and pin it until `held` is closed."""
+        """Fetch the whole image of a sandbox, and pin it until `stack` is closed."""
         reference, offer = parse_spec(record.wanted.spec).image, request.offer
         if record.image in ("", HOST_IMAGE):
             host = self._cluster.find(HOST_IMAGE)
@@ -296,7 +308,7 @@ class Moves:
             raise WrongStateError(f"the source has no image for sandbox {record.wanted.name}")
         owner = split_owner(reference)[0]
         if (image := self._store.load(record.image, owner)) is not None:
-            held.enter_context(self._store.keep(image))
+            stack.enter_context(self._store.keep(image))
             with contextlib.suppress(DataUnavailableError):
                 await self._store.persist(image)
                 return
@@ -308,15 +320,19 @@ class Moves:
             image = await self._store.adopt(name, offered.config, layers, False, lambda _: None)
         finally:
             for each in layers.blobs:
-                self._store.loader.forget(each)  # the source is about to go
-        held.enter_context(self._store.keep(image))
+                # The source node will soon remove its copy.
+                self._store.loader.forget(each)
+        stack.enter_context(self._store.keep(image))
         await self._store.remove(name.reference)
         await self._store.persist(image)
 
-    async def _get_layers(
-        self, request: agent_pb2.ReceiveMoveRequest, record: Record, held: contextlib.AsyncExitStack
+    async def _fetch_layers(
+        self,
+        request: agent_pb2.ReceiveMoveRequest,
+        record: Record,
+        stack: contextlib.AsyncExitStack,
     ) -> None:
-        """Fetch the layers below a sandbox's disk, and pin them until `held` is closed."""
+        """Fetch the layers below a sandbox's disk, and pin them until `stack` is closed."""
         if not (blobs := record.layers):
             return
         if len(blobs) > SNAPSHOT_LAYERS_MAX or not all(map(ID.fullmatch, blobs)):
@@ -324,12 +340,12 @@ class Moves:
         if problem := self._layers.files.problem:
             raise WrongStateError(f"the node cannot mount the layers of a snapshot: {problem}")
         sources = self._cluster.sources_of_move(request.move_id, request.source)
-        held.enter_context(self._layers.holding(blobs))
+        stack.enter_context(self._layers.holding(blobs))
         with self._layers.offered(blobs, sources):
             await self._layers.complete(blobs, record.wanted.project)
         await self._layers.sync()
 
-    def _get_content(
+    def _fetch_disk(
         self,
         blob_id: str,
         sources: Sequence[Source],
@@ -346,10 +362,12 @@ class Moves:
             receive_files(fetcher, index, sources, stop, path, size_bytes, disks)
             sync_path(path)
         else:
-            self._get_disk(blob_id, path, sources, stop, size_bytes + _saved_bytes_max(record))
+            self._fetch_raw_file(
+                blob_id, path, sources, stop, size_bytes + _saved_bytes_max(record)
+            )
             check_foreign(path)
 
-    def _get_disk(
+    def _fetch_raw_file(
         self,
         blob_id: str,
         path: Path,
@@ -371,7 +389,7 @@ class Moves:
     def _put_in_place(
         self,
         move: _Move,
-        draft: Path,
+        staging: Path,
         records: Iterable[Record],
         volume_ids: Iterable[str],
         offer: agent_pb2.OfferMoveResponse,
@@ -379,30 +397,30 @@ class Moves:
         """Move the received disks to their final paths, and return the changed directories."""
         paths = []
         for key in volume_ids:
-            if (draft / key).exists():
+            if (staging / key).exists():
                 paths.append(self._volumes.path(key))
                 paths[-1].parent.mkdir(mode=0o700, exist_ok=True)
-                (draft / key).rename(paths[-1])
+                (staging / key).rename(paths[-1])
         for record in records:
-            paths.append(self._sandboxes.add_stopped(record, draft / record.sandbox_id))
-            move.brought.append(record.sandbox_id)
+            paths.append(self._sandboxes.add_stopped(record, staging / record.sandbox_id))
+            move.received_ids.append(record.sandbox_id)
             if authority := offer.disks[record.sandbox_id].authority:
                 write_authority(paths[-1].parent, authority)
-            if (blocks := _map_of(draft, record.sandbox_id)).exists():
+            if (blocks := _staged_map(staging, record.sandbox_id)).exists():
                 blocks.rename(map_of(paths[-1]))
-            if (log := _log_of(draft, record.sandbox_id)).exists():
+            if (log := _staged_log(staging, record.sandbox_id)).exists():
                 log.rename(paths[-1].with_name(connection_log.FILE))
         return {each for path in paths for each in path.parents[:2]}
 
 
-def _log_of(draft: Path, sandbox_id: str) -> Path:
+def _staged_log(staging: Path, sandbox_id: str) -> Path:
     """Return the temporary path of a connection log. Ids have no dot, so it is unique."""
-    return draft / f"{sandbox_id}.{connection_log.FILE}"
+    return staging / f"{sandbox_id}.{connection_log.FILE}"
 
 
-def _map_of(draft: Path, sandbox_id: str) -> Path:
+def _staged_map(staging: Path, sandbox_id: str) -> Path:
     """Return the temporary path of a virtual machine's block map."""
-    return draft / f"{sandbox_id}.map"
+    return staging / f"{sandbox_id}.map"
 
 
 def _disk_bytes(record: Record) -> int:
@@ -410,7 +428,7 @@ def _disk_bytes(record: Record) -> int:
 
 
 def _saved_bytes_max(record: Record) -> int:
-    """Return how much a saved machine can add to the file with the disk of a sandbox."""
+    """Return the maximum size that a saved VM's memory adds to the disk file of a sandbox."""
     memory_bytes = parse_spec(record.wanted.spec).limits.memory_bytes
     return memory_bytes + OVERHEAD_BYTES_MAX if record.wanted.resumes else 0
 
@@ -420,7 +438,7 @@ def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse)
 
     The assignment comes from the leader; the source node is trusted only to describe the files.
     """
-    # The deadline can change during the move. The first assignment after it brings the right one.
+    # The deadline can change during the move. The first assignment after the move sets it.
     wanted = replace(to_wanted(sandbox.assignment), expire_time_s=0.0)
     image = offer.disks[wanted.sandbox_id].image
     return Record(

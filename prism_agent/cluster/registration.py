@@ -25,7 +25,7 @@ class NodeData(NamedTuple):
     """The images and the objects of a node.
 
     Attributes:
-        images: As in prism.agent.v1.NodeImages, sorted.
+        images: The sorted image names, as in prism.agent.v1.NodeImages.
         objects: For each object's reference: whether this node has only a part of the object.
         unlisted: The number of further complete objects that are not listed.
     """
@@ -55,18 +55,18 @@ class ReportedImages:
         self._reported = NodeData()
         return self._report(self._images())
 
-    def _report(self, now: NodeData) -> agent_pb2.NodeImages:
+    def _report(self, current: NodeData) -> agent_pb2.NodeImages:
         """Return the differences to the last report."""
-        before, self._reported, self._reported_s = self._reported.objects, now, time.monotonic()
+        before, self._reported, self._reported_s = self._reported.objects, current, time.monotonic()
         listed = [
             agent_pb2.ReportedObject(reference=reference, is_partial=is_partial)
-            for reference, is_partial in now.objects.items()
+            for reference, is_partial in current.objects.items()
             if before.get(reference) is not is_partial
         ]
         return agent_pb2.NodeImages(
-            images=now.images,
-            inventory=agent_pb2.Inventory(listed=listed, unlisted=now.unlisted),
-            gone=before.keys() - now.objects.keys(),
+            images=current.images,
+            inventory=agent_pb2.Inventory(listed=listed, unlisted=current.unlisted),
+            gone=before.keys() - current.objects.keys(),
         )
 
     def changes(self) -> agent_pb2.NodeImages | None:
@@ -74,12 +74,12 @@ class ReportedImages:
         is_early = time.monotonic() - self._reported_s < _IMAGES_INTERVAL_S
         is_urgent = self._urgent.is_set()
         self._urgent.clear()
-        if (is_early and not is_urgent) or (now := self._images()) == self._reported:
+        if (is_early and not is_urgent) or (current := self._images()) == self._reported:
             return None
-        return self._report(now)
+        return self._report(current)
 
     def report_now(self) -> None:
-        """Let `wait_urgent` return, and the next call of `changes` report all changes."""
+        """Wake up `wait_urgent`, and make the next call of `changes` report all changes."""
         self._urgent.set()
 
     async def wait_urgent(self, timeout_s: float) -> None:
@@ -93,7 +93,7 @@ class ReportedUsage:
     """Tracks which totals of the usage ledger must be reported to the leader.
 
     Args:
-        ledger: What the sandboxes of each project have used.
+        ledger: The resource usage of the sandboxes of each project.
     """
 
     def __init__(self, ledger: UsageLedger) -> None:

@@ -30,7 +30,7 @@ class Rescue:
         self._volumes = volumes
 
     def apply_volume_list(self, listed: agent_pb2.VolumeList) -> None:
-        """Set aside or remove each volume that the list lacks."""
+        """Set aside or remove each volume that is not in the leader's list."""
         if self._data.state.must_rescue:
             for name in self._volumes.find_unlisted(set(listed.volume_ids)):
                 if "." not in name:  # otherwise it is being created
@@ -40,10 +40,10 @@ class Rescue:
     def _remove_unlisted(self, listed: agent_pb2.VolumeList) -> None:
         """Remove the volumes that the leader does not list, in background threads.
 
-        Large files take long, and a file server that hangs must not end the session.
+        Deleting large files is slow, and a file server that hangs must not end the session.
         """
         loop, volumes = asyncio.get_running_loop(), self._volumes
-        # Look for them now. A later assignment can create others, which must stay.
+        # Select the volumes now: a later assignment can create new ones, which must not be removed.
         if removed := volumes.take_unlisted(set(listed.volume_ids)):
             loop.run_in_executor(None, volumes.remove, removed)
         if volumes.network is not None:

@@ -54,8 +54,8 @@ WELCOME_TIMEOUT_S: Final = 5.0
 _ADDRESSES_MAX: Final = 32
 #: Heartbeats without an answer whose send times are kept.
 _HEARTBEATS_MAX: Final = 1000
-#: The change of the node's state if the control plane has lost writes.
-_RESCUE: Final = {"must_rescue": True, "must_rescue_network_volumes": True}
+#: The fields that are set in the node's state if the control plane has lost writes.
+_RESCUE_STATE: Final = {"must_rescue": True, "must_rescue_network_volumes": True}
 
 
 class Moves(Protocol):
@@ -76,7 +76,7 @@ class Session:
         load: Returns the resources in use, the load per core, and why the node takes no new
             sandboxes now (empty: it takes them), for heartbeats.
         metrics: The agent's metrics.
-        credentials: Gets the cluster's credentials for image registries.
+        credentials: Stores the cluster's credentials for image registries.
         volumes: The volumes of this node.
         moves: The moves from and to this node.
     """
@@ -115,7 +115,7 @@ class Session:
         self._rescue = Rescue(data, sandboxes, volumes)
         #: Monotonic send times of heartbeats without an answer, by sequence number.
         self._heartbeat_times_s: dict[int, float] = {}
-        #: Collects the first assignments of a session until they are complete; None: they are.
+        #: Collects the first assignments of a session until all have arrived; None after that.
         self._first_assignments: list[WantedSandbox] | None = []
         #: Address of the leader; empty: there is no session.
         self.connected_to = ""
@@ -314,10 +314,11 @@ class Session:
                 "or higher"
             )
         if term != (known := self._data.state.term):
-            # A large jump of the term means `prismd recover`. Only half of the jump is required,
-            # because the lost members may have held elections that the survivor does not know.
+            # A large jump of the term shows that `prismd recover` was run. Half of its jump is
+            # enough, because the lost members may have held elections that the survivor does not
+            # know of.
             is_recovered = known > 0 and term - known > common_limits.RECOVERY_TERMS // 2
-            save_state(self._data, term=term, **(_RESCUE if is_recovered else {}))
+            save_state(self._data, term=term, **(_RESCUE_STATE if is_recovered else {}))
 
     def _accept_leadership(self, welcome: agent_pb2.Welcome) -> None:
         """Detect a control plane that was rolled back to an older copy without `prismd recover`.
@@ -329,8 +330,8 @@ class Session:
             return
         if welcome.start_index < state.index:
             logger.warning("the control plane has lost writes: this node keeps what it forgot")
-            save_state(self._data, **_RESCUE)
-        # The next renewal of the lease stores both.
+            save_state(self._data, **_RESCUE_STATE)
+        # The next renewal of the lease writes these two fields to disk.
         state = self._data.state
         state.leadership_id, state.index = welcome.leadership_id, welcome.start_index
 
@@ -350,12 +351,14 @@ class Session:
                 case "report_ack":
                     self._sandboxes.acknowledge(response.report_ack.sequence)
                 case "registry_credentials":
-                    of_cluster = response.registry_credentials
-                    self._credentials.set_logins(_logins(of_cluster.credentials))
-                    self._credentials.keep_projects(of_cluster.owners)
+                    cluster_logins = response.registry_credentials
+                    self._credentials.set_logins(_logins(cluster_logins.credentials))
+                    self._credentials.keep_projects(cluster_logins.owners)
                 case "project_credentials":
-                    of_project = response.project_credentials
-                    self._credentials.set_logins(_logins(of_project.credentials), of_project.owner)
+                    project_logins = response.project_credentials
+                    self._credentials.set_logins(
+                        _logins(project_logins.credentials), project_logins.owner
+                    )
                 case "secret":
                     secret = response.secret
                     self._sandboxes.secrets.put(secret.name, secret.value, secret.header)
@@ -383,7 +386,8 @@ class Session:
             assignments, self._first_assignments = self._first_assignments, None
             if self._data.state.must_rescue:
                 self._rescue.finish({each.sandbox_id for each in assignments})
-                # At once, because a node group could stop this node as empty.
+                # Report at once. Otherwise a node group could consider this node empty, and stop
+                # it.
                 self.report_images()
         self._sandboxes.assign(batch.term, assignments, batch.complete)
 
@@ -444,18 +448,18 @@ class _Writer:
                 await self._call.write(request)
             except asyncio.InvalidStateError:
                 # The stream has ended. Its status says why, and may name the leader.
-                raise await _why_ended(self._call) from None
+                raise await _stream_end_error(self._call) from None
 
 
 async def _read(call: _Call) -> agent_pb2.SessionResponse:
     """Return the next message of the control node, or raise why the stream has ended."""
     response = await call.read()
     if not isinstance(response, agent_pb2.SessionResponse):
-        raise await _why_ended(call)
+        raise await _stream_end_error(call)
     return response
 
 
-async def _why_ended(call: _Call) -> Exception:
+async def _stream_end_error(call: _Call) -> Exception:
     """Return the error for a stream that has ended."""
     code = await call.code()
     if code is grpc.StatusCode.OK:

@@ -86,10 +86,10 @@ Background: TypeAlias = Callable[[], Coroutine[None, None, None]]
 #: Time for calls in progress to end at a shutdown. Their execs keep running afterwards.
 _DRAIN_S: Final = 1.0
 #: Time to delete the sandboxes with --on-exit=delete. The next agent process deletes the rest.
-_DELETE_S: Final = 30.0
-#: For this time after the start, reads of missing data wait for the session. The second value is
-#: the polling interval.
-_FIRST_SESSION_S, _LOOK_S = 20.0, 0.05
+_DELETE_TIMEOUT_S: Final = 30.0
+#: After the agent starts, reads of missing data wait up to this time for a session.
+_FIRST_SESSION_S: Final = 20.0
+_POLL_INTERVAL_S: Final = 0.05
 
 
 class Agent:
@@ -98,9 +98,10 @@ class Agent:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._stop = asyncio.Event()
-        self._began_s = time.monotonic()
+        self._started_s = time.monotonic()
         self.listening: Address | None = None
-        #: Closed at the end, also after a failed start: that removes the agent's cgroup if empty.
+        #: Closed on exit, also after a failed start. Closing removes the agent's cgroup if it is
+        #: empty.
         self._cgroups: Cgroups | None = None
         self.session: Session | None = None
         self._sandboxes: SandboxManager | None = None
@@ -198,7 +199,7 @@ class Agent:
         images, fetcher = self._image_source(node_id, node_images, store, snapshots)
         reports = ReportQueue()
         sandboxes = self._create_sandboxes(data, machine, images, snapshots, reports, metrics)
-        _pass_on_failed_reads(store, snapshots.layers, sandboxes)
+        _forward_failed_reads(store, snapshots.layers, sandboxes)
         if self._cluster_images is not None:
             sandboxes.mounted.wait_for_pin = self._cluster_images.wait_for_pin
         store.forgeries.stop_users = sandboxes.stop_users_of_forged
@@ -249,7 +250,9 @@ class Agent:
         if not sandboxes.has_processes():
             await asyncio.to_thread(remove_old_copies, machine.image, data.path / "image")
         background = [
-            *self._background(data, machine, sandboxes, snapshots, store, node, volumes.network),
+            *self._background_tasks(
+                data, machine, sandboxes, snapshots, store, node, volumes.network
+            ),
             snapshots.keep_collecting,
             fetcher.complete_in_background,
             direct.run,
@@ -263,7 +266,7 @@ class Agent:
         machine.journal.close()
 
     def _open_cgroups(self, node_id: str) -> tuple[str, str]:
-        """Find the cgroups for sandboxes; return their description, and what is missing."""
+        """Find the cgroups for sandboxes. Return their description and any missing features."""
         self._cgroups, problem = cgroup_discovery.find_on_this_machine(node_id)
         if self._cgroups is None:
             return "", problem
@@ -357,7 +360,7 @@ class Agent:
             objects,
         )
 
-    def _background(
+    def _background_tasks(
         self,
         data: DataDirectory,
         machine: Machine,
@@ -447,7 +450,7 @@ class Agent:
             for task in tasks:
                 task.cancel()
             await server.stop(_DRAIN_S)
-            if settings.on_exit == "delete" and not await sandboxes.delete_all(_DELETE_S):
+            if settings.on_exit == "delete" and not await sandboxes.delete_all(_DELETE_TIMEOUT_S):
                 logger.warning(
                     "some sandboxes are not deleted; prism-agent deletes them at its next start"
                 )
@@ -486,9 +489,9 @@ class Agent:
     def _wait_for_session(self) -> None:
         """After a restart, block a read of missing data until there is a session, or a timeout."""
         while self._settings.control and not self._leader_address() and not self._stop.is_set():
-            if time.monotonic() > self._began_s + _FIRST_SESSION_S:
+            if time.monotonic() > self._started_s + _FIRST_SESSION_S:
                 return
-            time.sleep(_LOOK_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def _ready(self) -> tuple[bool, str]:
         if self._stop.is_set():
@@ -531,13 +534,13 @@ def _advertised(settings: Settings, listening: Address) -> str:
     return str(Address(own_host(control), listening.port))
 
 
-def _pass_on_failed_reads(
+def _forward_failed_reads(
     store: ImageStore, layers: SnapshotLayers, sandboxes: SandboxManager
 ) -> None:
     def find(record: Record, since_s: float | None) -> str:
         for digest, blobs in ((record.image, record.layers), *record.mounted):
-            of_image = store.failed_read(digest, record.mounted_s, since_s)
-            if reason := of_image or layers.failed_read(blobs, record.mounted_s, since_s):
+            image_reason = store.failed_read(digest, record.mounted_s, since_s)
+            if reason := image_reason or layers.failed_read(blobs, record.mounted_s, since_s):
                 return reason
         return ""
 

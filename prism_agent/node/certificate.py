@@ -29,12 +29,12 @@ from prism_daemon_base.settings import check_join_token
 
 logger = logging.getLogger(__name__)
 
-_CHECK_S: Final = 1.0
-_RETRY_S: Final = 3600.0
+_POLL_INTERVAL_S: Final = 1.0
+_RENEW_RETRY_MAX_S: Final = 3600.0
 _TIMEOUT_S: Final = 10.0
 _CONNECT_TIMEOUT_S: Final = 3.0
-#: Another attempt with the same token would get the same answer.
-_REFUSALS: Final = ("UNAUTHENTICATED", "ALREADY_EXISTS", "WRONG_STATE", "INVALID_ARGUMENT")
+#: Errors that are not retried, because the same token would get the same answer.
+_PERMANENT_REASONS: Final = ("UNAUTHENTICATED", "ALREADY_EXISTS", "WRONG_STATE", "INVALID_ARGUMENT")
 
 
 class AgentCertificate:
@@ -49,11 +49,11 @@ class AgentCertificate:
         self._data = data
         self._settings = settings
         self._directory = settings.data_dir / "tls"
-        # One file has the key and the certificate, so that they always fit together.
+        # One file has both the key and the certificate, so that they always match.
         self._file = self._directory / "agent.pem"
-        own = str(self._file)
+        path = str(self._file)
         self._files = settings.tls_files or CertificateFiles(
-            own, own, str(self._directory / "ca.pem")
+            path, path, str(self._directory / "ca.pem")
         )
 
     async def obtain(self) -> None:
@@ -80,7 +80,7 @@ class AgentCertificate:
                     f"{error.message}; to get a new one, add the PRISM_JOIN_TOKEN that `prismctl "
                     "invite agent` prints"
                 ) from None
-        if token is not None and not self._fits(token):
+        if token is not None and not self._matches_token(token):
             await self._join(token)
 
     def _token(self) -> str | None:
@@ -94,13 +94,13 @@ class AgentCertificate:
         except OSError as error:
             raise StartupError(f"--join-token-file: {error}") from None
 
-    def _fits(self, token: str) -> bool:
+    def _matches_token(self, token: str) -> bool:
         """Return whether the current certificate is for this node and for the token's cluster."""
-        own, name = tls.current_certificate(), self._settings.name
+        certificate, name = tls.current_certificate(), self._settings.name
         return (
-            own is not None
-            and own.fingerprint == split_token(token)[1]
-            and f"{name}.{PeerRole.AGENT.certified_name}" in own.names
+            certificate is not None
+            and certificate.fingerprint == split_token(token)[1]
+            and f"{name}.{PeerRole.AGENT.certified_name}" in certificate.names
         )
 
     async def _join(self, token: str) -> None:
@@ -109,20 +109,20 @@ class AgentCertificate:
         Raises:
             StartupError: The cluster refuses.
         """
-        key, signing = create_request()
+        key, signing_request = create_request()
         request = join_pb2.JoinAgentRequest(
             token=token,
             name=self._settings.name,
-            request=signing,
+            request=signing_request,
             cluster_id=self._data.state.cluster_id,
         )
         logged: set[str] = set()
         while True:
             for address in self._settings.control:
                 try:
-                    answer = await _ask(address, request)
+                    answer = await _request_join(address, request)
                 except (OSError, PrismError) as error:
-                    if getattr(error, "reason", "") in _REFUSALS:
+                    if getattr(error, "reason", "") in _PERMANENT_REASONS:
                         raise StartupError(f"cannot join: {error}") from None
                     if getattr(error, "reason", "") == "UNIMPLEMENTED":
                         raise StartupError(
@@ -140,7 +140,7 @@ class AgentCertificate:
                     raise StartupError(f"--data-dir: {error}") from None
                 logger.info("got a certificate from %s", address)
                 return
-            await asyncio.sleep(_CHECK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _store(self, key: bytes, certificate: bytes) -> None:
         files = self._files
@@ -154,20 +154,24 @@ class AgentCertificate:
             identity.reload()
 
     async def keep(self, session: Session) -> None:
-        """Renew the certificate before it expires, and join again with a new token, for ever."""
-        #: A token that the agent had while it was in the cluster does not undo a removal.
-        spent: str | None = None
+        """Renew the certificate before it expires, and rejoin with a new token. Runs forever."""
+        # The agent must not undo its removal with a token that it already had as a member.
+        used_token: str | None = None
         next_renewal_s = 0.0
         while tls.is_enabled():
-            left_s = (tls.expire_time_s() or 0.0) - time.time()
-            if left_s <= RENEW_S and session.connected_to and time.monotonic() >= next_renewal_s:
-                await self._renew(session.connected_to, left_s)
-                next_renewal_s = time.monotonic() + min(_RETRY_S, left_s / 10)
+            remaining_s = (tls.expire_time_s() or 0.0) - time.time()
+            if (
+                remaining_s <= RENEW_S
+                and session.connected_to
+                and time.monotonic() >= next_renewal_s
+            ):
+                await self._renew(session.connected_to, remaining_s)
+                next_renewal_s = time.monotonic() + min(_RENEW_RETRY_MAX_S, remaining_s / 10)
             token = None
             with suppress(PrismError):  # a control node may be writing the file
                 token = self._token()
-            if token and token != spent and self._settings.tls_files is None:
-                if session.is_locked_out or not self._fits(token):
+            if token and token != used_token and self._settings.tls_files is None:
+                if session.is_locked_out or not self._matches_token(token):
                     try:
                         # With a timeout: the token's cluster may be gone, and the file may get a
                         # new token.
@@ -177,12 +181,12 @@ class AgentCertificate:
                         continue
                     except PrismError as error:
                         logger.warning("%s", error.message)
-                    spent = token
+                    used_token = token
                 elif session.connected_to:
-                    spent = token
-            await asyncio.sleep(_CHECK_S)
+                    used_token = token
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _renew(self, address: str, left_s: float) -> None:
+    async def _renew(self, address: str, remaining_s: float) -> None:
         key, request = create_request()
         try:
             async with open_channel(address) as channel:
@@ -192,14 +196,16 @@ class AgentCertificate:
             self._store(key, answer.certificate)
         except (grpc.aio.AioRpcError, OSError) as error:
             why = from_rpc_error(error) if isinstance(error, grpc.aio.AioRpcError) else error
-            days = left_s / 86400
+            days = remaining_s / 86400
             logger.warning("the certificate expires in %.1f days: cannot renew it: %s", days, why)
         else:
             logger.info("the certificate of this node was renewed")
 
 
-async def _ask(address: str, request: join_pb2.JoinAgentRequest) -> join_pb2.JoinAgentResponse:
-    """Send a join token to a control node, after verifying it against the token's fingerprint."""
+async def _request_join(
+    address: str, request: join_pb2.JoinAgentRequest
+) -> join_pb2.JoinAgentResponse:
+    """Verify a control node with the token's fingerprint, and then send it the join token."""
     async with asyncio.timeout(_CONNECT_TIMEOUT_S):
         authority = await trust.fetch_authority(address, split_token(request.token)[1])
     async with open_without_certificate(address, authority) as channel:

@@ -36,7 +36,7 @@ async def purge(data_dir: Path) -> None:
     data = DataDirectory(data_dir)
     try:
         cgroups, _ = cgroup_discovery.find_on_this_machine(data.state.node_id)
-        # The processes of a sandbox whose disk is frozen could not be killed.
+        # Thaw first: the processes of a sandbox cannot be killed while its disk is frozen.
         thaw_disks(data.frozen)
         journal = Journal(data.sandboxes)
         known = registry.known_runtimes(data, journal, cgroups)
@@ -52,25 +52,26 @@ async def purge(data_dir: Path) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(sandboxes.run())
             await sandboxes.started.wait()
-            removed = await sandboxes.delete_all(_TIMEOUT_S)
+            all_deleted = await sandboxes.delete_all(_TIMEOUT_S)
             sandboxes.close()
         for runtime in known.values():
             await runtime.close()
         # The steps above only log some errors. After a purge no later process would retry, so look
         # for leftovers here.
-        left = [*os.listdir(journal.path), *(cgroups.names() if cgroups is not None else ())]
-        left += [tag for _, tag in find_supervisors(f"{data.state.node_id}/")]
+        leftovers = [*os.listdir(journal.path), *(cgroups.names() if cgroups is not None else ())]
+        leftovers += [tag for _, tag in find_supervisors(f"{data.state.node_id}/")]
         if cgroups is not None and cgroups.close():
             zram.remove_swap()
         journal.close()
-        if left or not removed:
+        if leftovers or not all_deleted:
             raise StartupError(
                 "--purge: some sandboxes could not be removed; see the log, then try again"
             )
-        # A killed agent can leave mounts beside those of sandboxes.
+        # A killed agent can leave mounts that belong to no sandbox.
         unmount_below(data.path)
         if user_namespace.is_inside():
-            # Their files belong to users of sandboxes. The agent's user could not delete them.
+            # These files belong to users of sandboxes, so the agent's user could not delete them
+            # later.
             for name in ("images", "image", "downloads"):
                 remove_tree(data.path / name)
     finally:

@@ -24,10 +24,10 @@ PORT: Final = 7117
 class Settings:
     """The agent's settings, from its flags."""
 
-    #: Empty: the name that the data directory has, or a generated one.
+    #: The node's name. If it is empty, the name in the data directory is used, or one is generated.
     name: str
     data_dir: Path
-    #: None: all addresses if other machines may have to connect, else loopback.
+    #: The API address. None means all addresses if other machines may connect, otherwise loopback.
     listen: Address | None
     metrics: Address
     advertise: str

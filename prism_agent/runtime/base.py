@@ -99,7 +99,7 @@ class Runtime(Protocol):
     capabilities: frozenset[Capability]
     #: Notes for users about capabilities: why one is missing, or what its limits are.
     notes: Mapping[Capability, str]
-    #: Time for `probe`.
+    #: Timeout of `probe`.
     probe_timeout_s: float = 30.0
 
     @property
@@ -116,7 +116,7 @@ class Runtime(Protocol):
     async def start(
         self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks, devices: Edits
     ) -> Guest:
-        """Start a sandbox that needs only declared capabilities. Raises StartError.
+        """Start a sandbox that needs only capabilities of this runtime. Raises StartError.
 
         If the disk has a saved machine, the start resumes it. The saved state is marked as used
         before the machine runs, so it never runs twice. A start that fails before that keeps the
@@ -141,7 +141,7 @@ class Runtime(Protocol):
         """
 
     def final_usage(self, record: Record) -> Usage:
-        """Return what a sandbox has used. This works after its end, until `kill` or `delete`."""
+        """Return the resource usage of a sandbox. Works after its end, until `kill` or `delete`."""
 
     async def kill(self, record: Record) -> None:
         """Kill all processes of a sandbox, and wait until they have ended. Raises OSError."""
@@ -156,7 +156,7 @@ class Runtime(Protocol):
         return False
 
     async def prepare_delete(self, record: Record) -> None:
-        """Note that a running sandbox will be deleted: its new files need not reach the disk."""
+        """Announce that a running sandbox will be deleted, so its data need not be flushed."""
 
     async def discard(self, record: Record) -> None:
         """Kill a sandbox, and drop the unwritten data of its disk. Raises OSError.
@@ -168,7 +168,7 @@ class Runtime(Protocol):
         """Kill a sandbox, and remove its files and resources from the node, but not its record."""
 
     async def sweep(self, keep: set[str]) -> list[str]:
-        """Remove everything that belongs to no sandbox in `keep`, and describe each thing."""
+        """Remove all resources that belong to no sandbox in `keep`; return their descriptions."""
 
     async def close(self) -> None:
         """Remove everything that the runtime created for itself and that no sandbox uses."""

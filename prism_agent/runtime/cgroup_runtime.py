@@ -68,7 +68,7 @@ class CgroupRuntime(Runtime):
         data: The agent's data directory.
         journal: The records of all sandboxes.
         cgroups: The cgroups of the sandboxes; None if this machine has none that can be used.
-        ids: Ids for the sandboxes.
+        ids: Allocates user and group ids to the sandboxes.
     """
 
     #: Mode of the supervisor program.
@@ -118,7 +118,7 @@ class CgroupRuntime(Runtime):
         await run_smoke_test(self, self._journal, image)
 
     def _prepare(self) -> str:
-        """Check the requirements, and create what all sandboxes share.
+        """Check the requirements, and create the files that all sandboxes share.
 
         Returns:
             The version of the program that isolates sandboxes; empty: the agent does it itself.
@@ -129,11 +129,11 @@ class CgroupRuntime(Runtime):
         if not os.access(SUPERVISOR, os.X_OK):
             raise StartError(f"{SUPERVISOR} is missing: install a C compiler, then reinstall prism")
         create_mount_points(self._base)
-        draft = self._program.with_suffix(".new")
-        shutil.copyfile(SUPERVISOR, draft)
-        draft.chmod(self._program_mode)
+        temporary = self._program.with_suffix(".new")
+        shutil.copyfile(SUPERVISOR, temporary)
+        temporary.chmod(self._program_mode)
         # Sandboxes may be running the old copy: it cannot be overwritten, but it can be replaced.
-        draft.replace(self._program)
+        temporary.replace(self._program)
         return ""
 
     def _missing_features(self) -> str:
@@ -218,7 +218,7 @@ class CgroupRuntime(Runtime):
                 share = reserved / (1000 * len(os.sched_getaffinity(0)))
                 self._cgroups.reserve_cpu(RuntimeState(record).cgroup, min(share, 1.0))
 
-    def _place(self, record: Record) -> SandboxLocation:
+    def _location(self, record: Record) -> SandboxLocation:
         """Return the user id, disk and cgroup of a running sandbox."""
         runtime_state, disk = (
             RuntimeState(record),
@@ -292,10 +292,10 @@ class CgroupRuntime(Runtime):
         await asyncio.to_thread(self._discard, record)
 
     def _discard(self, record: Record) -> None:
-        # The end of the last process unmounts the overlays, which would write all new data. So the
-        # disk is shut down first, while the programs are frozen and cannot notice that.
+        # When the last process ends, the kernel unmounts the overlays and flushes all new data. To
+        # avoid that, shut the disk down first, while the programs are frozen and cannot notice it.
         if self._cgroups is not None and record.sandbox_id in self._held_disks:
-            with contextlib.suppress(OSError):  # then it only takes longer
+            with contextlib.suppress(OSError):  # a failure only makes the discard slower
                 self._cgroups.freeze(RuntimeState(record).cgroup or record.sandbox_id)
                 discard(self._held_disks.pop(record.sandbox_id))
         self._kill(record, remove=False)

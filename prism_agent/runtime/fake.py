@@ -44,7 +44,7 @@ class FakeMemory:
     obstacle: str = ""
 
     def save_copy(self, copy: MachineCopy, on_part: Callable[[], None]) -> SavedMachine:
-        """Fail: it has no disk while it runs."""
+        """Fail, because a fake sandbox has no disk while it runs."""
         del copy, on_part
         raise NotServedError("a snapshot of a sandbox that runs nothing")
 
@@ -71,12 +71,12 @@ class FakeGuest:
         return ROOT
 
     def open_files(self, access: FileAccess) -> Files:
-        """Fail."""
+        """Fail, because a fake sandbox has no files."""
         del access
         raise NotServedError("file access in a sandbox that runs nothing")
 
     def connect(self, link: SupervisorLink) -> PortForward:
-        """Fail."""
+        """Fail, because a fake sandbox has no ports."""
         del link
         raise NotServedError("port forwarding into a sandbox that runs nothing")
 
@@ -159,7 +159,7 @@ class FakeRuntime:
         return ""
 
     async def adopt(self, record: Record) -> Guest | None:
-        """Return a guest: without processes it cannot have ended, unless it was saved."""
+        """Return a guest, unless the sandbox was saved. A fake sandbox cannot end by itself."""
         guest = FakeGuest()
         if disk := str(record.runtime_state.get("disk", "")):
             if find_saved(Path(disk)):
@@ -174,7 +174,7 @@ class FakeRuntime:
         """Do nothing."""
 
     async def mark_disk(self, record: Record) -> bool:
-        """Return False: no guest writes to it."""
+        """Return False, because no guest writes to the disk."""
         del record
         return False
 

@@ -29,7 +29,7 @@ from prism_contract.errors import PrismError, SandboxGoneError, WrongStateError
 _LENGTH: Final = protocol.FRAME_HEADER
 _EOF: Final = _LENGTH.pack(0)
 #: Errors that mean that a program listens on the port but did not accept in time.
-_BUSY: Final = frozenset({errno.EAGAIN, errno.EINPROGRESS, errno.ETIMEDOUT})
+_BUSY_ERRNOS: Final = frozenset({errno.EAGAIN, errno.EINPROGRESS, errno.ETIMEDOUT})
 
 
 class FramedForward(PortForward):
@@ -56,7 +56,7 @@ class FramedForward(PortForward):
         if self._failure is not None:
             raise self._failure
         with contextlib.ExitStack() as undo:
-            async with self._connect_in_time(port):
+            async with self._connect_timeout(port):
                 connection = undo.enter_context(await self._reach_supervisor(port))
                 status = await asyncio.get_running_loop().sock_recv(connection, 1)
             if status != b"\0":
@@ -66,27 +66,29 @@ class FramedForward(PortForward):
 
     @abstractmethod
     async def _reach_supervisor(self, port: int) -> socket.socket:
-        """Ask the supervisor for a port, and return the socket on which it answers."""
+        """Ask the supervisor to connect to a port, and return the socket on which it answers."""
 
     async def open_connection(self, port: int) -> socket.socket:
-        """Return a connection on which the data of the program pass unchanged, without frames.
+        """Return a connection that carries the program's data unchanged, without frames.
 
-        The caller closes it. It works until the end of the context of this object.
+        The caller closes the connection. It works until this object's `async with` block ends.
 
         Raises:
             WrongStateError: No program listens on the port, or it does not accept connections.
             SandboxGoneError: The sandbox ended.
         """
         await self.connect(port)
-        own, other = _open_pair()
+        agent_end, caller_end = _open_pair()
         try:
-            reader, writer = await asyncio.open_connection(sock=own, limit=limits.FORWARD_BYTES)
+            reader, writer = await asyncio.open_connection(
+                sock=agent_end, limit=limits.FORWARD_BYTES
+            )
         except BaseException:
-            own.close()
-            other.close()
+            agent_end.close()
+            caller_end.close()
             raise
         self._copying = asyncio.get_running_loop().create_task(self._copy(reader, writer))
-        return other
+        return caller_end
 
     async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         is_complete = False
@@ -140,15 +142,15 @@ class FramedForward(PortForward):
 def _open_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected sockets. They use TCP, because a Unix socket cannot be reset."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        own = socket.create_connection(listener.getsockname())
-        other, address = listener.accept()
-        while address != own.getsockname():  # another process of this machine was faster
-            other.close()
-            other, address = listener.accept()
-    for each in (own, other):
+        client = socket.create_connection(listener.getsockname())
+        server, address = listener.accept()
+        while address != client.getsockname():  # another local process connected first
+            server.close()
+            server, address = listener.accept()
+    for each in (client, server):
         each.setblocking(False)
         each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    return own, other
+    return client, server
 
 
 def _connect_error(status: bytes, port: int) -> Exception:
@@ -157,7 +159,7 @@ def _connect_error(status: bytes, port: int) -> Exception:
         return SandboxGoneError("the sandbox ended")
     if status[0] == errno.ECONNREFUSED:
         return port_closed_error(port)
-    if status[0] in _BUSY:
+    if status[0] in _BUSY_ERRNOS:
         return port_busy_error(port)
     return WrongStateError(
         f"cannot connect to port {port} in the sandbox: {os.strerror(status[0])}",

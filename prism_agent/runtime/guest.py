@@ -69,7 +69,7 @@ class Guest(DiskUser, Protocol):
 
 
 class ExecChannel(Protocol):
-    """Brings the files of an exec to a supervisor: the command, the output ring, and stdin."""
+    """Passes the files of an exec to a supervisor: the command, the output ring, and stdin."""
 
     #: The Unix socket at which the supervisor takes requests.
     socket: Path
@@ -78,11 +78,11 @@ class ExecChannel(Protocol):
         """Prepare for execs whose rings are in this directory. Called after each connect."""
 
     def hand_over(self, files: "ExecFiles", closing: ExitStack) -> tuple[Sequence[int], int]:
-        """Make the files of an exec available. `closing` ends after the request is sent.
+        """Make the files of an exec available. `closing` is closed after the request is sent.
 
         Returns:
-            The descriptors to send with the request, and one that writes to stdin or -1. The
-            channel owns all of them.
+            The descriptors to send with the request, and a descriptor that writes to stdin (-1 if
+            there is none). The channel owns all of them.
 
         Raises:
             OSError: The exec must not be sent.
@@ -96,7 +96,7 @@ class ExecChannel(Protocol):
 
 
 class Footprint(Protocol):
-    """Measures a guest's use of the node, for the pressure guards and execs. All methods block."""
+    """Measures a guest's resource usage, for the pressure guards and execs. All methods block."""
 
     def cpu_ns(self) -> int | None:
         """Return the guest's CPU time; None if it is not measured."""
@@ -126,7 +126,7 @@ class Footprint(Protocol):
         """Return the size of the guest's dirty data, which is not on the node's disk yet."""
 
     def written_bytes(self) -> int:
-        """Return how much its programs have written to files so far."""
+        """Return how many bytes the guest's programs have written to files so far."""
 
     def kill(self) -> None:
         """Kill the guest as fast as possible, to free its resources. Raises OSError."""
@@ -170,7 +170,7 @@ class Usage:
     #: The space that the disk takes on the node. Set only if `disk_bytes` is reported by the
     #: sandbox itself.
     stored_bytes: int | None = None
-    #: Open files that each of its processes can have; 0: not known.
+    #: The limit of open files for each process; 0 if it is unknown.
     open_files_max: int = 0
     #: The peak memory usage; see `CgroupCounters`. Only `Guest.usage` sets it.
     peak_memory_bytes: int = 0
@@ -198,5 +198,5 @@ class User:
 
 
 ROOT: Final = User(0, 0, home="/root")
-#: Reason of the error of `Guest.find_user` for an id that no user in a sandbox can have.
+#: The error reason with which `Guest.find_user` rejects an id that is too large for a sandbox.
 ID_TOO_LARGE: Final = "ID_TOO_LARGE"

@@ -15,11 +15,11 @@ from typing import Final
 from prism_agent.errors import StartError
 from prism_agent.linux import user_namespace
 
-#: Ids that each sandbox has for itself, from 0 on. Like `IDS_PER_SANDBOX` in
+#: Number of ids that belong to one sandbox alone, starting at 0. Must match `IDS_PER_SANDBOX` in
 #: guest/supervisor/src/launcher/user_namespace.h.
 IDS_PER_SANDBOX: Final = 1 << 16
-#: Ids that all sandboxes have, only for files: the first one inside, the first one on the host, and
-#: their number. Like `SHARED_IDS` in guest/supervisor/src/launcher/user_namespace.c.
+#: Id ranges that all sandboxes share, only for files, as (first id inside, first id on the host,
+#: count). Must match `SHARED_IDS` in guest/supervisor/src/launcher/user_namespace.c.
 _SHARED: Final = (
     (IDS_PER_SANDBOX, 0x8000_0000, 0x7FFF_0000),
     (0xFFFF_0000, 0xFFFF_0000, 0xFFFF),  # also -2, which is `nobody` on some systems
@@ -54,7 +54,7 @@ class OnlyRange:
         """Do nothing: the range is always available."""
 
     def close(self) -> None:
-        """Do nothing: nobody else has this range."""
+        """Do nothing: the range needs no claim, because no other agent can use it."""
 
 
 class IdRanges:
@@ -99,7 +99,7 @@ class IdRanges:
             self._used.discard(first)
 
     def close(self) -> None:
-        """Give up the claims if no range is in use, also those of a process that was killed."""
+        """If no range is in use, remove the claims, including those of a killed agent process."""
         with self._lock:
             if self._used:
                 return

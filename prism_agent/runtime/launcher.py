@@ -19,7 +19,7 @@ from typing import Final, Self
 
 #: Number of the first descriptor that the launcher receives, as in `wait.c`.
 _FIRST_FD: Final = 4
-#: The most that the kernel passes in one message.
+#: Maximum descriptors that the kernel passes in one message.
 _DESCRIPTORS_MAX: Final = 253
 
 
@@ -97,7 +97,7 @@ class Launcher:
             socket.send_fds(self._socket, [packet], descriptors.all)
 
     def stop(self) -> None:
-        """Let an unused launcher end."""
+        """Tell an unused launcher to exit."""
         self._socket.close()
 
     def kill(self) -> None:

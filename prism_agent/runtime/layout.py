@@ -22,11 +22,14 @@ from prism_contract.names import SECRETS_DIRECTORY
 #: the sandbox's kernel: elsewhere they would stay visible in the root file system.
 SHARED: Final = "/dev/.prism"
 SUPERVISOR_INSIDE: Final = "/dev/.prism-supervisor"
-_OPTIONS: Final = {"mode": "0755", "size": str(2 * SECRETS_PER_SANDBOX_MAX * SECRET_BYTES_MAX)}
+_TMPFS_OPTIONS: Final = {
+    "mode": "0755",
+    "size": str(2 * SECRETS_PER_SANDBOX_MAX * SECRET_BYTES_MAX),
+}
 
 
 def create_mount_points(base: Path) -> None:
-    """Create the directory below all layers: mount points and others, which an image may lack."""
+    """Create the directory below all layers, with the directories that an image may lack."""
     for name, mode in MOUNT_POINTS.items():
         (base / name).mkdir(parents=True, exist_ok=True)
         (base / name).chmod(mode)
@@ -76,7 +79,7 @@ def image_settings(
 
 
 def secret_settings(secrets: Sequence[tuple[str, str]], add: Callable[[int], int]) -> Iterator[str]:
-    """Create the files of a sandbox, and yield the launcher's settings for them.
+    """Create the secret files of a sandbox, and yield the launcher's settings for them.
 
     Args:
         secrets: The path of each file, and its content.
@@ -88,10 +91,10 @@ def secret_settings(secrets: Sequence[tuple[str, str]], add: Callable[[int], int
     if not secrets:
         return
     try:
-        # The kernel must not write them to the swap space (Linux 6.4).
-        mount = create_mount("tmpfs", "secrets", {**_OPTIONS, "noswap": None})
+        # Keep the secrets out of the swap space. This option needs Linux 6.4.
+        mount = create_mount("tmpfs", "secrets", {**_TMPFS_OPTIONS, "noswap": None})
     except OSError:
-        mount = create_mount("tmpfs", "secrets", _OPTIONS)
+        mount = create_mount("tmpfs", "secrets", _TMPFS_OPTIONS)
     number = add(mount)
     for path, content in secrets:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC

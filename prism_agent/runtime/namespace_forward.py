@@ -1,4 +1,4 @@
-"""Connects to a port inside a sandbox's network namespace, also if that has only a loopback."""
+"""Connects to a port inside a sandbox's network namespace, even if it has only a loopback."""
 
 import asyncio
 import os
@@ -39,7 +39,7 @@ class NamespaceForward(PortForward):
                     raise
                 continue
             try:
-                async with self._connect_in_time(port):
+                async with self._connect_timeout(port):
                     await asyncio.get_running_loop().sock_connect(connection, (address, port))
             except OSError:
                 connection.close()

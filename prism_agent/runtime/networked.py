@@ -56,8 +56,8 @@ class NetworkedRuntime(RuntimeWrapper):
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
         """Apply new network rules and limits. The rules come first, since a limit can fail."""
         with _first_process(record) as process:
-            shared = process if Capability.LIVE_NETWORK in self.capabilities else None
-            await self._networks.update(record, spec, RuntimeState(record).cgroup, shared)
+            live_process = process if Capability.LIVE_NETWORK in self.capabilities else None
+            await self._networks.update(record, spec, RuntimeState(record).cgroup, live_process)
         await self._inner.resize(record, spec)
 
     async def kill(self, record: Record) -> None:
@@ -73,5 +73,5 @@ class NetworkedRuntime(RuntimeWrapper):
         await self._inner.delete(record)
 
     async def sweep(self, keep: set[str]) -> list[str]:
-        """Remove what belongs to no sandbox in `keep`: first processes, then networks."""
+        """Remove leftovers that belong to no sandbox in `keep`: first processes, then networks."""
         return await self._inner.sweep(keep) + await self._networks.sweep(keep)

@@ -49,13 +49,13 @@ class SandboxLocation:
 
 
 class ProcessGuest:
-    """A `Guest` whose files, and by default whose ports, are those of the node's kernel.
+    """A `Guest` whose files, and by default whose ports, the node's kernel can access directly.
 
     Args:
         place: The user id, disk and cgroup of the sandbox.
         execs: How commands reach its supervisor.
         process: Its first process. The guest closes it.
-        file_server: The process whose root directory has its files; None: the first one.
+        file_server: The process whose root directory has the sandbox's files; None: `process`.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class ProcessGuest:
         file_server: Process | None = None,
     ) -> None:
         self.execs = execs
-        self._place = place
+        self._location = place
         self._process = process
         self._file_server = file_server or process
         #: The thread that looks up users other than root. Programs can block a lookup, so each
@@ -78,7 +78,7 @@ class ProcessGuest:
     @property
     def footprint(self) -> Footprint | None:
         """Measures the sandbox through its cgroup; None if it has no cgroup."""
-        cgroups, name = self._place.cgroups, self._place.cgroup
+        cgroups, name = self._location.cgroups, self._location.cgroup
         if cgroups is None or self._counters is None:
             return None
         return _CgroupFootprint(cgroups, name, self._counters, self.files_bytes, self.output_bytes)
@@ -89,11 +89,11 @@ class ProcessGuest:
         return None
 
     def files_bytes(self) -> int:
-        """Return the space of the files on its disk. Raises OSError while it ends."""
+        """Return the used space of the sandbox's disk. Raises OSError while the sandbox ends."""
         return used_disk_bytes(self._file_server.pid)
 
     def output_bytes(self) -> int:
-        """Return the space of its output on the node's disk. By default the output is in memory."""
+        """Return the disk space of the exec output: 0, because by default it is in memory."""
         return 0
 
     async def find_user(self, text: str) -> User:
@@ -115,23 +115,23 @@ class ProcessGuest:
             os.close(root)
 
     def _open_root(self) -> int:
-        with _reaching("file access"):
+        with _translate_process_errors("file access"):
             return self._file_server.open_root()
 
     def open_files(self, access: FileAccess) -> Files:
         """Begin a file call below its root directory."""
-        return NodeFiles(self._open_root(), self._place.uid, access)
+        return NodeFiles(self._open_root(), self._location.uid, access)
 
     def connect(self, link: SupervisorLink) -> PortForward:
         """Return a forward that connects inside its network namespace."""
         del link
-        with _reaching("port forwarding"):
+        with _translate_process_errors("port forwarding"):
             return NamespaceForward(self._process.open_network_namespace())
 
     def usage(self) -> Usage:
         """Return the sandbox's current resource usage."""
         peak_bytes = 0 if self._counters is None else self._counters.highest_peak()
-        return replace(self._place.measure(), peak_memory_bytes=peak_bytes)
+        return replace(self._location.measure(), peak_memory_bytes=peak_bytes)
 
     def oom_kills(self) -> int:
         """Return the OOM kills in its cgroup; 0 without a cgroup."""
@@ -139,27 +139,27 @@ class ProcessGuest:
 
     async def freeze(self) -> None:
         """Freeze its cgroup."""
-        if self._place.cgroups is None:
+        if self._location.cgroups is None:
             raise OSError(errno.EOPNOTSUPP, "a sandbox without a cgroup cannot be paused")
-        await asyncio.to_thread(self._place.cgroups.freeze, self._place.cgroup)
+        await asyncio.to_thread(self._location.cgroups.freeze, self._location.cgroup)
 
     async def thaw(self) -> None:
         """Thaw its cgroup."""
-        if self._place.cgroups is not None:
-            await asyncio.to_thread(self._place.cgroups.thaw, self._place.cgroup)
+        if self._location.cgroups is not None:
+            await asyncio.to_thread(self._location.cgroups.thaw, self._location.cgroup)
 
     def share_disk(self, target: Path) -> bool:
         """Copy the mounted disk with a reflink. Return False if the node's file system cannot."""
-        return freeze.reflink_mounted_disk(self._place.disk, target)
+        return freeze.reflink_mounted_disk(self._location.disk, target)
 
     def freeze_disk(self) -> contextlib.AbstractContextManager[None]:
         """Freeze the file system of its mounted disk."""
-        return freeze.frozen(self._place.disk)
+        return freeze.frozen(self._location.disk)
 
     def read_own_disk(
         self, parts: Generator[bytes, None, None], is_stopped: Callable[[], bool]
     ) -> Generator[bytes, None, None]:
-        """Fail: the node mounts its disk."""
+        """Fail, because the node mounts the disk of such a sandbox and reads it directly."""
         del parts, is_stopped
         raise NotServedError("reading a disk through this sandbox")
 
@@ -218,19 +218,19 @@ class _CgroupFootprint:
         return self.cgroups.unwritten_bytes(self.name)
 
     def written_bytes(self) -> int:
-        # A process also counts what its children have written, once they have ended.
+        # The counter of a process includes the writes of its children that have ended.
         pids = self.cgroups.pids(self.name)
         return sum(read_field(f"/proc/{pid}/io", "write_bytes:") for pid in pids)
 
     def kill(self) -> None:
-        # The memory is freed only when the processes have exited, which needs CPU time. Next to
-        # twenty busy sandboxes that took 0.5 s, in which they used up the remaining memory.
+        # The memory is freed only when the processes have exited, which needs CPU time. With twenty
+        # busy sandboxes on the node, this took 0.5 s, in which they used up the memory.
         self.cgroups.reserve_cpu(self.name, 1.0)
         self.cgroups.kill(self.name)
 
 
 @contextlib.contextmanager
-def _reaching(feature: str) -> Iterator[None]:
+def _translate_process_errors(feature: str) -> Iterator[None]:
     """Translate the errors of an access to a process of the sandbox into API errors."""
     try:
         yield

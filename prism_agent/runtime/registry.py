@@ -52,9 +52,10 @@ class RuntimeDependencies:
 
 
 def _namespaces(dependencies: RuntimeDependencies) -> Runtime:
-    kind = NamespaceRuntime if user_namespace.has_root() else RootlessRuntime
+    runtime_class = NamespaceRuntime if user_namespace.has_root() else RootlessRuntime
     return NetworkedRuntime(
-        kind(dependencies.data, dependencies.journal, dependencies.cgroups), dependencies.networks
+        runtime_class(dependencies.data, dependencies.journal, dependencies.cgroups),
+        dependencies.networks,
     )
 
 
@@ -146,8 +147,8 @@ def known_runtimes(
     """
     networks = networks or NetworkManager(journal, DnsServers([]))
     dependencies = RuntimeDependencies(data, journal, cgroups, networks, vm, {})
-    for kind, create in RUNTIMES.items():
-        dependencies.runtimes[kind.name] = create(dependencies)
+    for runtime_class, create in RUNTIMES.items():
+        dependencies.runtimes[runtime_class.name] = create(dependencies)
     return dependencies.runtimes
 
 

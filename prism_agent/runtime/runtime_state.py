@@ -36,7 +36,7 @@ class RuntimeState:
     start_ticks = _Field(0)
     #: Name of its cgroup below the agent's cgroup; empty: it has none.
     cgroup = _Field("")
-    #: Only for a virtual machine: its memory, its other limits that are fixed while it runs
+    #: Only for a virtual machine: its memory size, its other limits that are fixed while it runs
     #: (`sizes.shape`), and whether it is paused (0 or 1).
     memory_bytes = _Field(0)
     shape = _Field("")
@@ -46,8 +46,8 @@ class RuntimeState:
     has_guest_disk = _Field(0)
     #: The header for a save of this machine, as JSON without sizes; empty: it cannot be saved.
     machine = _Field("")
-    #: The file in the sandbox's directory from which the machine has resumed: its disk, or a
-    #: ticket. Empty: it has booted.
+    #: The file in the sandbox's directory from which the VM was resumed: its disk, or its resume
+    #: file (`ticket_of`). Empty if the VM was booted.
     base = _Field("")
 
     def __init__(self, record: Record) -> None:

@@ -10,9 +10,9 @@ from prism_agent.storage.record import Record
 
 
 class RuntimeWrapper(Runtime):
-    """Passes all calls on to another runtime. A subclass overrides those that it changes.
+    """Forwards all calls to a wrapped runtime. A subclass overrides the calls that it changes.
 
-    A subclass that declares no name or capabilities has those of the other runtime.
+    If a subclass declares no name or capabilities, it takes them from the wrapped runtime.
     """
 
     def __init__(self, inner: Runtime) -> None:
@@ -24,11 +24,11 @@ class RuntimeWrapper(Runtime):
 
     @property
     def machine(self) -> str:
-        """The kind of machines of the other runtime."""
+        """The format of saved machines of the wrapped runtime."""
         return self._inner.machine
 
     async def probe(self, image: Image) -> Probe:
-        """Test the other runtime."""
+        """Test the wrapped runtime."""
         return await self._inner.probe(image)
 
     async def start(
@@ -54,7 +54,7 @@ class RuntimeWrapper(Runtime):
         await self._inner.resize(record, spec)
 
     def final_usage(self, record: Record) -> Usage:
-        """Return what a sandbox has used."""
+        """Return the resource usage of a sandbox."""
         return self._inner.final_usage(record)
 
     async def kill(self, record: Record) -> None:
@@ -66,21 +66,21 @@ class RuntimeWrapper(Runtime):
         return await self._inner.mark_disk(record)
 
     async def prepare_delete(self, record: Record) -> None:
-        """Note that a running sandbox will be deleted."""
+        """Announce that a running sandbox will be deleted."""
         await self._inner.prepare_delete(record)
 
     async def discard(self, record: Record) -> None:
-        """Kill a sandbox, and give up its disk without writing it."""
+        """Kill a sandbox, and drop the unwritten data of its disk."""
         await self._inner.discard(record)
 
     async def delete(self, record: Record) -> None:
-        """Kill a sandbox, and remove all that it has on the node."""
+        """Kill a sandbox, and remove its files and resources from the node."""
         await self._inner.delete(record)
 
     async def sweep(self, keep: set[str]) -> list[str]:
-        """Remove what belongs to no sandbox in `keep`."""
+        """Remove all resources that belong to no sandbox in `keep`."""
         return await self._inner.sweep(keep)
 
     async def close(self) -> None:
-        """Close the other runtime."""
+        """Close the wrapped runtime."""
         await self._inner.close()

@@ -164,7 +164,9 @@ async def test_a_snapshot_gives_no_right_to_the_image_that_it_names(
 
 async def test_neighbours_send_nothing_to_a_removed_node(lazy: Cluster) -> None:
     await lazy.add(
-        "one", "hostile", prelude=f"{ON_DEMAND}\nimport prism_agent.api.peers as p; p._VALID_S = 0"
+        "one",
+        "hostile",
+        prelude=f"{ON_DEMAND}\nimport prism_agent.api.peers as p; p._CACHE_TTL_S = 0",
     )
     await lazy.create("one")
     agent, (image,) = lazy.agents["one"], await lazy.prism.images.list()

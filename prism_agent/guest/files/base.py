@@ -15,7 +15,7 @@ class FileAccess:
 
     Attributes:
         user: The user whose permissions count; empty: root.
-        directory: Where relative paths begin.
+        directory: The base directory of relative paths.
         home_user: The user whose home directory `~` means.
     """
 
@@ -25,7 +25,7 @@ class FileAccess:
 
 
 class NewFile(Protocol):
-    """A file that is being written. Without `finish`, the end of the call discards it."""
+    """A file that is being written. It is discarded if the call ends before `finish`."""
 
     async def write(self, data: bytes) -> None:
         """Append data."""
@@ -33,14 +33,14 @@ class NewFile(Protocol):
     async def finish(
         self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]
     ) -> sandbox_pb2.FileInfo:
-        """Put the file in its place. Mode 0 and time None mean the defaults."""
+        """Move the file to its final path. Mode 0 and time None mean the defaults."""
 
 
 class NewTree(Protocol):
     """An archive that is being unpacked."""
 
     async def write(self, data: bytes, is_damaged: bool) -> None:
-        """Unpack the next part; `is_damaged`: its sender could not read the current file."""
+        """Unpack the next part. With `is_damaged`, the sender could not read the current file."""
 
     async def finish(self) -> sandbox_pb2.WriteArchiveResponse:
         """Check that the archive is complete, and return what was written."""
@@ -50,7 +50,7 @@ class Files(Protocol):
     """One call on the files of a sandbox. Its methods run one after the other; call `end` last.
 
     Paths are untrusted input, and never resolve to a file outside the sandbox. Each method can
-    raise a `PrismError`; after `end`, it is `SandboxGoneError`.
+    raise a `PrismError`. After `end`, each method raises `SandboxGoneError`.
     """
 
     #: Closed when the call ends.

@@ -9,8 +9,8 @@ from prism_agent.network.proxy.trust import CERTIFICATES, TRUST_DIRECTORY, trust
 from prism_contract.downloads import Mode
 from prism_contract.errors import NotServedError, PrismError
 
-#: Where systems have the certificates of public authorities.
-_SOURCES: Final = (
+#: The paths at which Linux distributions store their CA bundle.
+_BUNDLE_PATHS: Final = (
     "/etc/ssl/certs/ca-certificates.crt",  # Debian, Ubuntu, Alpine, Arch
     "/etc/pki/tls/certs/ca-bundle.crt",  # Fedora, Red Hat
     "/etc/ssl/ca-bundle.pem",  # SUSE
@@ -19,32 +19,32 @@ _SOURCES: Final = (
 _BYTES_MAX: Final = 4 * 1024 * 1024
 
 
-async def write_certificates(files: Files, own: bytes, chosen: str, mode: Mode) -> None:
+async def write_certificates(files: Files, proxy_ca: bytes, image_bundle: str, mode: Mode) -> None:
     """Write the CA bundle: the proxy's certificate, and those that the image already trusts.
 
     Args:
         files: The files of the sandbox.
-        own: The certificate of the proxy's authority for this sandbox.
-        chosen: The image's SSL_CERT_FILE; empty: use the bundle of its distribution.
+        proxy_ca: The certificate of the proxy's authority for this sandbox.
+        image_bundle: The image's SSL_CERT_FILE; empty: use the bundle of its distribution.
         mode: How the downloads of the sandbox are served.
 
     Raises:
         PrismError: The file cannot be written.
     """
-    for path in (chosen, *_SOURCES):
+    for path in (image_bundle, *_BUNDLE_PATHS):
         if public := await _read(files, path):
             break
     else:  # the image has no certificates: use the node's bundle
-        public = await asyncio.to_thread(_read_of_node)
+        public = await asyncio.to_thread(_read_node_bundle)
     await files.make_directory(TRUST_DIRECTORY, True, 0o755)
-    for path, content in trust_files(own + public, mode).items():
+    for path, content in trust_files(proxy_ca + public, mode).items():
         file = await files.create(path)
         await file.write(content)
         await file.finish(0o755 if content.startswith(b"#!") else 0o644, None, {})
 
 
-def _read_of_node() -> bytes:
-    contents = (Path(path).read_bytes() for path in _SOURCES if Path(path).exists())
+def _read_node_bundle() -> bytes:
+    contents = (Path(path).read_bytes() for path in _BUNDLE_PATHS if Path(path).exists())
     return next(filter(None, contents), b"")
 
 

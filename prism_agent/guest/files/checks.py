@@ -13,7 +13,7 @@ from prism_contract.names import shorten
 ATTRIBUTE_PREFIX: Final = "user."
 #: The kernel's limit for a name.
 _NAME_BYTES_MAX: Final = 255
-#: As much as ext4 stores for a file.
+#: Maximum total size of the attributes of a file: the amount that ext4 can store.
 _WRITTEN_BYTES_MAX: Final = 4 * KIB
 
 
@@ -23,7 +23,7 @@ def split_path(path: str, field: str, directory: str = "/") -> list[str]:
     Args:
         path: The path.
         field: The request's field with this path, for the error.
-        directory: Where a relative path begins.
+        directory: The base directory of a relative path.
 
     Raises:
         InvalidArgumentError: The path is empty or too long.
@@ -51,7 +51,7 @@ def check_attributes(attributes: Mapping[str, str]) -> None:
     """Check the attributes for a new file.
 
     Raises:
-        InvalidArgumentError: A name is not valid, or they are too large.
+        InvalidArgumentError: A name is not valid, or the attributes are too large.
     """
     size = 0
     for name, value in attributes.items():

@@ -29,7 +29,7 @@ _TEXTS: Final = {
     errno.EAGAIN: "the path is being changed repeatedly; try again",
     errno.ETXTBSY: "the program is running",
 }
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
+_NO_SPACE_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.ENOMEM})
 
 
 @contextlib.contextmanager
@@ -56,7 +56,7 @@ def _translate(error: OSError, path: str, field: str) -> PrismError:
     if code in (errno.ENAMETOOLONG, errno.EINVAL):
         text = "a name is too long" if code == errno.ENAMETOOLONG else "not possible with this path"
         return InvalidArgumentError(f"{field}: {shown}: {text}", field=field)
-    if code in _FULL:
+    if code in _NO_SPACE_ERRNOS:
         return DiskFullError(f"{shown}: no space is left in the sandbox")
     text = _TEXTS.get(code, os.strerror(code))
     reason = "FILE_" + errno.errorcode.get(code, "ERROR")

@@ -23,14 +23,14 @@ from prism_daemon_base.direct_ports import GREETING_BYTES, greet, new_secret, pr
 logger = logging.getLogger(__name__)
 
 #: Time for a client to send its greeting.
-_GREETING_S: Final = 5.0
+_GREETING_TIMEOUT_S: Final = 5.0
 #: Maximum connections that have not sent their greeting yet. A new one evicts the oldest, so that
 #: silent clients cannot lock gateways out.
-_UNKNOWN_MAX: Final = 256
+_UNAUTHENTICATED_MAX: Final = 256
 _BACKLOG: Final = 256
 #: Idle time after which the kernel checks that the gateway still exists.
 _KEEPALIVE_S: Final = 300
-#: Time between two attempts to accept a connection when that fails, as without free descriptors.
+#: Delay after a failed `accept`, for example when the process has no free file descriptors.
 _RETRY_S: Final = 0.1
 
 
@@ -65,7 +65,7 @@ class DirectPorts:
         #: The permissions, by the greeting that their client must send.
         self._permissions: dict[bytes, _Permission] = {}
         #: The timeouts of clients that have not sent their greeting yet, oldest first.
-        self._unknown: dict[asyncio.Timeout, None] = {}
+        self._unauthenticated: dict[asyncio.Timeout, None] = {}
         family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
         self._listener = socket.socket(family, socket.SOCK_STREAM)
         try:
@@ -78,7 +78,7 @@ class DirectPorts:
                 f"--direct-port: cannot listen on {listen}: {error.strerror}"
             ) from None
         self._listener.setblocking(False)
-        #: Where gateways connect to.
+        #: The address to which gateways connect.
         self.address = str(Address(host, self._listener.getsockname()[1]))
 
     async def run(self) -> None:
@@ -91,7 +91,7 @@ class DirectPorts:
 
     @contextlib.contextmanager
     def allow(self, sandbox_id: str, port: int) -> Iterator[bytes]:
-        """Allow connections to a port until the end of the block, which interrupts them.
+        """Allow connections to a port during the `with` block. At its end, they are interrupted.
 
         Yields:
             The secret that a client must know.
@@ -106,40 +106,40 @@ class DirectPorts:
                 task.cancel()
 
     @contextlib.asynccontextmanager
-    async def _greeting_in_time(self) -> AsyncIterator[None]:
+    async def _greeting_timeout(self) -> AsyncIterator[None]:
         """Limit the time for a greeting, and the number of clients that have not sent theirs.
 
         Raises:
-            TimeoutError: The time is over, or there are too many later clients.
+            TimeoutError: The timeout has expired, or newer clients have evicted this one.
         """
-        if len(self._unknown) >= _UNKNOWN_MAX:
-            oldest = next(iter(self._unknown))
-            del self._unknown[oldest]
+        if len(self._unauthenticated) >= _UNAUTHENTICATED_MAX:
+            oldest = next(iter(self._unauthenticated))
+            del self._unauthenticated[oldest]
             if not oldest.expired():
                 oldest.reschedule(asyncio.get_running_loop().time())
-        async with asyncio.timeout(_GREETING_S) as left:
-            self._unknown[left] = None
+        async with asyncio.timeout(_GREETING_TIMEOUT_S) as timeout:
+            self._unauthenticated[timeout] = None
             try:
                 yield
             finally:
-                self._unknown.pop(left, None)
+                self._unauthenticated.pop(timeout, None)
 
     async def _serve(self, connection: socket.socket) -> None:
         with contextlib.ExitStack() as stack:
             stack.enter_context(connection)
             try:
-                async with self._greeting_in_time():
+                async with self._greeting_timeout():
                     client = await _accept_gateway(connection)
                     stack.callback(client.interrupt)
                     greeting = await client.read(GREETING_BYTES)
-            except OSError:  # also if the time is over
+            except OSError:  # includes TimeoutError
                 return
             permission = self._permissions.get(greeting)
             task = asyncio.current_task()
             if permission is None or task is None:
                 return
             permission.connections.add(task)
-            # The gateway asks for the reason over the control plane.
+            # Errors are not sent here: the gateway gets the reason through the control plane.
             with contextlib.suppress(PrismError, OSError):
                 await self._connect(client, permission)
             permission.connections.discard(task)

@@ -1,4 +1,4 @@
-"""Forwards one TCP connection to a port inside a sandbox. Each guest implements the connect."""
+"""Forwards one TCP connection to a port inside a sandbox. Each guest has its own subclass."""
 
 import asyncio
 import contextlib
@@ -81,11 +81,11 @@ class PortForward(ABC):
             raise
 
     @contextlib.asynccontextmanager
-    async def _connect_in_time(self, port: int) -> AsyncIterator[None]:
+    async def _connect_timeout(self, port: int) -> AsyncIterator[None]:
         """Limit the duration of a connection attempt. A call of `fail` ends the attempt at once.
 
         Raises:
-            PrismError: The time is over, or `fail` was called.
+            PrismError: The timeout has expired, or `fail` was called.
         """
         try:
             async with asyncio.timeout(limits.FORWARD_CONNECT_S) as self._connecting:

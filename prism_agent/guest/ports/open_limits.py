@@ -57,11 +57,11 @@ class OpenCount(NamedTuple):
     number: int
 
 
-def check_room(share: OpenLimit, sandbox_id: str, project: str, uses: Iterable[OpenCount]) -> None:
+def check_room(limit: OpenLimit, sandbox_id: str, project: str, uses: Iterable[OpenCount]) -> None:
     """Check that a sandbox may open one more resource of a kind.
 
     Args:
-        share: The kind of resource, with its limits.
+        limit: The kind of resource, with its limits.
         sandbox_id: The sandbox.
         project: Its project.
         uses: The open resources of this kind, for each sandbox of the node.
@@ -76,19 +76,19 @@ def check_room(share: OpenLimit, sandbox_id: str, project: str, uses: Iterable[O
             in_project += use.number
         if use.sandbox_id == sandbox_id:
             in_sandbox += use.number
-    if in_sandbox >= share.sandbox_max or on_node >= share.node_max:
+    if in_sandbox >= limit.sandbox_max or on_node >= limit.node_max:
         problem = (
-            f"{share.name}: {in_sandbox} are open in this sandbox, and {on_node} on its node; the "
-            f"maximum is {share.sandbox_max} and {share.node_max}"
+            f"{limit.name}: {in_sandbox} are open in this sandbox, and {on_node} on its node; the "
+            f"maximum is {limit.sandbox_max} and {limit.node_max}"
         )
-    elif project and in_project >= share.project_max:
+    elif project and in_project >= limit.project_max:
         problem = (
-            f"{share.name}: {in_project} are open in sandboxes of the project on this node, which "
+            f"{limit.name}: {in_project} are open in sandboxes of the project on this node, which "
             "is the maximum"
         )
     else:
         return
-    raise QueueFullError(problem, retry_after_s=share.retry_after_s)
+    raise QueueFullError(problem, retry_after_s=limit.retry_after_s)
 
 
 class DirectoryCounts:
@@ -96,7 +96,8 @@ class DirectoryCounts:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        #: By scope (a phrase for error messages) and the name of the sandbox or project.
+        #: The counts, by scope (a phrase for error messages) and the name of the sandbox or
+        #: project.
         self._counts: Counter[tuple[str, str]] = Counter()
 
     @property
@@ -108,19 +109,19 @@ class DirectoryCounts:
         """Add `change` to the count of a sandbox. An empty `project` is the default one.
 
         Raises:
-            QueueFullError: There would be too many.
+            QueueFullError: The number of watched directories would exceed a limit.
         """
-        share = WATCHED_DIRECTORIES
-        maximums = {("in this sandbox", sandbox_id): share.sandbox_max, _NODE: share.node_max}
+        limit = WATCHED_DIRECTORIES
+        maximums = {("in this sandbox", sandbox_id): limit.sandbox_max, _NODE: limit.node_max}
         if project:
-            maximums["in sandboxes of the project on this node", project] = share.project_max
+            maximums["in sandboxes of the project on this node", project] = limit.project_max
         with self._lock:
             for key, maximum in maximums.items():
                 if change > 0 and self._counts[key] + change > maximum:
                     raise QueueFullError(
                         f"{self._counts[key]} directories are watched {key[0]}, which is the "
                         "maximum: end other watches, or watch a smaller directory",
-                        retry_after_s=share.retry_after_s,
+                        retry_after_s=limit.retry_after_s,
                     )
             for key in maximums:
                 self._counts[key] += change

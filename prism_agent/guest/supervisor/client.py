@@ -44,7 +44,7 @@ class SupervisorClient:
         self._on_event = on_event
         self._on_lost = on_lost
         self._socket: socket.socket | None = None
-        #: The version of the protocol that both sides speak, known after `connect`.
+        #: The protocol version that both sides use. It is known after `connect`.
         self.version = protocol.VERSION_MIN
         self._hello: asyncio.Future[Message] | None = None
         self._stdin: dict[int, asyncio.Future[int]] = {}
@@ -67,7 +67,7 @@ class SupervisorClient:
         """Inherit the rate limit of the previous connection, so a reconnect does not reset it."""
         self._refilled_s = earlier._refilled_s
         self._tokens = earlier._tokens
-        if earlier._hello is not None:  # it has reached the supervisor
+        if earlier._hello is not None:  # the earlier client had connected
             self._tokens = max(self._tokens, 0.0) - limits.SUPERVISOR_MESSAGES_PER_RECONNECT
 
     async def connect(self, path: Path, on_open: Callable[[], None] = lambda: None) -> Message:
@@ -75,7 +75,8 @@ class SupervisorClient:
 
         Args:
             path: The supervisor's socket.
-            on_open: Can send requests that must not depend on the answer.
+            on_open: Called before the HELLO arrives. It can send requests that do not depend on the
+                HELLO.
 
         Raises:
             SandboxGoneError: The supervisor does not answer, or shares no version with this agent.
@@ -84,8 +85,8 @@ class SupervisorClient:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         connection.setblocking(False)
         try:
-            # Through a descriptor, since the path may be too long for a socket address. O_NOFOLLOW,
-            # since a sandbox may have put a link to the socket of another sandbox there.
+            # Connect through a descriptor, since the path may be too long for a socket address. Use
+            # O_NOFOLLOW, since a sandbox may have put a link to another sandbox's socket there.
             descriptor = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
             try:
                 await _connect(connection, f"/proc/self/fd/{descriptor}")
@@ -139,7 +140,7 @@ class SupervisorClient:
         loop.remove_reader(connection.fileno())
         loop.remove_writer(connection.fileno())
         connection.close()
-        self._end_ports_question()
+        self._finish_ports_request()
         gone = SandboxGoneError("the sandbox ended")
         for waiter in (self._hello, *self._stdin.values()):
             if waiter is not None and not waiter.done():
@@ -151,7 +152,7 @@ class SupervisorClient:
                 os.close(descriptor)
         self._unsent.clear()
 
-    def _lose(self) -> None:
+    def _handle_connection_lost(self) -> None:
         if self._socket is not None:
             self.close()
             self._on_lost()
@@ -174,13 +175,13 @@ class SupervisorClient:
             )
         packet = message.encode()
         if message.kind == Request.EXEC:
-            # Only an EXEC allows more messages. Other requests are often replies to events, so a
-            # supervisor could use them to raise its own limit.
+            # Only an EXEC adds tokens. Other requests are often replies to events, so a supervisor
+            # could use them to raise its own limit.
             self._add_tokens(limits.SUPERVISOR_MESSAGES_PER_EXEC)
         if not self._unsent and self._try_send(packet, descriptors):
             return
         if self._socket is not None and len(self._unsent) >= limits.SUPERVISOR_UNSENT_MAX:
-            self._lose()
+            self._handle_connection_lost()
         if self._socket is None:
             raise SandboxGoneError("the sandbox ended")
         self._unsent.append((packet, [os.dup(each) for each in descriptors]))
@@ -197,7 +198,7 @@ class SupervisorClient:
         except BlockingIOError:
             return False
         except OSError:
-            self._lose()
+            self._handle_connection_lost()
             return False
         return True
 
@@ -248,10 +249,10 @@ class SupervisorClient:
             except BlockingIOError:
                 return
             except OSError:
-                self._lose()
+                self._handle_connection_lost()
                 return
             if not packet:
-                self._lose()
+                self._handle_connection_lost()
                 return
             try:
                 self._dispatch(protocol.decode_message(packet), descriptors)
@@ -262,7 +263,7 @@ class SupervisorClient:
                         "a supervisor sent an invalid message", extra={"error": str(error)}
                     )
             finally:
-                # `_dispatch` has removed a descriptor that somebody waits for. Close all others.
+                # `_dispatch` has taken the descriptor that a caller waits for. Close all others.
                 for descriptor in descriptors:
                     os.close(descriptor)
 
@@ -277,11 +278,11 @@ class SupervisorClient:
             self._hello.set_result(message)
         elif message.kind == Event.PORTS:
             self._ports = protocol.decode_ports(message)
-            self._end_ports_question()
+            self._finish_ports_request()
         elif message.kind in (Event.UPDATE, Event.ERROR):
             self._on_event(message)
 
-    def _end_ports_question(self) -> None:
+    def _finish_ports_request(self) -> None:
         if self._ports_answered is not None:
             self._ports_answered.set()
             self._ports_answered = None
@@ -289,8 +290,8 @@ class SupervisorClient:
     async def find_ports(self) -> list[int]:
         """Return the ports on which programs of the sandbox listen, lowest first.
 
-        If the supervisor does not answer soon, such as that of a paused sandbox, this returns its
-        last answer.
+        If the supervisor does not answer soon, for example because the sandbox is paused, this
+        returns its last answer.
         """
         await self.answers(limits.FIND_PORTS_S)
         return self._ports
@@ -320,7 +321,7 @@ class SupervisorClient:
             TimeoutError: The supervisor does not answer.
         """
         waiter = self._stdin.get(exec_number)
-        # It is done without an answer if an earlier caller was cancelled. Then ask again.
+        # The future is done without a result if an earlier caller was cancelled. Then ask again.
         if waiter is None or waiter.done():
             waiter = self._stdin[exec_number] = asyncio.get_running_loop().create_future()
             self.send(Message(Request.STDIN, exec_number))

@@ -55,7 +55,7 @@ class SupervisorLink:
     def send(self, message: Message) -> None:
         """Send a request, or drop it if there is no connection.
 
-        For requests that are not needed any more once the sandbox has ended.
+        Use this for requests that do not matter once the sandbox has ended.
         """
         client = self.client or self._pending
         if client is not None and client.connected:
@@ -79,7 +79,7 @@ class SupervisorLink:
         self.send(Message(Request.PAUSED, 0, int(paused_s * 1e9)))
 
     def set_lease(self, left_s: float) -> None:
-        """Let the supervisor kill the sandbox after this time, unless the lease is renewed before.
+        """Tell the supervisor to kill the sandbox after this time, unless the lease is renewed.
 
         A sandbox with a lease is started on another node when its node is lost. The lease ensures
         that it ends before that, even if this agent is killed and not restarted.
@@ -109,7 +109,7 @@ class SupervisorLink:
         return self._forwards
 
     def start_forward(self, number: int, port: int) -> None:
-        """Let the supervisor connect the agent's socket in the shared directory to a port.
+        """Tell the supervisor to connect the agent's socket in the shared directory to a port.
 
         Raises:
             SandboxGoneError: The sandbox has ended.

@@ -33,20 +33,20 @@ def move_rings(memory: Path, disk: Path) -> None:
             have taken its kernel over and written to them.
         disk: Target directory. Each ring appears there completely or not at all.
     """
-    left = limits.EXECS_BYTES_MAX
+    remaining_bytes = limits.EXECS_BYTES_MAX
     rings = [path for path in memory.glob("*.ring") if path.stem.isdecimal()]
     for ring in sorted(rings, key=lambda path: int(path.stem), reverse=True):
         target = disk / ring.name
-        draft = target.with_suffix(".moving")
+        temporary = target.with_suffix(".moving")
         try:
-            left -= _copy(ring, draft, left)
-            draft.replace(target)
+            remaining_bytes -= _copy(ring, temporary, remaining_bytes)
+            temporary.replace(target)
         except OSError as error:
             logger.warning(
                 "cannot keep the output of an exec", extra={"path": str(ring), "error": str(error)}
             )
             with contextlib.suppress(OSError):
-                draft.unlink(missing_ok=True)
+                temporary.unlink(missing_ok=True)
 
 
 def _copy(source: Path, target: Path, bytes_max: int) -> int:
@@ -55,39 +55,39 @@ def _copy(source: Path, target: Path, bytes_max: int) -> int:
     Raises:
         OSError: The file is not a ring, or uses more than `bytes_max`.
     """
-    reading = os.open(source, _READ)
+    source_fd = os.open(source, _READ)
     try:
-        found = os.fstat(reading)
-        taken = found.st_blocks * 512
-        is_ring = stat.S_ISREG(found.st_mode)
-        if not is_ring or found.st_size > RING_HEADER_BYTES + limits.RING_BYTES:
+        status = os.fstat(source_fd)
+        used_bytes = status.st_blocks * 512
+        is_ring = stat.S_ISREG(status.st_mode)
+        if not is_ring or status.st_size > RING_HEADER_BYTES + limits.RING_BYTES:
             raise OSError(0, "the file is not a ring")
-        if taken > bytes_max:
+        if used_bytes > bytes_max:
             raise OSError(0, "newer output uses all the space that a sandbox may keep")
-        writing = os.open(target, _WRITE, 0o600)
+        target_fd = os.open(target, _WRITE, 0o600)
         try:
-            os.ftruncate(writing, found.st_size)
-            _copy_data(reading, writing, found.st_size)
+            os.ftruncate(target_fd, status.st_size)
+            _copy_data(source_fd, target_fd, status.st_size)
         finally:
-            os.close(writing)
+            os.close(target_fd)
     finally:
-        os.close(reading)
-    return taken
+        os.close(source_fd)
+    return used_bytes
 
 
-def _copy_data(reading: int, writing: int, size: int) -> None:
-    at = 0
-    while at < size:
+def _copy_data(source_fd: int, target_fd: int, size: int) -> None:
+    offset = 0
+    while offset < size:
         try:
-            at = os.lseek(reading, at, os.SEEK_DATA)
+            offset = os.lseek(source_fd, offset, os.SEEK_DATA)
         except OSError:
             # There is no data after this offset, only a hole.
             return
-        end = os.lseek(reading, at, os.SEEK_HOLE)
-        os.lseek(writing, at, os.SEEK_SET)
-        while at < end:
-            data = os.pread(reading, min(_COPY_BYTES, end - at), at)
+        end = os.lseek(source_fd, offset, os.SEEK_HOLE)
+        os.lseek(target_fd, offset, os.SEEK_SET)
+        while offset < end:
+            data = os.pread(source_fd, min(_COPY_BYTES, end - offset), offset)
             if not data:
                 return
-            write_all(writing, data)
-            at += len(data)
+            write_all(target_fd, data)
+            offset += len(data)

@@ -7,7 +7,7 @@ from prism_agent import limits
 from prism_agent.guest.supervisor import protocol
 from prism_agent.guest.supervisor.protocol import Output, ProtocolError, RingHeader
 
-_ATTEMPTS = 1000
+_READ_ATTEMPTS_MAX = 1000
 #: Bounds for values in a header. Code that has taken over a sandbox's own kernel (gVisor) can write
 #: anything to the file. An offset plus the capacity must still fit into a message.
 _CAPACITY_MAX = 1 << 32
@@ -67,7 +67,7 @@ class Ring:
         Raises:
             ProtocolError: The file is not a valid ring, or its header stays half written.
         """
-        for _ in range(_ATTEMPTS):
+        for _ in range(_READ_ATTEMPTS_MAX):
             content = os.pread(self._descriptor, protocol.HEADER_BYTES, 0)
             if len(content) != protocol.HEADER_BYTES:
                 raise ProtocolError("the ring file has no header")
@@ -89,7 +89,7 @@ class Ring:
         """
         header = self.header()
         offset = max(offset, header.tail)
-        for _ in range(_ATTEMPTS):
+        for _ in range(_READ_ATTEMPTS_MAX):
             if offset >= header.head:
                 return [], offset
             content = self._read_bytes(offset, min(header.head - offset, limits.READ_BYTES), header)
@@ -105,7 +105,7 @@ class Ring:
         raise ProtocolError("the ring is overwritten faster than it can be read")
 
     def find_record(self, offset: int) -> int:
-        """Return where a record begins, at `offset` or soon after it.
+        """Return the offset of the first record that begins at `offset` or soon after it.
 
         This is the ring's tail if the output at `offset` was overwritten, or if no record is found.
 
@@ -118,17 +118,17 @@ class Ring:
         length = min(header.head - offset, 2 * (protocol.RECORD_BYTES + protocol.RECORD_DATA_MAX))
         content = self._read_bytes(offset, length, header)
         is_end = offset + length == header.head
-        found = protocol.find_record(content, header.sequence if is_end else None)
+        position = protocol.find_record(content, header.sequence if is_end else None)
         tail = self.header().tail
-        return tail if found is None or tail > offset else offset + found
+        return tail if position is None or tail > offset else offset + position
 
     def _read_bytes(self, offset: int, length: int, header: RingHeader) -> bytes:
         if header.capacity == 0:
             raise ProtocolError("the ring has a capacity of 0, but contains output")
 
         position = offset % header.capacity
-        first = min(length, header.capacity - position)
-        content = os.pread(self._descriptor, first, protocol.RING_HEADER_BYTES + position)
-        if first < length:
-            content += os.pread(self._descriptor, length - first, protocol.RING_HEADER_BYTES)
+        first_length = min(length, header.capacity - position)
+        content = os.pread(self._descriptor, first_length, protocol.RING_HEADER_BYTES + position)
+        if first_length < length:
+            content += os.pread(self._descriptor, length - first_length, protocol.RING_HEADER_BYTES)
         return content

@@ -38,8 +38,8 @@ _FIRST_RECORD: Final = "1.json"
 def prepare(execs: Path) -> None:
     """Create the directory for a sandbox's execs, and the files of the first exec.
 
-    On some file systems the first file of a directory takes a millisecond. During the start of the
-    sandbox this delays no caller.
+    On some file systems, creating the first file in a directory takes a millisecond. During the
+    start of the sandbox, no caller waits for that.
     """
     execs.mkdir(mode=0o700, exist_ok=True)
     # The files exist if the sandbox was started before and ran no exec.
@@ -92,7 +92,7 @@ class RingStore:
         return path if exists else None
 
     def move_output_to_disk(self) -> None:
-        """Move the rings to the disk, as far as they fit, and free the memory.
+        """Move the rings that fit the sandbox's limit to the disk, and free the memory.
 
         No process of the sandbox may be running.
 
@@ -116,14 +116,14 @@ class RingStore:
         """Return the size of the tmpfs, or None if the rings are on the disk."""
         if not self.in_memory:
             return None
-        found = os.statvfs(self._memory)
-        return found.f_blocks * found.f_frsize
+        status = os.statvfs(self._memory)
+        return status.f_blocks * status.f_frsize
 
     def kept_bytes_max(self) -> int:
         """Return how much output the ended execs may keep together."""
         total = self._total_bytes()
-        kept = limits.EXECS_BYTES_MAX
-        return kept if total is None else min(kept, total // 4)
+        limit = limits.EXECS_BYTES_MAX
+        return limit if total is None else min(limit, total // 4)
 
     def ring_bytes(self, written: Iterable[int]) -> int:
         """Return the size of the ring for the next exec.
@@ -141,13 +141,15 @@ class RingStore:
         if total is None:
             share = (limits.RINGS_BYTES - sum(written)) // _RING_SHARE // MIB * MIB
             return min(max(share, limits.RING_ON_DISK_BYTES_MIN), limits.RING_BYTES)
-        left = total - total // 4 - total // 8 - sum(each + RING_HEADER_BYTES for each in written)
-        if left < RING_BYTES_MIN + RING_HEADER_BYTES:
+        free_bytes = (
+            total - total // 4 - total // 8 - sum(each + RING_HEADER_BYTES for each in written)
+        )
+        if free_bytes < RING_BYTES_MIN + RING_HEADER_BYTES:
             raise QueueFullError(
                 f"no memory is left for the output of another exec: running execs and their "
                 f"background processes use all {total >> 20} MiB. Wait until one ends, or create "
                 "the sandbox with a higher limits.memory_bytes",
                 retry_after_s=1.0,
             )
-        share = left // _RING_SHARE // RING_HEADER_BYTES * RING_HEADER_BYTES
+        share = free_bytes // _RING_SHARE // RING_HEADER_BYTES * RING_HEADER_BYTES
         return min(max(share, RING_BYTES_MIN), limits.RING_BYTES)

@@ -29,21 +29,21 @@ def find_supervisors(tag_prefix: str) -> list[tuple[int, str]]:
     Args:
         tag_prefix: Only processes whose tag begins with this text are returned.
     """
-    found = []
+    supervisors = []
     for entry in os.scandir("/proc"):
         if entry.name.isdigit():
             tag = _read_tag(Path(entry.path), tag_prefix)
             if tag is not None:
-                found.append((int(entry.name), tag))
-    return found
+                supervisors.append((int(entry.name), tag))
+    return supervisors
 
 
 def _read_tag(process: Path, prefix: str) -> str | None:
     """Return the tag of a supervisor, if it has this prefix."""
     with contextlib.suppress(OSError):
         # The kernel reads the arguments from the memory of the process. Code in a sandbox can make
-        # them large, in thousands of processes, so only those of the first one are read.
-        if not _is_first_process(process):
+        # them large, in thousands of processes, so read only the arguments of PID 1.
+        if not _is_namespace_init(process):
             return None
         arguments = (process / "cmdline").read_bytes().split(b"\0")[:-1]
         if (
@@ -55,7 +55,7 @@ def _read_tag(process: Path, prefix: str) -> str | None:
     return None
 
 
-def _is_first_process(process: Path) -> bool:
+def _is_namespace_init(process: Path) -> bool:
     """Return whether a process is PID 1 of a nested PID namespace."""
     for line in (process / "status").read_bytes().splitlines():
         if line.startswith(b"NSpid:"):
@@ -76,17 +76,17 @@ def kill_supervisor(tag: str) -> None:
     deadline_s = time.monotonic() + _KILL_TIMEOUT_S
     while pids := [pid for pid, each in find_supervisors(tag) if each == tag]:
         with contextlib.ExitStack() as stack:
-            ending = []
+            pidfds = []
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):
-                    ending.append(os.pidfd_open(pid))
-                    stack.callback(os.close, ending[-1])
-                    # Check after the open: another process may have got the pid before.
+                    pidfds.append(os.pidfd_open(pid))
+                    stack.callback(os.close, pidfds[-1])
+                    # Check the tag again after the open, because the pid may have been reused.
                     if _read_tag(Path(f"/proc/{pid}"), tag) == tag:
-                        signal.pidfd_send_signal(ending[-1], signal.SIGKILL)
-            # Its arguments disappear before the other processes of the sandbox have ended, but the
-            # kernel reports its end after theirs.
-            for descriptor in ending:
+                        signal.pidfd_send_signal(pidfds[-1], signal.SIGKILL)
+            # Wait on the pidfd. The supervisor's arguments disappear before the other processes of
+            # the sandbox have ended, but the kernel reports its exit only after all of them.
+            for descriptor in pidfds:
                 poll = select.poll()
                 poll.register(descriptor, select.POLLIN)
                 if not poll.poll(max(0.0, deadline_s - time.monotonic()) * 1000):
@@ -105,7 +105,7 @@ def kill_programs(supervisor: Process) -> None:
     """
     namespace = supervisor.open_pid_namespace()
     try:
-        done = subprocess.run(  # noqa: S603
+        result = subprocess.run(  # noqa: S603
             [str(SUPERVISOR), "kill", str(namespace)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -119,5 +119,5 @@ def kill_programs(supervisor: Process) -> None:
         raise OSError(errno.EBUSY, "the kernel does not kill the processes") from None
     finally:
         os.close(namespace)
-    if done.returncode != 0:
-        raise OSError(errno.EIO, done.stderr.decode("utf-8", "replace").strip())
+    if result.returncode != 0:
+        raise OSError(errno.EIO, result.stderr.decode("utf-8", "replace").strip())

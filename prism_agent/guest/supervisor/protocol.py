@@ -1,7 +1,7 @@
-"""Encodes and decodes the supervisor's messages and files. Pure.
+"""Encodes and decodes the supervisor's messages and files. This module does no I/O.
 
-`src/protocol.h` defines them, and describes each message. This module also has all names of `wire`,
-which is generated from that file.
+`src/protocol.h` defines the formats, and describes each message. This module also exports all names
+of `wire`, which is generated from that file.
 """
 
 import re
@@ -14,10 +14,10 @@ from prism_agent.guest.supervisor.wire import *  # noqa: F403
 from prism_agent.guest.supervisor.wire import MAGIC, Reason, Request, State
 
 LEASE_S_MAX: Final = wire.LEASE_NS_MAX / 1e9
-#: Most records decoded in one call. A program that writes single bytes creates a record for each,
-#: and must not block the event loop for long.
+#: Maximum records decoded in one call. A program that writes single bytes creates a record for each
+#: byte, and must not block the event loop for long.
 RECORDS_MAX: Final = 4096
-#: Most output in one record.
+#: Maximum bytes of output in one record.
 RECORD_DATA_MAX: Final = wire.READ_BYTES
 #: Window of an exec without readers: it never waits, and new output overwrites the oldest.
 OVERWRITE: Final = wire.WINDOW_OVERWRITE
@@ -146,19 +146,19 @@ def decode_header(content: bytes) -> RingHeader | None:
     Raises:
         ProtocolError: The content is not a valid header.
     """
-    found = wire.RingHeaderFields(*wire.RING_HEADER.unpack(content))
-    if found.begin != found.end:
+    fields = wire.RingHeaderFields(*wire.RING_HEADER.unpack(content))
+    if fields.begin != fields.end:
         return None
-    if found.magic == 0:
+    if fields.magic == 0:
         return RingHeader(State.NEW, 0, 0, 0, 0, 0, 0, 0, 0, 0, Reason.NONE, 0, False)
-    # A newer supervisor may know more reasons. The exit status is still true.
-    reason = _REASONS.get(found.reason, Reason.NONE)
+    # A newer supervisor may know more reasons. The exit status is valid anyway.
+    reason = _REASONS.get(fields.reason, Reason.NONE)
     try:
         return RingHeader(
-            State(found.state), found.capacity, found.head, found.tail, found.sequence,
-            found.drained_head, found.start_ns / 1e9, found.exit_ns / 1e9, found.exit_code,
-            found.signal, reason, found.error, bool(found.killed), bool(found.waits_for_space),
-            found.pid,
+            State(fields.state), fields.capacity, fields.head, fields.tail, fields.sequence,
+            fields.drained_head, fields.start_ns / 1e9, fields.exit_ns / 1e9, fields.exit_code,
+            fields.signal, reason, fields.error, bool(fields.killed), bool(fields.waits_for_space),
+            fields.pid,
         )  # fmt: skip
     except ValueError as problem:
         raise ProtocolError(str(problem)) from None
@@ -196,45 +196,45 @@ def decode_records(content: bytes, offset: int) -> list[Output]:
     """
     outputs: list[Output] = []
     view = memoryview(content)
-    at = 0
-    while len(outputs) < RECORDS_MAX and at + RECORD_BYTES <= len(content):
-        length, stream, sequence, time_ns = wire.RECORD_HEADER.unpack_from(content, at)
-        end = at + RECORD_BYTES + length
+    position = 0
+    while len(outputs) < RECORDS_MAX and position + RECORD_BYTES <= len(content):
+        length, stream, sequence, time_ns = wire.RECORD_HEADER.unpack_from(content, position)
+        end = position + RECORD_BYTES + length
         if end > len(content):
             break
         if stream not in _STREAMS:
             raise ProtocolError(f"a record belongs to the unknown stream {stream}")
-        data = view[at + RECORD_BYTES : end]
+        data = view[position + RECORD_BYTES : end]
         outputs.append(Output(stream, sequence, time_ns / 1e9, data, offset + end))
-        at = end
+        position = end
     return outputs
 
 
 def find_record(content: bytes, sequence: int | None) -> int | None:
-    """Return where the first record begins in bytes from the middle of a ring; None if none does.
+    """Return the position of the first record in bytes from the middle of a ring, or None.
 
-    The bytes of a program's output can look like a record. So another record must follow, with the
-    sequence number that fits.
+    The output of a program can look like a record. So a match counts only if a record with the
+    expected sequence number follows it.
 
     Args:
         content: Bytes from the ring. They should have space for two records.
-        sequence: The sequence number of the last record, if `content` reaches to the ring's end.
+        sequence: The sequence number of the last record, if `content` includes the ring's end.
     """
-    for found in _RECORD_BEGIN.finditer(content):
-        at = found.start()
-        if at + RECORD_BYTES > len(content):
+    for match in _RECORD_BEGIN.finditer(content):
+        position = match.start()
+        if position + RECORD_BYTES > len(content):
             return None
-        length, _, own_sequence, _ = wire.RECORD_HEADER.unpack_from(content, at)
-        end = at + RECORD_BYTES + length
+        length, _, own_sequence, _ = wire.RECORD_HEADER.unpack_from(content, position)
+        end = position + RECORD_BYTES + length
         if not 0 < length <= RECORD_DATA_MAX or end > len(content):
             continue
         if end == len(content):
             if own_sequence == sequence:
-                return at
+                return position
         elif end + RECORD_BYTES <= len(content):
             next_length, next_stream, next_sequence, _ = wire.RECORD_HEADER.unpack_from(
                 content, end
             )
             if next_stream in _STREAMS and next_sequence == own_sequence + next_length:
-                return at
+                return position
     return None

@@ -18,7 +18,7 @@ CAPABILITIES: Final = (
     "CAP_SETUID", "CAP_SYS_CHROOT",
 )  # fmt: skip
 #: Only the supervisor has this capability, and drops it after it has hidden its own mounts.
-_MOUNT: Final = "CAP_SYS_ADMIN"
+_MOUNT_CAPABILITY: Final = "CAP_SYS_ADMIN"
 _NAMESPACES: Final = ("pid", "mount", "ipc", "uts", "user")
 _OOM_SCORE: Final = 500
 
@@ -32,7 +32,7 @@ class BundleSettings:
         first_id: The host's id of the sandbox's root.
         shared_memory_bytes: Size of /dev/shm.
         arguments: Command line of the supervisor.
-        mounted: The paths of volumes and other mounts, each before those inside it.
+        mounted: The paths of volumes and other mounts. A parent comes before its nested mounts.
         read_only: The mounted paths that are read-only. `guest/supervisor/src/gvisor.c` reads both
             lists.
         images: The paths of mounted images. The directories above them cannot be renamed.
@@ -69,8 +69,8 @@ def build_config(settings: BundleSettings) -> dict[str, Any]:
         {"containerID": inside, "hostID": host, "size": count}
         for inside, host, count in ids_of_sandbox(settings.first_id)
     ]
-    held = {str(above) for path in settings.images for above in Path(path).parents[:-1]}
-    capabilities = [*CAPABILITIES, _MOUNT]
+    image_parents = {str(parent) for path in settings.images for parent in Path(path).parents[:-1]}
+    capabilities = [*CAPABILITIES, _MOUNT_CAPABILITY]
     shared_memory = [f"size={settings.shared_memory_bytes}", "mode=1777", "nosuid", "nodev"]
     return {
         "ociVersion": "1.0.0",
@@ -82,7 +82,7 @@ def build_config(settings: BundleSettings) -> dict[str, Any]:
             "env": [
                 *(f"MOUNT_{number}={path}" for number, path in enumerate(settings.mounted)),
                 *(f"READ_ONLY_{number}={path}" for number, path in enumerate(settings.read_only)),
-                *(f"HELD_{number}={path}" for number, path in enumerate(sorted(held))),
+                *(f"HELD_{number}={path}" for number, path in enumerate(sorted(image_parents))),
             ],
             "user": {"uid": 0, "gid": 0},
             "noNewPrivileges": False,

@@ -9,8 +9,8 @@ from typing import Final
 
 from prism_agent.errors import StartError
 
-#: The oldest release that is known to work. Debian 12 has one of 2022, which lacks statx, so that
-#: coreutils fail.
+#: The oldest release that is known to work. Debian 12 has a release from 2022 that lacks statx,
+#: which makes coreutils fail.
 OLDEST: Final = 20240729
 #: If this environment variable has the path of a runsc, no other one is used.
 VARIABLE: Final = "PRISM_RUNSC"
@@ -58,7 +58,7 @@ def find_runsc() -> Runsc:
 
 def _check_release(path: str) -> Runsc:
     try:
-        done = subprocess.run(  # noqa: S603
+        result = subprocess.run(  # noqa: S603
             [path, "--version"],
             capture_output=True,
             text=True,
@@ -67,7 +67,7 @@ def _check_release(path: str) -> Runsc:
         )
     except (OSError, subprocess.SubprocessError) as error:
         raise NoRunscError(f"{path} does not run: {error}") from None
-    lines = done.stdout.strip().splitlines()
+    lines = result.stdout.strip().splitlines()
     match = re.match(r"runsc version (\S*?(\d{8})\S*)", lines[0]) if lines else None
     if match is None:
         output = repr(lines[0]) if lines else "nothing"

@@ -57,8 +57,8 @@ from prism_daemon_base.capabilities import Capability
 #: Limit of open files for runsc, which opens files on the host for the sandbox. Each exec has the
 #: sandbox's own limit.
 _FILES_MAX: Final = 65_536
-#: Host threads to allow for each process of the sandbox. A process needs up to about four: those
-#: that run it, and those of the sandbox's kernel that trace it. If one cannot be created, the whole
+#: Host threads to allow for each process of the sandbox. A process needs up to about four threads,
+#: which run it or trace it for the sandbox's kernel. If a thread cannot be created, the whole
 #: sandbox ends.
 _THREADS_PER_PROCESS: Final = 6
 #: Host threads to allow for the sandbox's kernel, runsc and its file server.
@@ -87,7 +87,7 @@ _FLAGS: Final = (
 )
 #: gVisor reads extended attributes in a way that fails with EBADF for symbolic links, which `ls -l`
 #: reports as an error. It cannot write them, so files in a sandbox have none anyway.
-_REFUSED: Final = {"fgetxattr": errno.EOPNOTSUPP}
+_REFUSED_SYSCALLS: Final = {"fgetxattr": errno.EOPNOTSUPP}
 _CONTAINER: Final = "sandbox"
 _MEMINFO: Final = "meminfo"
 _SHARED: Final = "shared"
@@ -163,7 +163,7 @@ class GvisorRuntime(CgroupRuntime):
             )
         runsc = release.find_runsc()
         self._runsc = runsc.path
-        self._filters = (seccomp.build_filter(_REFUSED),)
+        self._filters = (seccomp.build_filter(_REFUSED_SYSCALLS),)
         super()._prepare()
         (self._base / SHARED.lstrip("/")).mkdir(exist_ok=True)
         (self._base / SUPERVISOR_INSIDE.lstrip("/")).touch()
@@ -207,7 +207,8 @@ class GvisorRuntime(CgroupRuntime):
         for name in ("bundle", "runsc"):
             remove_tree(directory / name, ignore_errors=True)
             (directory / name).mkdir(mode=0o700)
-        # A sealed file may not exist, and is no mount during the first start.
+        # Omit read-only files: such a file may not exist, and is not a mount during the first
+        # start.
         mounted = [it.path for it in disks.mounts if not it.file]
         mounted += (it.path for it in disks.volumes)
         gvisor_bundle.write_bundle(
@@ -282,7 +283,7 @@ class GvisorRuntime(CgroupRuntime):
         runtime_state = RuntimeState(record)
         try:
             async with asyncio.timeout(timeout_s):
-                await _wait(launcher)
+                await _wait_for_exit(launcher)
                 runtime_state.pid, runtime_state.start_ticks = self._read_pid(record), 0
                 guest = self._find(record)
                 if guest is None:
@@ -304,7 +305,7 @@ class GvisorRuntime(CgroupRuntime):
     async def _wait_until_listening(self, record: Record, guest: GvisorGuest) -> None:
         """Wait until the supervisor's socket exists; then the supervisor listens."""
         try:
-            while not _is_there(guest.execs.socket):
+            while not _exists_no_follow(guest.execs.socket):
                 if guest.has_ended():
                     raise StartError(
                         f"the sandbox ended during its start: {self.read_start_log(record)}"
@@ -348,7 +349,7 @@ class GvisorRuntime(CgroupRuntime):
             return None
         shared = SharedDirectory(self._shared_directory(record), runtime_state.uid)
         return GvisorGuest(
-            self._place(record), shared, kernel, file_server, has_network=bool(record.device)
+            self._location(record), shared, kernel, file_server, has_network=bool(record.device)
         )
 
     def _find_file_server(self, record: Record) -> Process:
@@ -434,12 +435,12 @@ def _network(record: Record) -> str:
     return "--network=host" if record.device else "--network=none"
 
 
-def _is_there(path: Path) -> bool:
+def _exists_no_follow(path: Path) -> bool:
     """Return whether a file exists, without following a link that the sandbox may have made."""
     return os.path.lexists(path)
 
 
-async def _wait(child: Launcher) -> None:
+async def _wait_for_exit(child: Launcher) -> None:
     """Wait until a child process has ended, and reap it."""
     with contextlib.suppress(ProcessLookupError):
         process = Process(child.pid)

@@ -20,9 +20,9 @@ from prism_agent.guest.supervisor.protocol import SHARED_RING, SHARED_SPEC, SHAR
 from prism_agent.runtime.guest import ExecFiles
 from prism_daemon_base.files import write_all
 
-_NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-#: Most entries that `sweep` looks at. An agent that died leaves only a few files, but a kernel that
-#: was taken over may have created a million, and would block the event loop at each connection.
+_CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
+#: Maximum entries that `sweep` checks. An agent that crashed leaves only a few files, but a
+#: compromised kernel may have created a million, which would block the event loop at each connect.
 _SWEPT_MAX: Final = 4096
 
 
@@ -59,7 +59,7 @@ class SharedFiles:
         """
         uid = self._shared.uid
         path = self._shared.directory / f"{number}{SHARED_SPEC}"
-        descriptor = os.open(path, _NEW, 0o600)
+        descriptor = os.open(path, _CREATE_FLAGS, 0o600)
         try:
             os.fchown(descriptor, uid, uid)
             write_all(descriptor, spec)

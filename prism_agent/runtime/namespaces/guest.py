@@ -16,23 +16,23 @@ class NamespaceGuest(ProcessGuest):
     """A sandbox whose first process is its supervisor."""
 
     async def kill_programs(self) -> None:
-        """Kill all processes in its PID namespace, except for the first one."""
+        """Kill all processes in the sandbox's PID namespace, except for the supervisor."""
         await asyncio.to_thread(kill_programs, self._process)
 
     def output_bytes(self) -> int:
-        """Return the space of the rings that can grow."""
+        """Return the disk space of the ring files that can still grow."""
         return open_rings_bytes(self._process.pid)
 
 
 def open_rings_bytes(pid: int) -> int:
-    """Return the space of the rings that a supervisor has open.
+    """Return the disk space of the ring files that a supervisor has open.
 
-    They include deleted ones, to which background processes still write.
+    This includes deleted ring files, to which background processes still write.
     """
     total = 0
     with contextlib.suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:
         for entry in entries:
-            with contextlib.suppress(OSError):  # it was closed now
+            with contextlib.suppress(OSError):  # the descriptor was closed meanwhile
                 if ".ring" in os.readlink(entry.path):
                     total += entry.stat().st_blocks * 512
     return total
@@ -59,8 +59,8 @@ class DescriptorChannel:
         read_end, write_end = os.pipe2(os.O_CLOEXEC)
         closing.callback(os.close, read_end)
         closing.callback(os.close, write_end)
-        # Programs that open /dev/stdin need permission. It belongs to the node's root, who is
-        # nobody in the sandbox. Only processes that have the pipe can open it.
+        # Programs that open /dev/stdin need permission, because the pipe belongs to the node's
+        # root, who is `nobody` in the sandbox. Only processes that have the pipe can open it.
         os.fchmod(read_end, 0o666)
         os.set_blocking(write_end, False)
         return (command, files.ring, read_end, write_end), write_end

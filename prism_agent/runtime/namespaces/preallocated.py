@@ -43,7 +43,7 @@ class PreallocatedResources:
         program: Path of the supervisor program.
         cgroups: The cgroups of the sandboxes; None if there are none.
         directory: Where the directory for the next sandbox is created. A start renames it.
-        ids: Ids for the sandboxes.
+        ids: Allocates user and group ids to the sandboxes.
         disks: Creates disks for the sandboxes; None if they have none.
     """
 
@@ -106,7 +106,7 @@ class PreallocatedResources:
             raise
 
     def stop_launcher(self, launcher: Launcher) -> None:
-        """Let an unused launcher end, and reap those that have ended. Thread-safe."""
+        """Tell an unused launcher to exit, and reap the launchers that have exited. Thread-safe."""
         launcher.stop()
         self._ids.release(launcher.first_id)
         self._stopped_launchers.append(launcher)
@@ -124,9 +124,9 @@ class PreallocatedResources:
         """Create a sandbox's directory, from the one that is ready if possible. Thread-safe.
 
         Returns:
-            The descriptor of the listening control socket, to be passed to the supervisor. Then a
-            descriptor of the mount of the new sandbox's disk, which has the default size; -1 if the
-            directory has no mounted disk.
+            Two descriptors. The first is the listening control socket, to be passed to the
+            supervisor. The second is the mount of the new disk, which has the default size, or -1
+            if the directory has no mounted disk.
 
         Raises:
             OSError: The directory cannot be created, for example because the disk is full.

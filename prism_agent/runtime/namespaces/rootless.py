@@ -1,8 +1,8 @@
 """Sandboxes of an agent that is root only in its own user namespace (`linux/user_namespace.py`).
 
-They are created as with root on the node, except for what the kernel refuses: there are no loop
-devices, and mounts cannot change the ids of files. So a directory takes the place of the disk, and
-all sandboxes have the same range of ids, which the files of images have too.
+These sandboxes are created in the same way as with root, with two exceptions: there are no loop
+devices, and no ID-mapped mounts. So a directory replaces the disk, and all sandboxes and the files
+of images use the same range of ids.
 """
 
 import os

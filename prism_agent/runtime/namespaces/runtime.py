@@ -64,7 +64,7 @@ logger = logging.getLogger(__name__)
 
 #: Name of the preallocated directory for the next sandbox, in the agent's data directory.
 NEXT: Final = "next"
-#: How long the thread of a start waits for the launcher. The event loop waits for a slower one.
+#: How long the thread of a start waits for the launcher. After that, the event loop waits instead.
 _THREAD_WAIT_MS: Final = 500
 
 
@@ -94,7 +94,8 @@ class NamespaceRuntime(CgroupRuntime):
         data: The agent's data directory.
         journal: The records of all sandboxes.
         cgroups: The cgroups of the sandboxes; None if this machine has none that can be used.
-        ids: The ids of all sandboxes, if they share them. Then they have no disks either.
+        ids: The id range that all sandboxes share, in which case they have no disks. None: each
+            sandbox gets its own range.
     """
 
     name = "namespaces"
@@ -127,8 +128,8 @@ class NamespaceRuntime(CgroupRuntime):
         }
     )
     notes: Mapping[Capability, str] = MappingProxyType({})
-    #: Only root can read the program. So the kernel protects a process that executes it from the
-    #: root of its own user namespace: it belongs to the host's root in /proc, and cannot be traced.
+    #: Only the host's root can read the program. The kernel then protects the supervisor from the
+    #: sandbox's root: the process belongs to the host's root in /proc, and cannot be traced.
     _program_mode = 0o711
 
     def __init__(
@@ -150,9 +151,11 @@ class NamespaceRuntime(CgroupRuntime):
 
     def _prepare(self) -> str:
         self._filters = seccomp.build_filters()
-        call = seccomp.number_of("ioctl")
+        ioctl_number = seccomp.number_of("ioctl")
         for has_devices in (False, True):
-            self._ioctl_filters[has_devices] = ioctls.build_filter(call, has_devices=has_devices)
+            self._ioctl_filters[has_devices] = ioctls.build_filter(
+                ioctl_number, has_devices=has_devices
+            )
         self._system_view.prepare()
         return super()._prepare()
 
@@ -168,8 +171,8 @@ class NamespaceRuntime(CgroupRuntime):
         loop = asyncio.get_running_loop()
         launching = loop.run_in_executor(None, self._launch, start)
         try:
-            with await join_thread(launching) as info:
-                pid = int(await _read_answer(info, disks.start_timeout_s))
+            with await join_thread(launching) as pid_pipe:
+                pid = int(await _read_answer(pid_pipe, disks.start_timeout_s))
         except OSError as error:
             raise StartError(str(error)) from None
         except ValueError:
@@ -199,7 +202,7 @@ class NamespaceRuntime(CgroupRuntime):
 
     def _guest(self, record: Record, process: Process) -> Guest:
         socket = self._journal.directory(record.sandbox_id) / CONTROL_SOCKET
-        return NamespaceGuest(self._place(record), DescriptorChannel(socket), process)
+        return NamespaceGuest(self._location(record), DescriptorChannel(socket), process)
 
     def _launch(self, start: Start) -> io.FileIO:
         """Start a sandbox. Blocking.
@@ -216,7 +219,7 @@ class NamespaceRuntime(CgroupRuntime):
         try:
             # Write the record first: a restarted agent needs it to find the files and the cgroup.
             self._journal.write(record)
-            info = self._create_and_launch(start, launcher)
+            pid_pipe = self._create_and_launch(start, launcher)
         except BaseException:
             self._preallocated.stop_launcher(launcher)
             raise
@@ -225,8 +228,8 @@ class NamespaceRuntime(CgroupRuntime):
         # milliseconds. If the disk is full, the first exec reports it.
         with contextlib.suppress(OSError):
             output_store.prepare(self._journal.directory(record.sandbox_id) / "execs")
-        _await_launcher(info)
-        return io.FileIO(info)
+        _await_launcher(pid_pipe)
+        return io.FileIO(pid_pipe)
 
     def _create_and_launch(self, start: Start, launcher: Launcher) -> int:
         """Create the sandbox's files, mounts and cgroup, and launch it.
@@ -244,23 +247,23 @@ class NamespaceRuntime(CgroupRuntime):
             settings.append(self._prepare_disk(start, descriptors, disk))
             if self._cgroups is not None and not start.has_cgroup:
                 self._cgroups.create(RuntimeState(record).cgroup, cgroup_limits(limits))
-            # First, so that the volumes of the user can cover them.
+            # Add the devices first, so that the user's volumes can be mounted over them.
             settings += launcher_settings(start.devices)
             settings += self._launcher_settings(record, start.disks, descriptors)
             settings += self._settings(start)
-            requests = self._ioctl_filters[bool(start.devices.device_nodes)]
-            settings.append(f"filter={descriptors.add_data(requests)}")
-            info, write_end = os.pipe2(os.O_CLOEXEC)
+            ioctl_filter = self._ioctl_filters[bool(start.devices.device_nodes)]
+            settings.append(f"filter={descriptors.add_data(ioctl_filter)}")
+            pid_pipe, write_end = os.pipe2(os.O_CLOEXEC)
             try:
                 settings.append(f"pid={descriptors.add(write_end)}")
                 launcher.launch(settings, descriptors)
             except BaseException:
-                os.close(info)
+                os.close(pid_pipe)
                 raise
         # From here on the launcher's ids belong to the sandbox.
         self._ids.release(RuntimeState(record).uid)
         RuntimeState(record).uid = launcher.first_id
-        return info
+        return pid_pipe
 
     def _prepare_disk(self, start: Start, descriptors: LaunchDescriptors, mounted: int) -> str:
         """Mount the sandbox's disk, and return the launcher's setting for it.
@@ -432,14 +435,14 @@ def _read_open_files_max(pid: int) -> int:
 
 
 def _resize_shared_memory(record: Record, size_bytes: int) -> None:
-    """Give /dev/shm of a running sandbox a new size, or that of its files if they take more."""
+    """Resize /dev/shm of a running sandbox, but not below the size of its files."""
     with contextlib.ExitStack() as stack:
         process = stack.enter_context(
             contextlib.closing(Process(RuntimeState(record).pid, RuntimeState(record).start_ticks))
         )
         mounts = Path(f"/proc/{process.pid}/mountinfo").read_bytes().split(b"\n")
-        points = [line.split(b" ")[4] for line in mounts if line]
-        if (points.count(b"/dev"), points.count(b"/dev/shm")) != (1, 1):
+        mount_points = [line.split(b" ")[4] for line in mounts if line]
+        if (mount_points.count(b"/dev"), mount_points.count(b"/dev/shm")) != (1, 1):
             return  # a volume or a directory of the node covers it
         root = process.open_root()
         stack.callback(os.close, root)
@@ -459,7 +462,7 @@ def open_log(path: Path) -> int:
 
 
 def _await_launcher(pipe: int) -> None:
-    """Wait until the launcher has answered, but not for long."""
+    """Wait until the launcher has answered, at most for `_THREAD_WAIT_MS`."""
     os.set_blocking(pipe, False)
     poll = select.poll()
     poll.register(pipe, select.POLLIN)

@@ -2,7 +2,7 @@
 
 Java, Node.js and others choose the size of their heap and the number of their threads by the
 cgroups in /sys/fs/cgroup. The host's /sys is not visible: it describes devices and other sandboxes.
-So do many files in /proc, which the launcher covers
+Many files in /proc describe them too, so the launcher masks those files
 (`guest/supervisor/src/launcher/proc_covers.h`).
 """
 
@@ -15,7 +15,7 @@ from prism_agent.linux.cgroups import Cgroups
 
 _HOST: Final = Path("/sys")
 #: Files that are copied from the host, below /sys. They never change while it runs.
-_COPIED: Final = (
+_COPIED_FILES: Final = (
     "devices/system/cpu/kernel_max",
     "devices/system/cpu/online",
     "devices/system/cpu/possible",
@@ -33,22 +33,22 @@ _COPIED: Final = (
 #: Empty directories. `lsblk` and others fail without them; a sandbox has no devices of its own.
 _DIRECTORIES: Final = ("block", "bus", "class/block", "dev/block", "dev/char")
 #: Counters in /proc/vmstat that `vmstat` and psutil look for.
-_EVENTS: Final = ("pgpgin", "pgpgout", "pswpin", "pswpout", "pgfault", "pgmajfault")
+_VMSTAT_COUNTERS: Final = ("pgpgin", "pgpgout", "pswpin", "pswpout", "pgfault", "pgmajfault")
 #: Contents that mask files in /proc, by file name. Programs fail if these files are empty.
 _COVERS: Final = {
-    "empty-file": "",  # for all others
+    "empty-file": "",  # for all other masked files
     "swaps": "Filename\tType\tSize\tUsed\tPriority\n",
-    "vmstat": "".join(f"{name} 0\n" for name in _EVENTS),
+    "vmstat": "".join(f"{name} 0\n" for name in _VMSTAT_COUNTERS),
     "aio-nr": "0\n",
     "dentry-state": "0\t0\t45\t0\t0\t0\n",
     "inode-nr": "0\t0\n",
     "inode-state": "0\t0\t0\t0\t0\t0\t0\n",
-    "nr": "0\n",  # of terminals
+    "nr": "0\n",  # the number of terminals
 }
 
 
 class SystemView:
-    """Prepares /sys and the covers for /proc, for the sandboxes of a node.
+    """Prepares /sys and the files that mask parts of /proc, for the sandboxes of a node.
 
     Args:
         base: The directory below all layers. Its `sys` becomes /sys in each sandbox, read-only.
@@ -69,14 +69,14 @@ class SystemView:
         Raises:
             OSError: The disk is full.
         """
-        groups = self.directory / "fs/cgroup"
-        _create_directory(groups, self.directory)
+        cgroup_root = self.directory / "fs/cgroup"
+        _create_directory(cgroup_root, self.directory)
         for name in self._cgroups.visible("") if self._cgroups is not None else ():
-            _create_directory(groups / name, self.directory)
+            _create_directory(cgroup_root / name, self.directory)
             # Programs look for a hierarchy of two controllers by the name of each.
             for controller in name.split(",") if "," in name else ():
-                if not (groups / controller).is_symlink():
-                    (groups / controller).symlink_to(name)
+                if not (cgroup_root / controller).is_symlink():
+                    (cgroup_root / controller).symlink_to(name)
         for name in _DIRECTORIES:
             _create_directory(self.directory / name, self.directory)
         for name, content in _read_host_files():
@@ -88,7 +88,7 @@ class SystemView:
             _write(self._covers / name, text.encode())
 
     def mounts(self, cgroup: str) -> Mapping[str, str]:
-        """Return what to mount below /sys for one sandbox, read-only.
+        """Return the directories to mount read-only below /sys for one sandbox.
 
         The sandbox needs a cgroup namespace that begins at its cgroup.
 
@@ -120,7 +120,7 @@ def _write(path: Path, content: bytes) -> None:
 
 
 def _covers_of_this_kernel() -> dict[str, str]:
-    """Return the covers for files that have both settings and counters."""
+    """Return the masking contents for files in /proc that have both settings and counters."""
     covers = {"file-nr": "0\t0\t" + Path("/proc/sys/fs/file-max").read_text(encoding="ascii")}
     with contextlib.suppress(FileNotFoundError):
         # Java finds the controllers here. The third column counts the cgroups of the node.
@@ -131,6 +131,6 @@ def _covers_of_this_kernel() -> dict[str, str]:
 
 
 def _read_host_files() -> Iterator[tuple[str, bytes]]:
-    for pattern in _COPIED:
+    for pattern in _COPIED_FILES:
         for path in _HOST.glob(pattern):
             yield str(path.relative_to(_HOST)), path.read_bytes()

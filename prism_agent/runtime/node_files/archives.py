@@ -23,7 +23,7 @@ def start_reading(
 
     Args:
         tree: The files of the sandbox.
-        path: What to read.
+        path: The file or directory to read.
         name: Its name in the archive; empty: the archive has the contents of a directory.
         ids: The ids of the sandbox.
 
@@ -48,7 +48,7 @@ def start_reading(
         )
 
     def check(descriptor: int, status: os.stat_result) -> None:
-        # Checks of the sandbox's own files would make the copy of a tree much slower.
+        # Skip regular files that the sandbox owns: checking them would slow down a copy a lot.
         if stat.S_ISDIR(status.st_mode) or not ids.owns(status):
             tree.rights.refuse_kernel_files(descriptor)
             tree.rights.check_read(descriptor)
@@ -76,7 +76,7 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
 
     Raises:
         NotFoundError: The directory does not exist.
-        WrongStateError: The path is no directory, or is in memory.
+        WrongStateError: The path is not a directory, or is on a tmpfs.
     """
     if name in (b".", b"..") or b"/" in name or b"\0" in name:
         raise InvalidArgumentError(

@@ -13,7 +13,7 @@ from prism_contract.errors import WrongStateError
 from prism_contract.limits import KIB
 from prism_formats.archive.system import system
 
-#: Some file systems store more. A description must fit in one message.
+#: Maximum size of the attributes that are read. A file's description must fit in one message.
 _READ_BYTES_MAX: Final = 64 * KIB
 
 
@@ -41,24 +41,26 @@ def read_attributes(directory: int, name: str, status: os.stat_result) -> dict[s
 
     Args:
         directory: Descriptor of its directory, or of the file itself.
-        name: Its name there; empty: `directory` is the file.
+        name: The file's name in `directory`; empty: `directory` is the file itself.
         status: Its status.
     """
-    found: dict[str, str] = {}
+    attributes: dict[str, str] = {}
     if not stat.S_ISREG(status.st_mode) and not stat.S_ISDIR(status.st_mode):
-        return found
-    # The descriptor may be one that only identifies the file.
+        return attributes
+    # Use a path, because the descriptor may have been opened with O_PATH.
     path = f"/proc/self/fd/{directory}"
     path, follows = (f"{path}/{name}", False) if name else (path, True)
-    left = _READ_BYTES_MAX
+    remaining_bytes = _READ_BYTES_MAX
     # The sandbox can change the file meanwhile. Some file systems have no attributes.
     with contextlib.suppress(OSError):
         for key in system.listxattr(path, follow_symlinks=follows):
             if not key.startswith(ATTRIBUTE_PREFIX):
                 continue
             value = system.getxattr(path, key, follow_symlinks=follows)
-            left -= len(os.fsencode(key)) + len(value)
-            if left < 0:
+            remaining_bytes -= len(os.fsencode(key)) + len(value)
+            if remaining_bytes < 0:
                 break
-            found[valid_text(key.removeprefix(ATTRIBUTE_PREFIX))] = value.decode("utf-8", "replace")
-    return found
+            attributes[valid_text(key.removeprefix(ATTRIBUTE_PREFIX))] = value.decode(
+                "utf-8", "replace"
+            )
+    return attributes

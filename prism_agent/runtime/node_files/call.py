@@ -22,13 +22,13 @@ class FileCall:
     """Runs blocking functions on a `SandboxFiles`, one after the other, in a thread.
 
     Each call has its own thread, which ends with the call. The thread has given up the agent's
-    privileges for good, so it must never run work of another sandbox or of the agent.
+    privileges permanently, so it must never run work of another sandbox or of the agent.
 
     Args:
         root: Descriptor of the sandbox's root directory. The call closes it.
         uid: User on the host that the sandbox runs as; 0 if the agent does not run as root.
-        access: Who makes the call.
-        ids: The ids of its files, if they do not begin at `uid`.
+        access: The user and the directories of the call.
+        ids: The ids of the sandbox's files, if their range does not begin at `uid`.
 
     Attributes:
         at_end: Closed when the call ends.
@@ -45,7 +45,7 @@ class FileCall:
         self._uid = uid
         self._user = access.user
         self._ended = threading.Event()
-        self._why = "the sandbox ended"
+        self._end_reason = "the sandbox ended"
         self._tree = SandboxFiles(
             root, self._ended.is_set, self.ids, access.directory, access.home_user
         )
@@ -69,7 +69,7 @@ class FileCall:
             SandboxGoneError: The call was ended, because the sandbox has ended.
         """
         if self._closing is not None:
-            raise SandboxGoneError(self._why)
+            raise SandboxGoneError(self._end_reason)
         loop = asyncio.get_running_loop()
         return await loop.run_in_executor(
             self._executor, lambda: self._run_in_thread(work, *arguments, **named)
@@ -91,7 +91,7 @@ class FileCall:
             finally:
                 self._stop_waiting()
         if self._closing is not None:
-            raise SandboxGoneError(self._why)
+            raise SandboxGoneError(self._end_reason)
 
     def _stop_waiting(self) -> None:
         if self._awaited is not None:
@@ -108,7 +108,7 @@ class FileCall:
         **named: _Parameters.kwargs,
     ) -> _Result:
         if self._ended.is_set():
-            raise SandboxGoneError(self._why)
+            raise SandboxGoneError(self._end_reason)
         self._begin_step()
         if not self._has_become_user:
             self._become_user()
@@ -131,9 +131,9 @@ class FileCall:
             why: The error message for the caller; by default, that the sandbox ended.
         """
         if self._closing is None:
-            self._why = why or self._why
+            self._end_reason = why or self._end_reason
             self._ended.set()
-            # Before the thread closes the descriptor, whose number may be used again at once.
+            # Stop before the thread closes the descriptor, whose number may be reused at once.
             self._stop_waiting()
             loop = asyncio.get_running_loop()
             # Close the files in the thread, after its last function, since only it may use them.

@@ -35,7 +35,7 @@ _KERNEL_FILE_SYSTEMS: Final = frozenset(
 )
 #: Directories that file calls never use, whatever is mounted there. Only the supervisor may use the
 #: last two: gVisor hides them from programs, but its file server has them.
-_KERNEL_PLACES: Final = ("/proc/", "/sys/", f"{SHARED}/", f"{SUPERVISOR_INSIDE}/")
+_KERNEL_DIRECTORIES: Final = ("/proc/", "/sys/", f"{SHARED}/", f"{SUPERVISOR_INSIDE}/")
 _TMPFS: Final = 0x01021994
 #: Range of a protobuf Timestamp, the years 1 to 9999. A file's time may be outside.
 _TIME_MIN_NS, _TIME_MAX_NS = -62_135_596_800 * 10**9, 253_402_300_799 * 10**9
@@ -46,14 +46,14 @@ def valid_text(name: str) -> str:
     return name.encode("utf-8", "surrogateescape").decode("utf-8", "replace")
 
 
-def place_of(descriptor: int) -> str:
+def path_in_namespace(descriptor: int) -> str:
     """Return the path of a file in its mount namespace, without a slash at the end."""
     try:
         return system.readlink(f"/proc/self/fd/{descriptor}").rstrip("/")
     except OSError as error:
         if error.errno != errno.ENAMETOOLONG:
             raise
-        return ""  # only the sandbox makes such deep trees
+        return ""  # only the sandbox creates such deep trees
 
 
 def refuse_kernel_files(descriptor: int, top: str, path: str) -> None:
@@ -61,15 +61,15 @@ def refuse_kernel_files(descriptor: int, top: str, path: str) -> None:
 
     Args:
         descriptor: The file.
-        top: The result of `place_of` for the sandbox's root directory. With gVisor, it is not
-            empty.
+        top: The result of `path_in_namespace` for the sandbox's root directory. With gVisor, it is
+            not empty.
         path: The path that the error names; empty: none.
     """
-    # Some files there are answered by the sandbox's supervisor. While the sandbox is paused, even
-    # the next call would block.
-    place = place_of(descriptor).removeprefix(top)
+    # Check the path first. The sandbox's supervisor serves some files in these directories, so even
+    # the query of the file system would block while the sandbox is paused.
+    location = path_in_namespace(descriptor).removeprefix(top)
     if (
-        f"{place}/".startswith(_KERNEL_PLACES)
+        f"{location}/".startswith(_KERNEL_DIRECTORIES)
         or current.kernel.file_system(descriptor) in _KERNEL_FILE_SYSTEMS
     ):
         raise WrongStateError(
@@ -84,7 +84,7 @@ def refuse_memory(descriptor: int, path: str = "") -> None:
     """Raise WrongStateError if a file or directory is in memory, as those in /dev/shm are.
 
     Call it before anything is created or written there. The kernel charges such memory to the
-    process that writes, so the agent would pay for it, and no limit of the sandbox would count it.
+    process that writes, so it would count for the agent, and not for the sandbox's limit.
     """
     if current.kernel.file_system(descriptor) == _TMPFS:
         raise WrongStateError(

@@ -30,12 +30,12 @@ class NodeFiles(FileCall, Files):
 
     async def read(self, path: str, offset: int = 0) -> AsyncIterator[bytes]:
         """Yield a regular file. Data that is appended after the file was opened is left out."""
-        descriptor, left = await self.run(SandboxFiles.open_read, path, offset)
-        while left > 0:
-            data = await self.run(_read, descriptor, min(left, CHUNK_BYTES_MAX), path)
+        descriptor, remaining_bytes = await self.run(SandboxFiles.open_read, path, offset)
+        while remaining_bytes > 0:
+            data = await self.run(_read, descriptor, min(remaining_bytes, CHUNK_BYTES_MAX), path)
             if not data:
                 return
-            left -= len(data)
+            remaining_bytes -= len(data)
             yield data
 
     async def create(self, path: str) -> NewFile:
@@ -94,8 +94,8 @@ class NodeFiles(FileCall, Files):
     ) -> NewTree:
         """Begin to unpack an archive into a directory."""
         self.sets_capabilities = keep_owners
-        found = await self.run(SandboxFiles.find_user, owner)
-        owners = self.ids.owners((found.uid, found.gid), keep=keep_owners)
+        user = await self.run(SandboxFiles.find_user, owner)
+        owners = self.ids.owners((user.uid, user.gid), keep=keep_owners)
         return _NewTree(self, await self.run(archives.start_writing, path, name, owners), path)
 
 

@@ -15,7 +15,7 @@ class SandboxIds:
     """The user and group ids of a sandbox.
 
     Args:
-        first: Host id of the sandbox's root; 0: its files are reached with its own ids.
+        first: Host id of the sandbox's root; 0: the ids need no translation.
     """
 
     def __init__(self, first: int) -> None:
@@ -27,7 +27,7 @@ class SandboxIds:
         return self.of_id(status.st_uid), self.of_id(status.st_gid)
 
     def owns(self, status: os.stat_result) -> bool:
-        """Return whether the sandbox has both the user and the group of a file."""
+        """Return whether both the user and the group of a file are mapped into the sandbox."""
         user, group = status.st_uid, status.st_gid
         if user in self._on_host[0] and group in self._on_host[0]:  # nearly all files
             return True
@@ -40,13 +40,13 @@ class SandboxIds:
                 return inside + host_id - host
         return _NOBODY
 
-    def _outside(self, found: int) -> int:
+    def _to_host_id(self, inside_id: int) -> int:
         for inside, host, count in self._ranges:
-            if inside <= found < inside + count:
-                return host + found - inside
+            if inside <= inside_id < inside + count:
+                return host + inside_id - inside
         # Another id would belong to another sandbox, or to the host.
         raise InvalidArgumentError(
-            f"its owner has the id {found}, which this sandbox does not have"
+            f"its owner has the id {inside_id}, which this sandbox does not have"
         )
 
     def owners(self, user: tuple[int, int], *, keep: bool) -> Owners:
@@ -58,9 +58,9 @@ class SandboxIds:
         """
         if keep:
             return Owners(
-                lambda entry: (self._outside(entry.uid), self._outside(entry.gid)),
+                lambda entry: (self._to_host_id(entry.uid), self._to_host_id(entry.gid)),
                 are_kept=True,
-                id_of=self._outside,
+                id_of=self._to_host_id,
             )
-        owner = self._outside(user[0]), self._outside(user[1])
+        owner = self._to_host_id(user[0]), self._to_host_id(user[1])
         return Owners(lambda _: owner)

@@ -1,8 +1,9 @@
 """Restricts the capabilities of a file call to the files of its sandbox (ADR 14).
 
-The capabilities of root in a sandbox count only for files whose user and group the sandbox has. A
-thread cannot enter the sandbox's user namespace, so those of a file call would count for all files:
-also for those of the node that come with a device. This module applies the kernel's rule instead.
+The capabilities of root in a sandbox apply only to files whose user and group are mapped into the
+sandbox. A thread cannot enter the sandbox's user namespace, so the capabilities of a file call
+would apply to all files, including files of the node that are mounted with a device. This module
+therefore enforces the kernel's rule itself.
 """
 
 import contextlib
@@ -14,17 +15,17 @@ from typing import Final
 
 from prism_agent import limits
 from prism_agent.linux.open_inside import open_below, open_inside
-from prism_agent.runtime.node_files.description import place_of, refuse_kernel_files
+from prism_agent.runtime.node_files.description import path_in_namespace, refuse_kernel_files
 from prism_agent.runtime.node_files.ids import SandboxIds
 from prism_agent.runtime.node_files.user import has_capabilities, without_capabilities
 from prism_formats.archive.directories import path_of
 from prism_formats.archive.system import system
 
-#: Links in one path, as in the kernel.
+#: Maximum symbolic links in one path, as in the kernel.
 _LINKS_MAX: Final = 40
-#: Names in one path and its links. Each takes some system calls.
+#: Maximum components in one path, including its links. Each component takes some system calls.
 _NAMES_MAX: Final = 4 * limits.PATH_PARTS_MAX
-_STEP: Final = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+_COMPONENT_FLAGS: Final = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 
 
 def _error(code: int) -> OSError:
@@ -45,7 +46,7 @@ class FileRights:
 
     @cached_property
     def _top(self) -> str:
-        return place_of(self._root)
+        return path_in_namespace(self._root)
 
     def refuse_kernel_files(self, descriptor: int, path: str = "") -> None:
         """Raise WrongStateError if a file is an interface of the kernel, or of the supervisor."""
@@ -91,49 +92,49 @@ class FileRights:
         return self._walk(root, path, flags)
 
     def _walk(self, root: int, path: str, flags: int) -> int:
-        """Resolve a path name by name, and check each directory on the way.
+        """Resolve a path one component at a time, and check each directory in it.
 
         The kernel gets neither `..` nor a link to follow, so no step leads out of the root.
         """
-        #: Descriptors from the root to the current file.
-        way = [system.dup(root)]
+        # The descriptors from the root to the current file.
+        stack = [system.dup(root)]
         names, links = path.split("/")[::-1], 0
         try:
             for _ in range(_NAMES_MAX):
-                status = system.fstat(way[-1])
+                status = system.fstat(stack[-1])
                 if (names or flags & os.O_DIRECTORY) and not stat.S_ISDIR(status.st_mode):
                     raise _error(errno.ENOTDIR)
                 if not names:
-                    return way.pop()
+                    return stack.pop()
                 if not (name := names.pop()):
                     continue
-                self._check(way[-1], status, os.X_OK)
-                if name == ".." and len(way) > 1:
-                    system.close(way.pop())
+                self._check(stack[-1], status, os.X_OK)
+                if name == ".." and len(stack) > 1:
+                    system.close(stack.pop())
                 if name in (".", ".."):
                     continue
-                way.append(system.open(name, _STEP, dir_fd=way[-1]))
-                self.refuse_kernel_files(way[-1], path)
+                stack.append(system.open(name, _COMPONENT_FLAGS, dir_fd=stack[-1]))
+                self.refuse_kernel_files(stack[-1], path)
                 is_followed = names or not flags & os.O_NOFOLLOW
-                if is_followed and stat.S_ISLNK(system.fstat(way[-1]).st_mode):
+                if is_followed and stat.S_ISLNK(system.fstat(stack[-1]).st_mode):
                     if (links := links + 1) > _LINKS_MAX:
                         raise _error(errno.ELOOP)
                     if not names:
-                        _refuse_protected_link(way[-2], name)
-                    target = system.readlink("", dir_fd=way[-1])
+                        _refuse_protected_link(stack[-2], name)
+                    target = system.readlink("", dir_fd=stack[-1])
                     names += target.split("/")[::-1]
-                    for _ in range(len(way) - 1 if target.startswith("/") else 1):
-                        system.close(way.pop())
-                if len(way) > limits.PATH_PARTS_MAX + 1:
+                    for _ in range(len(stack) - 1 if target.startswith("/") else 1):
+                        system.close(stack.pop())
+                if len(stack) > limits.PATH_PARTS_MAX + 1:
                     break
             raise _error(errno.ENAMETOOLONG)
         finally:
-            for descriptor in way:
+            for descriptor in stack:
                 system.close(descriptor)
 
 
 def _refuse_protected_link(directory: int, name: str) -> None:
-    """Raise PermissionError if `fs.protected_symlinks` forbids to follow a link, as in /tmp."""
+    """Raise PermissionError if `fs.protected_symlinks` forbids following a link, as in /tmp."""
     try:
         system.close(open_below(directory, name, os.O_PATH))
     except OSError as error:

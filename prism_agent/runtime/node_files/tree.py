@@ -1,6 +1,7 @@
 """Accesses the files of a sandbox from the host, with the permissions of the sandbox's user.
 
-All functions block. They run in a thread that has become the sandbox's user for good (`user.py`).
+All functions block. They run in a thread that has permanently become the sandbox's user
+(`user.py`).
 
 Code in the sandbox can change its files at any time, and must not be able to redirect an operation
 to files of the host:
@@ -13,7 +14,7 @@ to files of the host:
 - Only regular files are opened for reading or writing data.
 - Mount points are never removed or replaced. From outside the sandbox's mount namespace the kernel
   would allow it, and would unmount the file system.
-- Nothing is created or written in a file system in memory, because the agent would pay for it.
+- Nothing is created or written on a tmpfs, because the kernel would charge that to the agent.
 """
 
 import contextlib
@@ -46,7 +47,7 @@ from prism_contract.errors import (
 from prism_contract.names import shorten
 from prism_formats.archive.system import system
 
-#: Links in a row that the kernel follows.
+#: Maximum symbolic links in a row that the kernel follows.
 _LINKS_MAX: Final = 40
 #: Permissions of new files.
 MODE_NEW: Final = 0o644
@@ -66,7 +67,7 @@ class SandboxFiles:
         root: Descriptor of the sandbox's root directory. `close` closes it too.
         ended: Returns True once the call was ended. Long operations check this and stop.
         ids: The ids of the sandbox's users.
-        directory: Where relative paths begin, if it exists.
+        directory: The base directory of relative paths, if it exists.
         home_user: The user whose home directory `~` means, as `find_user` reads it.
 
     Attributes:
@@ -87,7 +88,7 @@ class SandboxFiles:
         self._ended = ended
         self._ids = ids
         self.rights = FileRights(root, ids)
-        #: Read when the first file is described.
+        #: The names of users and groups. They are read when the first file is described.
         self._names: OwnerNames | None = None
         self._open: list[int] = [root]
         #: Directory and name of a temporary file, which `close` deletes.
@@ -127,15 +128,15 @@ class SandboxFiles:
         """Return the components of a path in the sandbox; see `split_path` for details."""
         if path == "~" or path.startswith("~/"):
             path = find_user(self._root, self._home_user, field).home + path[1:]
-        begin = "/" if path.startswith("/") else self._find_begin()
-        return split_path(path, field, begin)
+        base = "/" if path.startswith("/") else self._base_directory()
+        return split_path(path, field, base)
 
     def absolute(self, path: str, field: str = "path") -> str:
         """Return the absolute form of a path in the sandbox; see `split_path` for details."""
         return _join(self.split(path, field))
 
-    def _find_begin(self) -> str:
-        """Return where relative paths begin: as for commands, in / if the directory is missing."""
+    def _base_directory(self) -> str:
+        """Return the base of relative paths: the working directory, or / if that is missing."""
         try:
             system.close(self.rights.find(self._root, self._working_directory, os.O_DIRECTORY))
         except (OSError, WrongStateError):
@@ -172,7 +173,7 @@ class SandboxFiles:
         return descriptor
 
     def _parent(self, path: str, field: str) -> tuple[int, str]:
-        """Return a descriptor of the directory in which to change a path, and the name in it."""
+        """Open the parent directory of a path for a change. Return it and the file's name."""
         parts = self.split(path, field)
         if not parts or parts[-1] == "..":
             raise InvalidArgumentError(
@@ -205,11 +206,11 @@ class SandboxFiles:
     @contextlib.contextmanager
     def opened_directory(self, path: str) -> Iterator[int]:
         """Return an O_PATH descriptor of a directory for the duration of the context."""
-        found = self.find(path, os.O_DIRECTORY)
+        path_fd = self.find(path, os.O_DIRECTORY)
         try:
-            yield found
+            yield path_fd
         finally:
-            self._close_one(found)
+            self._close_one(path_fd)
 
     def check_running(self) -> None:
         """Raise SandboxGoneError if the call was ended. Long operations must call this."""
@@ -239,31 +240,31 @@ class SandboxFiles:
 
     def describe(self, path: str, with_attributes: bool) -> sandbox_pb2.FileInfo:
         """Return information about a file. Links are not followed."""
-        shown = self.absolute(path)
+        absolute_path = self.absolute(path)
         with translate_os_errors(path):
-            found = self._resolve(shown, os.O_NOFOLLOW)
-            status = system.fstat(found)
-            info = self.info(shown, status, "", found)
+            path_fd = self._resolve(absolute_path, os.O_NOFOLLOW)
+            status = system.fstat(path_fd)
+            info = self.info(absolute_path, status, "", path_fd)
             if with_attributes:
                 with self.rights.over(status):
-                    info.attributes.update(read_attributes(found, "", status))
+                    info.attributes.update(read_attributes(path_fd, "", status))
             return info
 
     def list_directory(self, path: str, with_attributes: bool) -> list[sandbox_pb2.FileInfo]:
         """Return information about the files in a directory, sorted by path."""
         parts = self.split(path, "path")
-        shown = _join(parts)
+        absolute_path = _join(parts)
         files: list[sandbox_pb2.FileInfo] = []
         size = 0
         with translate_os_errors(path):
-            found = self._resolve(shown, os.O_DIRECTORY)
-            directory = self._reopen(found, os.O_RDONLY | os.O_DIRECTORY)
+            path_fd = self._resolve(absolute_path, os.O_DIRECTORY)
+            directory = self._reopen(path_fd, os.O_RDONLY | os.O_DIRECTORY)
             with system.scandir(directory) as entries:
-                # Those that are gone count too: a sandbox can add and remove files without end.
+                # Count removed entries too, because a sandbox can add and remove files forever.
                 for count, entry in enumerate(entries, 1):
                     self.check_running()
                     if count > limits.LIST_ENTRIES_MAX:
-                        raise _too_many(path)
+                        raise _too_many_entries(path)
                     try:
                         status = entry.stat(follow_symlinks=False)
                     except FileNotFoundError:
@@ -274,7 +275,7 @@ class SandboxFiles:
                             info.attributes.update(read_attributes(directory, entry.name, status))
                     size += info.ByteSize() + 8
                     if size > limits.LIST_BYTES_MAX:
-                        raise _too_many(path)
+                        raise _too_many_entries(path)
                     files.append(info)
         return sorted(files, key=lambda each: each.path)
 
@@ -283,22 +284,24 @@ class SandboxFiles:
 
         Args:
             path: Its path.
-            parents: Create missing parent directories too, with the default mode. Then it is no
+            parents: Create missing parent directories too, with the default mode. Then it is not an
                 error if the directory exists.
             mode: Its mode; 0: the default.
         """
         parts = self.split(path, "path")
         with translate_os_errors(path):
             for length in range(1, len(parts)) if parents else ():
-                self._make_single(_join(parts[:length]), exist_ok=True)
-            made = (parts or not parents) and self._make_single(_join(parts), exist_ok=parents)
-            found = self._resolve(_join(parts), os.O_DIRECTORY)
-            if made and mode:
-                self.rights.check_change(found)  # a link may have taken its place
-                system.chmod(f"/proc/self/fd/{found}", mode)
-            return self.info(_join(parts), system.fstat(found))
+                self._make_one_directory(_join(parts[:length]), exist_ok=True)
+            was_created = (parts or not parents) and self._make_one_directory(
+                _join(parts), exist_ok=parents
+            )
+            path_fd = self._resolve(_join(parts), os.O_DIRECTORY)
+            if was_created and mode:
+                self.rights.check_change(path_fd)  # a link may have taken its place
+                system.chmod(f"/proc/self/fd/{path_fd}", mode)
+            return self.info(_join(parts), system.fstat(path_fd))
 
-    def _make_single(self, path: str, exist_ok: bool) -> bool:
+    def _make_one_directory(self, path: str, exist_ok: bool) -> bool:
         """Create one directory. Return False if it exists already, with `exist_ok`."""
         if exist_ok:
             try:
@@ -311,18 +314,18 @@ class SandboxFiles:
         refuse_memory(directory, path)
         try:
             system.mkdir(name, 0o755, dir_fd=directory)
-            made = True
+            was_created = True
         except FileExistsError:
             # Another process has just created it, or there is a broken link. The caller resolves
             # the path next, which fails for a broken link.
             if not exist_ok:
                 raise
-            made = False
+            was_created = False
         self._close_one(directory)
-        return made
+        return was_created
 
     def make_link(self, path: str, target: str) -> sandbox_pb2.FileInfo:
-        """Create a symbolic link, or replace a file or link by it. The target need not exist."""
+        """Create a symbolic link, replacing an existing file or link. The target need not exist."""
         with translate_os_errors(path):
             directory, name = self.parent_of_file(path)
             temporary = _temporary_name()
@@ -367,9 +370,9 @@ class SandboxFiles:
                 field="path",
                 reason="TOO_DEEP",
             )
-        found = self._resolve(name, os.O_DIRECTORY | os.O_NOFOLLOW, parent)
-        self.rights.check_change(found)
-        directory = self._reopen(found, os.O_RDONLY | os.O_DIRECTORY)
+        path_fd = self._resolve(name, os.O_DIRECTORY | os.O_NOFOLLOW, parent)
+        self.rights.check_change(path_fd)
+        directory = self._reopen(path_fd, os.O_RDONLY | os.O_DIRECTORY)
         with system.scandir(directory) as entries:
             for entry in entries:
                 self.check_running()
@@ -381,24 +384,24 @@ class SandboxFiles:
                     else:
                         system.unlink(entry.name, dir_fd=directory)
         self._close_one(directory)
-        self._close_one(found)
+        self._close_one(path_fd)
 
     # ── reading and writing ──
 
     def open_read(self, path: str, offset: int = 0) -> tuple[int, int]:
         """Open a regular file at an offset. Return its descriptor, and how much data follows."""
-        shown = self.absolute(path)
+        absolute_path = self.absolute(path)
         with translate_os_errors(path):
-            found = self._resolve(shown, 0)
-            status = system.fstat(found)
+            path_fd = self._resolve(absolute_path, 0)
+            status = system.fstat(path_fd)
             if not stat.S_ISREG(status.st_mode):
                 raise _not_regular(path, status)
-            descriptor = self._reopen(found, os.O_RDONLY | os.O_NOCTTY)
+            descriptor = self._reopen(path_fd, os.O_RDONLY | os.O_NOCTTY)
             start = system.lseek(descriptor, min(offset, status.st_size), os.SEEK_SET)
             return descriptor, status.st_size - start
 
     def parent_of_file(self, path: str) -> tuple[int, str]:
-        """Return directory and name of a path, which must be a regular file, a link or free."""
+        """Return the directory and name of a path that is a regular file, a link, or missing."""
         directory, name = self._parent(path, "path")
         with contextlib.suppress(FileNotFoundError):
             status = system.stat(name, dir_fd=directory, follow_symlinks=False)
@@ -421,21 +424,21 @@ class SandboxFiles:
         """Open an existing file to replace its content. Links are followed, as by `>` in a shell.
 
         Returns:
-            A descriptor. If a link led to nothing, the file is new.
+            A descriptor. If the path is a dangling link, its target is created.
         """
-        shown = self.absolute(path)
+        absolute_path = self.absolute(path)
         try:
-            found = self._resolve(shown, 0)
+            path_fd = self._resolve(absolute_path, 0)
         except FileNotFoundError:
-            return self._create_behind_links(path, os.O_WRONLY | os.O_NOCTTY)
-        status = system.fstat(found)
+            return self._create_link_target(path, os.O_WRONLY | os.O_NOCTTY)
+        status = system.fstat(path_fd)
         if not stat.S_ISREG(status.st_mode):
             raise _not_regular(path, status)
-        refuse_memory(found, path)
-        return self._reopen(found, os.O_WRONLY | os.O_NOCTTY)
+        refuse_memory(path_fd, path)
+        return self._reopen(path_fd, os.O_WRONLY | os.O_NOCTTY)
 
-    def _create_behind_links(self, path: str, flags: int) -> int:
-        """Create the file to which a link leads. The kernel would also create it in memory."""
+    def _create_link_target(self, path: str, flags: int) -> int:
+        """Create a link's target. Follow links here, since the kernel would not refuse a tmpfs."""
         flags |= os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         for _ in range(_LINKS_MAX):
             directory, name = self.parent_of_file(path)
@@ -480,7 +483,7 @@ def _temporary_name() -> str:
     return f".prism-{secrets.token_hex(8)}"
 
 
-def _too_many(path: str) -> WrongStateError:
+def _too_many_entries(path: str) -> WrongStateError:
     return WrongStateError(
         f"{shorten(path)} has too many entries to list ({limits.LIST_ENTRIES_MAX} at most); run ls "
         "in the sandbox instead",

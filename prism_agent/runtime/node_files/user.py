@@ -18,21 +18,21 @@ _CLONE_FS: Final = 0x200
 _SET_USER_CALLS: Final = {"x86_64": (116, 119, 117), "aarch64": (159, 149, 147)}
 _PR_SET_KEEPCAPS: Final = 8
 _CAPABILITY_VERSION: Final = 0x2008_0522
-#: CAP_CHOWN, DAC_OVERRIDE, FOWNER and FSETID: what root needs to change any file of the sandbox.
+#: CAP_CHOWN, DAC_OVERRIDE, FOWNER and FSETID, which root needs to change any file of the sandbox.
 _FILE_CAPABILITIES: Final = 0b11011
 _CAP_SETFCAP: Final = 1 << 31
 
 
 class _Thread(threading.local):
-    #: The capabilities that `become_user` has left to this thread.
+    #: The capabilities that this thread still has after `become_user`.
     capabilities = 0
 
 
 _thread: Final = _Thread()
 
 
-def _use_capabilities(effective: int) -> None:
-    """Choose which of its capabilities this thread uses."""
+def _set_effective_capabilities(effective: int) -> None:
+    """Set the effective capabilities of this thread."""
     header = struct.pack("=Ii", _CAPABILITY_VERSION, 0)
     data = struct.pack("=6I", effective, _thread.capabilities, 0, 0, 0, 0)
     check(libc.capset(header, data), "capset")
@@ -49,11 +49,11 @@ def without_capabilities() -> Iterator[None]:
     if not has_capabilities():
         yield
         return
-    _use_capabilities(0)
+    _set_effective_capabilities(0)
     try:
         yield
     finally:
-        _use_capabilities(_thread.capabilities)
+        _set_effective_capabilities(_thread.capabilities)
 
 
 def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False) -> None:
@@ -88,7 +88,7 @@ def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False)
         # Like root inside, the thread may change all files of the sandbox. It could change files of
         # the node too, so it must find and check all files with `FileRights`.
         _thread.capabilities = _FILE_CAPABILITIES | (_CAP_SETFCAP if sets_capabilities else 0)
-    _use_capabilities(_thread.capabilities)
+    _set_effective_capabilities(_thread.capabilities)
     if (
         os.getresuid() != (uid + user.uid,) * 3
         or os.getresgid() != (uid + user.gid,) * 3

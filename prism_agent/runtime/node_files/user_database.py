@@ -1,9 +1,9 @@
 """Finds users in the /etc/passwd and /etc/group of a sandbox.
 
 Code in the sandbox controls these files, so they are read carefully: within the sandbox's root
-directory, only if they are regular files, and only up to a maximum size. To open one can still take
-minutes, if the code keeps its directory locked. So the event loop must not read them, nor a thread
-that other sandboxes need.
+directory, only if they are regular files, and only up to a maximum size. Opening such a file can
+still take minutes if the code keeps its directory locked. So these files must not be read in the
+event loop, or in a thread that other sandboxes need.
 """
 
 import errno
@@ -19,14 +19,14 @@ from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
 from prism_formats.archive.system import system
 
-#: While a thread searches the file, the event loop gets little CPU time.
+#: Maximum size that is read, because the event loop gets little CPU time during the search.
 _FILE_BYTES_MAX: Final = 128 << 10
 #: Valid lines. A NUL byte would end a string of the exec's spec.
 _PASSWD: Final = re.compile(
     r"^([^:\n\0]+):([^:\n\0]*):([0-9]{1,5}):([0-9]{1,5}):([^:\n\0]*):([^:\n\0]*):[^:\n\0]*$", re.M
 )
 _GROUP: Final = re.compile(r"^([^:\n\0]+):([^:\n\0]*):([0-9]{1,5}):([^:\n\0]*)$", re.M)
-#: The beginning of a line of either file, whatever its ids are.
+#: Matches the beginning of a line of either file, even if its ids are too large.
 _ANY_IDS: Final = re.compile(r"^([^:\n]+):([^:\n]*):([0-9]+):([0-9]*)", re.M)
 #: The supervisor sets at most this number of supplementary groups.
 _GROUPS_MAX: Final = 64
@@ -89,17 +89,19 @@ class OwnerNames:
 
 
 def _names_of(entries: list[tuple[str, ...]]) -> dict[int, str]:
-    # The first of several names counts, as in the C library.
+    # If an id has several names, the first one is used, as in the C library.
     return {int(entry[2]): entry[0] for entry in reversed(entries)}
 
 
 def _not_found(root: int, kind: str, name: str, file: str, field: str) -> InvalidArgumentError:
     entry = _find_by_name_or_id(_ANY_IDS.findall(_read(root, file.removeprefix("/"))), name)
     ids = [name] if entry is None else entry[2:]
-    if large := [each for each in ids if each.isascii() and each.isdecimal() and not _is_id(each)]:
-        whose = "" if entry is None or name == large[0] else f" of the {kind} {shorten(name)}"
+    if too_large := [
+        each for each in ids if each.isascii() and each.isdecimal() and not _is_id(each)
+    ]:
+        whose = "" if entry is None or name == too_large[0] else f" of the {kind} {shorten(name)}"
         return InvalidArgumentError(
-            f"{field}: the id {large[0][:20]}{whose} is too large: users and groups in a "
+            f"{field}: the id {too_large[0][:20]}{whose} is too large: users and groups in a "
             f"sandbox have the ids 0 to {_ID_MAX}",
             field=field,
             reason=ID_TOO_LARGE,
@@ -112,7 +114,7 @@ def _not_found(root: int, kind: str, name: str, file: str, field: str) -> Invali
 
 
 def _is_id(text: str) -> bool:
-    # The length comes first: Python refuses to convert very long numbers.
+    # Check the length first, because Python refuses to convert very long numbers.
     return len(text) <= 5 and text.isascii() and text.isdecimal() and int(text) <= _ID_MAX
 
 
@@ -142,7 +144,7 @@ def _read(root: int, path: str) -> str:
         finally:
             system.close(file)
     except OSError as error:
-        # Otherwise the user would seem not to exist, or would lose its groups.
+        # Report I/O errors. Otherwise the user would seem not to exist, or would lose its groups.
         if error.errno == errno.EIO:
             text = f"the node cannot read {path} of the sandbox"
             raise explain_unavailable_data(WrongStateError(text, reason=DATA_UNAVAILABLE)) from None

@@ -1,4 +1,4 @@
-"""Watches a directory of a sandbox: turns events of the kernel into those for the client."""
+"""Watches a directory of a sandbox, and converts inotify events to file events for the client."""
 
 import re
 import time
@@ -25,7 +25,7 @@ from prism_contract.errors import NotFoundError, SandboxGoneError
 
 #: Events that are read at once: about 1,000.
 _READ_BYTES: Final = 32 * 1024
-#: Between the two events of a move the kernel does almost nothing.
+#: How long to wait for the second event of a move. The kernel sends it almost immediately.
 _MOVE_WAIT_S: Final = 0.005
 #: The kernel reports changes of a file without a name (O_TMPFILE) under such a name.
 _UNNAMED: Final = re.compile(r"#[0-9]+")
@@ -38,7 +38,7 @@ class DirectoryWatch:
         files: The files of the sandbox. The watch ends with the call.
         path: The directory.
         is_recursive: Whether to watch all directories below too.
-        count: Is called with each change of the number of directories; raises at a limit.
+        count: Called with each change of the number of watched directories. Raises at the limit.
 
     Attributes:
         is_over: Whether the directory is gone. There will be no more events.
@@ -46,7 +46,7 @@ class DirectoryWatch:
 
     Raises:
         NotFoundError: The directory does not exist.
-        WrongStateError: The path is no directory, or there are too many below.
+        WrongStateError: The path is not a directory, or has too many subdirectories.
         QueueFullError: The node has too many watches.
     """
 
@@ -84,11 +84,11 @@ class DirectoryWatch:
         if is_drained:
             self._tree.clear_found()
         if not is_complete:
-            batch = self._start_again()
+            batch = self._restart()
         elif not self.is_over and not self._tree.check(batch):
             self._end(batch)
         if batch.is_full:
-            # Nothing is missing in the tree, so the client only has to list the directory.
+            # The watched tree is still correct, so the client only has to list the directory again.
             batch = EventBatch()
             batch.add(REMOVED if self.is_over else OVERFLOW, self._path, is_directory=True)
         self.busy_s = time.thread_time() - started_s
@@ -97,7 +97,7 @@ class DirectoryWatch:
     def _new_tree(self) -> WatchedTree:
         return WatchedTree(self._files, self._path, self._is_recursive, self._count)
 
-    def _start_again(self) -> EventBatch:
+    def _restart(self) -> EventBatch:
         """Replace all watches after events were lost; return the event that says so."""
         batch = EventBatch()
         old, self._tree = self._tree, self._new_tree()
@@ -120,7 +120,7 @@ class DirectoryWatch:
         """Return events, and whether these are all that were in the queue."""
         data = self._tree.queue.read(_READ_BYTES)
         events = list(inotify.decode(data))
-        arrivals = _arrivals(events)
+        arrivals = _moved_to_cookies(events)
         if any(e.mask & inotify.MOVED_FROM and e.cookie not in arrivals for e in events):
             # The other half of a move follows at once, unless the file has left the directory.
             current.kernel.wait_readable(self.descriptor, _MOVE_WAIT_S)
@@ -130,8 +130,8 @@ class DirectoryWatch:
 
     def _process(self, events: list[Event], batch: EventBatch) -> bool:
         """Apply events to the tree. Return False if some are lost."""
-        arrivals = _arrivals(events)
-        #: First halves of moves whose second half follows, by cookie.
+        arrivals = _moved_to_cookies(events)
+        # The first events of moves whose second event follows, by cookie.
         sources: dict[int, tuple[Directory, str, bool]] = {}
         last_move, self._last_move = self._last_move, None
         for event in events:
@@ -144,7 +144,7 @@ class DirectoryWatch:
                 if source is not None:
                     self._disappear(*source, batch)
             elif not event.name:
-                self._process_own(directory, event.mask, batch)
+                self._process_self_event(directory, event.mask, batch)
                 if self.is_over:
                     return True
             elif event.mask & inotify.MOVED_FROM and event.cookie in arrivals:
@@ -169,7 +169,7 @@ class DirectoryWatch:
             self._last_move = last_move
         return True
 
-    def _process_own(self, directory: Directory, mask: int, batch: EventBatch) -> None:
+    def _process_self_event(self, directory: Directory, mask: int, batch: EventBatch) -> None:
         """Process an event of a watched directory itself."""
         if directory is not self._tree.top:
             # The parent directory has an event too, unless a file system was unmounted.
@@ -209,6 +209,6 @@ class DirectoryWatch:
             batch.add(MOVED, self._tree.join(new, name), is_directory, old_path)
 
 
-def _arrivals(events: list[Event]) -> set[int]:
+def _moved_to_cookies(events: list[Event]) -> set[int]:
     """Return the cookies of the moves that end in a watched directory."""
     return {each.cookie for each in events if each.mask & inotify.MOVED_TO}

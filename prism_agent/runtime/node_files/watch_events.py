@@ -1,4 +1,4 @@
-"""The events of a watch on their way to the client."""
+"""Collects the events of a watch into batches for the client."""
 
 import re
 from typing import Final
@@ -19,7 +19,7 @@ _TEMPORARY: Final = re.compile(r"\.prism-[0-9a-f]{16}")
 
 
 def is_temporary(name: str, is_directory: bool) -> bool:
-    """Return whether a name is that of an unfinished file. Clients get no events for it."""
+    """Return whether a name belongs to an unfinished file, for which clients get no events."""
     return not is_directory and _TEMPORARY.fullmatch(name) is not None
 
 
@@ -35,7 +35,7 @@ class EventBatch:
         self.events: list[sandbox_pb2.FileEvent] = []
         self.is_full = False
         self._size = 0
-        #: Paths whose last event is MODIFIED. It is not repeated.
+        #: Paths whose last event is MODIFIED. Further MODIFIED events for them are dropped.
         self._modified: set[str] = set()
 
     def add(

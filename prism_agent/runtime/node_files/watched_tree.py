@@ -1,10 +1,10 @@
 """The tree of the directories that a watch covers.
 
-The kernel watches single directories, and names a file by the watch of its directory. Only events
-of the kernel change the tree, in the order of its queue. The files may have changed again
+The kernel watches single directories, and identifies a file by the watch of its directory. Only the
+kernel's events change the tree, in the order of its queue. The files may have changed again
 meanwhile. So after each batch of events, `check` compares new and moved directories with the file
-system. If one of them is not where the tree has it, the event that explains this is already in
-the queue, and the directory is compared again after that event.
+system. If a directory is not at its expected path, the event that explains this is already in the
+queue, and the directory is compared again after that event.
 """
 
 import contextlib
@@ -39,7 +39,7 @@ _EVENTS: Final = (
     | inotify.MOVE_SELF
 )
 #: Errors for a directory that is not where it was a moment ago.
-_GONE: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
+_GONE_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP})
 _GONE_REASONS: Final = frozenset({"FILE_NOT_FOUND", "FILE_ENOTDIR", "FILE_ELOOP"})
 
 
@@ -90,7 +90,7 @@ class WatchedTree:
         files: The files of the sandbox.
         path: The top directory: an absolute path without empty components.
         is_recursive: Whether to watch all directories below too.
-        count: Is called with each change of the number of directories; raises at a limit.
+        count: Called with each change of the number of watched directories. Raises at the limit.
 
     Attributes:
         queue: The kernel's queue.
@@ -106,11 +106,11 @@ class WatchedTree:
         self._count = count
         #: The watched directories, by the number of their watch.
         self._watched: dict[int, Directory] = {}
-        #: All directories below the top one, also those that cannot be watched.
-        self._below: set[Directory] = set()
+        #: All directories below the top directory, including those that cannot be watched.
+        self._subdirectories: set[Directory] = set()
         #: Directories to compare with the file system.
         self._unchecked: list[Directory] = []
-        #: Files that were found in new directories, as the watch and the name. The queue may still
+        #: Files that were found by listing new directories, as (watch, name). The queue may still
         #: have the events of their creation.
         self._found: set[tuple[int, str]] = set()
         self.top = Directory(None, "")
@@ -125,18 +125,18 @@ class WatchedTree:
         """End all watches."""
         self._count(-len(self._watched))
         self._watched.clear()
-        self.queue.close()  # last, since a virtual machine can let it fail
+        self.queue.close()  # last, because this can fail in a virtual machine
 
     def start(self) -> None:
-        """Watch the top directory, and those below.
+        """Watch the top directory and its subdirectories.
 
         Raises:
             NotFoundError: The top directory does not exist.
-            WrongStateError: It is no directory, or there are too many below.
+            WrongStateError: The path is not a directory, or has too many subdirectories.
             QueueFullError: The node has too many watches.
         """
         with self._files.opened_directory(self._path) as top, translate_os_errors(self._path):
-            self._watch(self.top, self._number_of(top))
+            self._watch(self.top, self._watch_number(top))
             self._list(self.top, top, None)
             self._check_all(top, None)
 
@@ -164,7 +164,7 @@ class WatchedTree:
         return True
 
     def appear(self, directory: Directory, name: str, is_directory: bool) -> bool:
-        """Handle that a file or directory was created. Return False if it was reported already."""
+        """Record that a file or directory was created. Return False if it was reported already."""
         if is_directory and self._is_recursive:
             known = directory.children.get(name)
             if known is not None:
@@ -178,7 +178,7 @@ class WatchedTree:
         return True
 
     def disappear(self, directory: Directory, name: str) -> None:
-        """Handle that a file or directory was removed."""
+        """Record that a file or directory was removed."""
         self._forget(directory, name)
         child = directory.children.get(name)
         if child is not None:
@@ -187,7 +187,7 @@ class WatchedTree:
     def move(
         self, old: Directory, old_name: str, new: Directory, name: str, is_directory: bool
     ) -> None:
-        """Handle that a file or directory was moved."""
+        """Record that a file or directory was moved."""
         child = old.children.pop(old_name, None)
         self._forget(old, old_name)
         self.disappear(new, name)
@@ -199,20 +199,20 @@ class WatchedTree:
             self._add_child(new, name)
 
     def release(self, directory: Directory) -> None:
-        """End the watches of a directory and of all below, which leave the tree."""
-        below = list(directory.children.values())
+        """End the watches of a directory and its subdirectories, and drop the subdirectories."""
+        pending = list(directory.children.values())
         directory.children = {}
         self._unwatch(directory)
-        while below:
-            each = below.pop()
-            below += each.children.values()
+        while pending:
+            each = pending.pop()
+            pending += each.children.values()
             each.children = {}
             each.parent = None
-            self._below.discard(each)
+            self._subdirectories.discard(each)
             self._unwatch(each)
 
     def clear_found(self) -> None:
-        """Handle that the queue was read to its end since the last `check`."""
+        """Forget the listed files. Call this when the queue was drained since the last `check`."""
         self._found.clear()
 
     def _forget(self, directory: Directory, name: str) -> None:
@@ -224,10 +224,10 @@ class WatchedTree:
         if directory.parent is not None:
             del directory.parent.children[directory.name]
             directory.parent = None
-        self._below.discard(directory)
+        self._subdirectories.discard(directory)
 
     def _add_child(self, directory: Directory, name: str) -> None:
-        if 1 + len(self._below) >= limits.WATCHED_DIRECTORIES_MAX:
+        if 1 + len(self._subdirectories) >= limits.WATCHED_DIRECTORIES_MAX:
             raise WrongStateError(
                 f"path: {shorten(self._path)} has more than {limits.WATCHED_DIRECTORIES_MAX} "
                 "directories: watch one further down, or without recursive",
@@ -235,7 +235,7 @@ class WatchedTree:
                 reason="TOO_MANY_DIRECTORIES",
             )
         child = directory.children[name] = Directory(directory, name)
-        self._below.add(child)
+        self._subdirectories.add(child)
         self._unchecked.append(child)
 
     def _watch(self, directory: Directory, number: int) -> None:
@@ -253,10 +253,10 @@ class WatchedTree:
     # ── comparison with the file system ──
 
     def check(self, batch: EventBatch) -> bool:
-        """Watch new directories, and check whether moved ones are where the tree has them.
+        """Watch new directories, and check that moved directories are at their expected paths.
 
         Args:
-            batch: Gets events for what is in new directories.
+            batch: Receives the events for the contents of new directories.
 
         Returns:
             False if the path does not lead to the top directory any more.
@@ -269,15 +269,15 @@ class WatchedTree:
                     raise
                 return False
             with translate_os_errors(self._path):
-                if self._number_of(top) != self.top.watch:
+                if self._watch_number(top) != self.top.watch:
                     return False
                 self._check_all(top, batch)
         return True
 
     def _check_all(self, top: int, batch: EventBatch | None) -> None:
-        is_progress = True
-        while is_progress:
-            is_progress = False
+        made_progress = True
+        while made_progress:
+            made_progress = False
             waiting: list[Directory] = []
             while self._unchecked:
                 directory = self._unchecked.pop()
@@ -287,18 +287,18 @@ class WatchedTree:
                 if not self._check_one(top, directory, batch):
                     waiting.append(directory)
                 # If a watch was released, another directory may have waited for that.
-                is_progress |= old_watch is not None and directory.watch != old_watch
+                made_progress |= old_watch is not None and directory.watch != old_watch
             self._unchecked = list(dict.fromkeys(waiting))
 
     def _check_one(self, top: int, directory: Directory, batch: EventBatch | None) -> bool:
         """Watch a directory if it is new. Return False if it must be checked again later."""
         try:
-            with self._open(top, directory) as found:
-                number = self._number_of(found)
+            with self._open(top, directory) as descriptor:
+                number = self._watch_number(descriptor)
                 if number == directory.watch:
                     return True
                 if directory.watch is not None:
-                    # When this directory was new, another one was at its place, and is in the tree.
+                    # The existing watch belongs to another directory, which had this path earlier.
                     self.release(directory)
                     if batch is not None:
                         batch.add(REMOVED, self.join(directory), is_directory=True)
@@ -306,11 +306,11 @@ class WatchedTree:
                 if number in self._watched:
                     return False
                 self._watch(directory, number)
-                self._list(directory, found, batch)
+                self._list(directory, descriptor, batch)
         except (PermissionError, _KernelFilesError):
             return True
         except OSError as error:
-            if error.errno not in _GONE:
+            if error.errno not in _GONE_ERRNOS:
                 raise
             return False
         return True
@@ -320,28 +320,28 @@ class WatchedTree:
         """Return a descriptor of the directory that is at a place in the tree.
 
         Raises:
-            OSError: One of `_GONE`: There is none, or its parent was moved.
+            OSError: One of `_GONE_ERRNOS`: The directory is missing, or its parent was moved.
         """
         parent = directory.parent or self.top
         path = "/".join(parent.names()) or "."
         with _skipping_kernel_files():
-            outer = self._files.rights.find(top, path, os.O_DIRECTORY)
+            parent_fd = self._files.rights.find(top, path, os.O_DIRECTORY)
         try:
-            if self._number_of(outer) != parent.watch:
+            if self._watch_number(parent_fd) != parent.watch:
                 raise FileNotFoundError(errno.ENOENT, "the parent directory was moved")
-            # `_number_of` has checked the parent, and this is a single name.
+            # `_watch_number` has checked the parent, and this is a single name.
             flags = os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-            found = system.open(directory.name, flags, dir_fd=outer)
+            descriptor = system.open(directory.name, flags, dir_fd=parent_fd)
         finally:
-            system.close(outer)
+            system.close(parent_fd)
         try:
             with _skipping_kernel_files():
-                self._files.rights.refuse_kernel_files(found, directory.name)
-            yield found
+                self._files.rights.refuse_kernel_files(descriptor, directory.name)
+            yield descriptor
         finally:
-            system.close(found)
+            system.close(descriptor)
 
-    def _number_of(self, descriptor: int) -> int:
+    def _watch_number(self, descriptor: int) -> int:
         """Return the number of a directory's watch. A directory without a watch gets one."""
         self._files.rights.check_read(descriptor)
         try:
@@ -352,7 +352,7 @@ class WatchedTree:
             raise _too_many_watches("fs.inotify.max_user_watches") from None
 
     def _list(self, directory: Directory, descriptor: int, batch: EventBatch | None) -> None:
-        """Report what is in a directory that has just got its watch, and add the directories in it.
+        """Report the contents of a newly watched directory, and add its subdirectories.
 
         Args:
             directory: The directory.

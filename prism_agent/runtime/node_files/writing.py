@@ -41,12 +41,11 @@ class PendingFile:
     def finish(
         self, mode: int, modified_ns: int | None, attributes: Mapping[str, str]
     ) -> sandbox_pb2.FileInfo:
-        """Give the file its final name, or its content to the file that has this name.
+        """Give the file its final name, or copy its content into the existing file of that name.
 
-        An existing file keeps its owner, permissions and links. It is replaced at once where this
-        is possible: if it has a single name, no ACL, and an owner that the new file can have.
-        Otherwise the content is copied into it. Attributes that describe the old content are
-        removed.
+        An existing file keeps its owner, permissions and links. It is replaced atomically if it has
+        a single hard link, no ACL, and an owner that the new file can have. Otherwise the content
+        is copied into it. Attributes that describe the old content are removed.
 
         Args:
             mode: Permissions; 0: those of the existing file, or 0644.
@@ -79,7 +78,7 @@ class PendingFile:
         return None if old is None else (old, system.fstat(old))
 
     def _can_replace(self, old: int, status: os.stat_result) -> bool:
-        """Return whether the new file can take the place of an old one. It gets the same owner."""
+        """Return whether the new file can replace an old one. If so, give it the same owner."""
         if not stat.S_ISREG(status.st_mode) or status.st_nlink > 1:
             return False
         if any(not name.startswith("user.") for name in _attributes_of(f"/proc/self/fd/{old}")):
@@ -95,7 +94,7 @@ class PendingFile:
 
 
 def _copy(source: int, target: int, check_running: Callable[[], None]) -> None:
-    """Replace the content of a file by that of another one.
+    """Replace the content of `target` with the content of `source`.
 
     Args:
         source: The new file.

@@ -46,15 +46,15 @@ STATUS: Final = "status"
 _STATUS: Final = struct.Struct("=3Q")
 #: Time for one system call of a guest that is not paused. It may wait for data of its image.
 _CALL_TIMEOUT_S: Final = 90.0
-#: Time for a guest to write its data to the disk.
+#: Timeout for a guest to flush its data to the disk.
 SYNC_TIMEOUT_S: Final = 20.0
-#: Time for an ended file call to remove what it has not finished.
+#: Time for an ended file call to remove its unfinished files.
 _CLEAN_UP_S: Final = 5.0
 #: Maximum ended calls of a machine that may still clean up. Each has a thread, which no other limit
 #: counts.
 _CLEANING_MAX: Final = limits.FILE_CALLS_MAX
 #: A watch polls the guest for this long, and then checks whether it has been ended.
-_WATCH_S: Final = 0.5
+_WATCH_POLL_S: Final = 0.5
 #: The threads of file calls need no privileges on the node. As this user, they have none.
 _NOBODY: Final = User(65_534, 65_534)
 
@@ -74,7 +74,7 @@ def read_status(directory: Path) -> Status | None:
             oom_kills, processes, disk_bytes = _STATUS.unpack(file.read(_STATUS.size))
     except (OSError, struct.error):
         return None
-    # They must fit into the fields of the API, also as sums.
+    # The values must fit into the fields of the API, also when they are added up.
     return Status(oom_kills % 2**31, processes % 2**31, disk_bytes % 2**48)
 
 
@@ -124,7 +124,7 @@ def _interrupt(stream: socket.socket) -> None:
 
 
 def sync_guest(directory: Path) -> None:
-    """Let the guest in a sandbox's directory sync its file systems. Blocking. Raises OSError."""
+    """Tell the guest of a sandbox to sync its file systems. Blocking. Raises OSError."""
     try:
         with open_stream(directory) as stream, contextlib.ExitStack() as stack:
             # One timeout for the whole exchange: a hostile guest can send each byte just in time.
@@ -162,8 +162,8 @@ class VmGuest(ProcessGuest):
         super().__init__(place, DescriptorChannel(self._directory / CONTROL_SOCKET), bridge)
         self._runtime_state = runtime_state
         self._memory = memory
-        #: Each search for a user needs a thread.
-        self._finding_user = asyncio.Lock()
+        #: Serializes user lookups, because each lookup needs a thread.
+        self._user_lookup_lock = asyncio.Lock()
         #: The streams of ended calls that still clean up, oldest first.
         self._cleaning: deque[socket.socket] = deque()
 
@@ -173,18 +173,18 @@ class VmGuest(ProcessGuest):
         return self._memory
 
     def files_bytes(self) -> int:
-        """Return the space that its disk takes on the node, whatever the guest says."""
-        return stored_bytes(self._place.disk)
+        """Return the space that the disk takes on the node, regardless of the guest's report."""
+        return stored_bytes(self._location.disk)
 
     def output_bytes(self) -> int:
-        """Return the space of the rings that can grow."""
+        """Return the disk space of the ring files that can still grow."""
         return open_rings_bytes(self._process.pid)
 
     async def find_user(self, text: str) -> User:
         """Find a user in the guest's /etc/passwd and /etc/group."""
         if is_root(text):
             return ROOT
-        async with self._finding_user:
+        async with self._user_lookup_lock:
             call = self._begin_call(FileAccess())
             try:
                 return await call.run(lambda _: find_user(ROOT_DESCRIPTOR, text))
@@ -199,7 +199,7 @@ class VmGuest(ProcessGuest):
         stream = open_stream(self._directory)
         return _GuestFiles(
             stream,
-            self._place.uid,
+            self._location.uid,
             access,
             lambda: bool(self._runtime_state.is_frozen),
             self._cleaning,
@@ -216,7 +216,7 @@ class VmGuest(ProcessGuest):
         return super().oom_kills() + (status.oom_kills if status else 0)
 
     async def freeze(self) -> None:
-        """Let the guest sync its disk, then freeze QEMU. A paused machine may be killed later."""
+        """Sync the guest's disk, then freeze QEMU. The sync protects data if the VM is killed."""
         if not self._runtime_state.is_frozen:
             # A guest that does not answer must not prevent its pause.
             with contextlib.suppress(OSError):
@@ -234,8 +234,8 @@ class VmGuest(ProcessGuest):
     ) -> Generator[bytes, None, None]:
         """Yield the data that `parts` reads from the guest's disk, while that disk is frozen."""
         size_bytes = self.files_bytes()
-        if map_of(self._place.disk).exists():  # any block can have data of its snapshot
-            size_bytes = self._place.disk.stat().st_size
+        if map_of(self._location.disk).exists():  # the base snapshot may have data in any block
+            size_bytes = self._location.disk.stat().st_size
         return read_own_disk(open_stream(self._directory), parts, is_stopped, size_bytes)
 
     def share_disk(self, target: Path) -> bool:
@@ -245,17 +245,17 @@ class VmGuest(ProcessGuest):
 
     @contextlib.contextmanager
     def freeze_disk(self) -> Iterator[None]:
-        """Let the guest sync its disk, then freeze QEMU.
+        """Tell the guest to sync its disk, then freeze QEMU.
 
-        The ext4 journal makes a copy consistent.
+        A copy of the disk is then consistent, because ext4 replays its journal.
         """
-        cgroups, name = self._place.cgroups, self._place.cgroup
+        cgroups, name = self._location.cgroups, self._location.cgroup
         with contextlib.ExitStack() as stack:
             if cgroups is not None and not self._runtime_state.is_frozen:
                 sync_guest(self._directory)
                 cgroups.freeze(name)
                 stack.callback(cgroups.thaw, name)
-            restore_header(self._place.disk)
+            restore_header(self._location.disk)
             yield
 
 
@@ -266,7 +266,7 @@ class _StreamForward(FramedForward):
 
     async def _reach_supervisor(self, port: int) -> socket.socket:
         stream = open_stream(self._directory)
-        with contextlib.suppress(OSError):  # the status that the caller reads next says why
+        with contextlib.suppress(OSError):  # the caller reads the status next, and sees the error
             stream.send(port.to_bytes(4, "little"))
         return stream
 
@@ -308,10 +308,10 @@ class _GuestFiles(NodeFiles):
 
     async def wait_readable(self, descriptor: int) -> None:
         while True:
-            if await self.run(lambda _: self._system.wait_readable(descriptor, _WATCH_S)):
+            if await self.run(lambda _: self._system.wait_readable(descriptor, _WATCH_POLL_S)):
                 return
-            # A hostile guest can answer at once.
-            await asyncio.sleep(_WATCH_S / 50)
+            # Sleep, because a hostile guest could answer at once and cause a busy loop.
+            await asyncio.sleep(_WATCH_POLL_S / 50)
 
     def end(self, why: str = "") -> "asyncio.Future[None]":
         is_first = self._closing is None

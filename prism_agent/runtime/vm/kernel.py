@@ -14,16 +14,16 @@ from typing import Final
 from prism_agent.errors import StartError
 from prism_agent.runtime.vm.modules import write_modules_disk
 
-#: Where kernels are looked for, in this order. `deploy/fetch_vm_kernel.sh` fills the first one.
-_PLACES: Final = (Path("/usr/local/lib/prism/vm/boot"), Path("/boot"))
+#: Directories to search for kernels, in order. `deploy/fetch_vm_kernel.sh` fills the first one.
+_KERNEL_DIRECTORIES: Final = (Path("/usr/local/lib/prism/vm/boot"), Path("/boot"))
 _PREFIX: Final = "vmlinuz-"
 #: The drivers that machines can need.
 _DRIVERS: Final = (
     "virtio_pci", "virtio_console", "virtio_blk", "virtio_balloon", "virtio_net", "virtiofs",
     "ext4", "overlay", "erofs", "tcp_diag",
 )  # fmt: skip
-#: ext4 and EROFS ask for this one by another name, which only `modprobe` knows.
-_CHECKSUMS: Final = "crc32c_generic"
+#: ext4 and EROFS request this module by an alias, which only `modprobe` can resolve.
+_CHECKSUM_MODULE: Final = "crc32c_generic"
 _DEPENDS: Final = re.compile(rb"\0depends=([\w,-]*)\0")
 _UNPACK: Final[dict[str, Callable[[bytes], bytes]]] = {
     ".ko": bytes,
@@ -34,7 +34,7 @@ _UNPACK: Final[dict[str, Callable[[bytes], bytes]]] = {
 
 @dataclass(frozen=True, slots=True)
 class Module:
-    """A module of the kernel, with the names of those that must be loaded before it."""
+    """A kernel module, with the names of the modules that must be loaded before it."""
 
     content: bytes
     needs: tuple[str, ...]
@@ -47,7 +47,7 @@ class Kernel:
     Attributes:
         version: Such as 6.1.0-30-cloud-amd64.
         image: Its file.
-        modules: Those that a boot can need, by name. Drivers that are built in are missing.
+        modules: The modules that a boot can need, by name. Built-in drivers are not included.
         modules_disk: The file with the modules that machines load later.
     """
 
@@ -58,23 +58,23 @@ class Kernel:
 
     def modules_for(self, drivers: Iterable[str]) -> dict[str, bytes]:
         """Return the modules for some drivers, in the order in which they must be loaded."""
-        found: dict[str, bytes] = {}
-        for name in (_CHECKSUMS, *drivers):
-            self._add(name, found)
-        return found
+        ordered: dict[str, bytes] = {}
+        for name in (_CHECKSUM_MODULE, *drivers):
+            self._add(name, ordered)
+        return ordered
 
-    def _add(self, name: str, found: dict[str, bytes]) -> None:
-        if name in self.modules and name not in found:
+    def _add(self, name: str, ordered: dict[str, bytes]) -> None:
+        if name in self.modules and name not in ordered:
             for each in self.modules[name].needs:
-                self._add(each, found)
-            found[name] = self.modules[name].content
+                self._add(each, ordered)
+            ordered[name] = self.modules[name].content
 
 
 def find_kernel() -> Path | None:
-    """Return the newest kernel in the first place that has one."""
-    for place in _PLACES:
-        if found := list(place.glob(f"{_PREFIX}*")):
-            return max(found, key=lambda path: list(map(int, re.findall(r"\d+", path.name))))
+    """Return the newest kernel in the first directory that has one."""
+    for directory in _KERNEL_DIRECTORIES:
+        if kernels := list(directory.glob(f"{_PREFIX}*")):
+            return max(kernels, key=lambda path: list(map(int, re.findall(r"\d+", path.name))))
     return None
 
 
@@ -82,7 +82,7 @@ def load_kernel(path: Path, copy: Path) -> Kernel:
     """Copy a kernel to a file, and read its modules in ../lib/modules/VERSION. Blocking.
 
     Raises:
-        StartError: It lacks a driver.
+        StartError: The kernel lacks a driver.
         OSError: A file cannot be read.
     """
     path = path.resolve()
@@ -93,9 +93,9 @@ def load_kernel(path: Path, copy: Path) -> Kernel:
     built_in = set(map(_name_of, (directory / "modules.builtin").read_text("ascii").split()))
     files = {_name_of(each.name): each for each in (directory / "kernel").rglob("*.ko*")}
     modules: dict[str, Module] = {}
-    waiting = [*_DRIVERS, *([_CHECKSUMS] if _CHECKSUMS in files else [])]
-    while waiting:
-        if (name := waiting.pop()) in modules or name in built_in:
+    pending = [*_DRIVERS, *([_CHECKSUM_MODULE] if _CHECKSUM_MODULE in files else [])]
+    while pending:
+        if (name := pending.pop()) in modules or name in built_in:
             continue
         if name not in files or files[name].suffix not in _UNPACK:
             raise StartError(
@@ -103,13 +103,13 @@ def load_kernel(path: Path, copy: Path) -> Kernel:
                 "gzip: use Debian's linux-image-cloud-amd64"
             )
         content = _UNPACK[files[name].suffix](files[name].read_bytes())
-        listed = found[1].decode() if (found := _DEPENDS.search(content)) else ""
-        modules[name] = Module(content, tuple(map(_name_of, filter(None, listed.split(",")))))
-        waiting += modules[name].needs
-    draft = copy.with_suffix(".new")
-    shutil.copyfile(path, draft)
-    draft.chmod(0o444)
-    draft.replace(copy)
+        dependencies = match[1].decode() if (match := _DEPENDS.search(content)) else ""
+        modules[name] = Module(content, tuple(map(_name_of, filter(None, dependencies.split(",")))))
+        pending += modules[name].needs
+    temporary = copy.with_suffix(".new")
+    shutil.copyfile(path, temporary)
+    temporary.chmod(0o444)
+    temporary.replace(copy)
     disk = copy.with_name(f"modules-{hashlib.sha256(copy.read_bytes()).hexdigest()[:16]}")
     for other in set(copy.parent.glob("modules-*")) - {disk}:
         other.unlink()

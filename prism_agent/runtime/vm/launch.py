@@ -29,7 +29,7 @@ from prism_contract.names import SECRETS_DIRECTORY
 
 #: The two kinds of directories that the node serves. Each has a server of its own.
 _IMAGE, _VOLUMES = "image", "volumes"
-#: New streams that can wait for the bridge.
+#: Maximum new streams that can wait until the bridge accepts them.
 _BACKLOG: Final = 1024
 #: A resumed machine has its kernel in its memory. QEMU only checks the beginning of the file.
 _KERNEL_START_BYTES: Final = 64 * 1024
@@ -67,7 +67,7 @@ class Launch:
         self._hardware = hardware
         self._descriptors = descriptors
         #: Settings for the jail (`guest/supervisor/src/launcher/jail.h`).
-        self._outside: list[str] = []
+        self._jail_settings: list[str] = []
         self.inside: list[str] = []
         self._drivers = ["virtio_pci", "virtio_console", "virtio_blk", "virtio_balloon"]
         self._drivers += ["ext4", "overlay", "erofs"]
@@ -88,11 +88,11 @@ class Launch:
     def _share(self, kind: str, setting: str) -> str:
         """Let the node serve a directory, and return its path in the guest."""
         number = self._shared[kind] = self._shared.get(kind, 0) + 1
-        self._outside += (setting, f"at={kind}/{number}")
+        self._jail_settings += (setting, f"at={kind}/{number}")
         return f"/shares/{kind}/{number}"
 
     def add_own_disk(self, path: Path, base: MountedLayer | None) -> None:
-        """Add the disk to which the guest writes, and the snapshot on which it lies."""
+        """Add the guest's writable disk, and the base snapshot that backs it."""
         hardware, add = self._hardware, self._descriptors.add
         hardware.own_disk = add(os.open(path, os.O_RDWR | os.O_CLOEXEC))
         if base is not None:
@@ -143,7 +143,7 @@ class Launch:
             self.inside += ("read-only-volume=/secrets", f"volume-at={SECRETS_DIRECTORY}")
 
     def add_network(self, resolv: str) -> None:
-        """Let the guest reach what a program in the sandbox's network namespace can reach.
+        """Give the guest the same network access as a program in the sandbox's network namespace.
 
         Args:
             resolv: The /etc/resolv.conf of such a program.
@@ -152,7 +152,7 @@ class Launch:
         self._drivers += ("virtio_net", "tcp_diag")
         self.inside += (f"address={qemu.ADDRESS}", f"gateway={qemu.GATEWAY}")
         self.inside += (f"outside={PROXY_ADDRESS}", f"resolv=nameserver {qemu.NAME_SERVER}\n")
-        self._outside.append(f"resolv={resolv}")
+        self._jail_settings.append(f"resolv={resolv}")
 
     def add_private_network(self, namespace_path: Path, address: str) -> None:
         """Give the guest its address, and let other sandboxes connect to it through the bridge."""
@@ -161,11 +161,11 @@ class Launch:
 
     @property
     def can_be_saved(self) -> bool:
-        """Whether QEMU has the whole state of the machine. It does not if a file server is used."""
+        """Whether QEMU holds the whole state of the VM. This is false if a file server is used."""
         return not self._shared
 
     def digest_mounts(self, image: Image, mounted: Iterable[Image]) -> str:
-        """Return a digest of what the guest mounts. Call this before other settings are added."""
+        """Return a digest of the guest's mounts. Call this before other settings are added."""
         others = ((it.content_digest, [layer.blob for layer in it.saved]) for it in mounted)
         described = repr((image.content_digest, self.inside, *others))
         return hashlib.sha256(described.encode()).hexdigest()[:32]
@@ -208,27 +208,27 @@ class Launch:
                 hardware.kernel = descriptors.add_data(image.read(_KERNEL_START_BYTES))
         else:
             hardware.kernel = descriptors.add(os.open(kernel.image, os.O_RDONLY | os.O_CLOEXEC))
-            hardware.initramfs = descriptors.add_data(self._first_files(kernel, supervisor))
+            hardware.initramfs = descriptors.add_data(self._build_initramfs(kernel, supervisor))
         for kind in self._shared:
             self._add_server(kind, directory / kind)
         channel, hardware.channel = (descriptors.add(end.detach()) for end in socket.socketpair())
         if hardware.accelerator == qemu.KVM:
-            self._outside.append("kvm=1")
+            self._jail_settings.append("kvm=1")
         self._add_program(f"program={qemu.QEMU}", qemu.arguments(hardware), hardware.descriptors)
-        self._outside += (f"variable={each}" for each in self._variables)
+        self._jail_settings += (f"variable={each}" for each in self._variables)
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-        kept = [
+        bridge_fds = [
             descriptors.add(listen(directory / CONTROL_SOCKET)),
             descriptors.add(listen(directory / STREAMS_SOCKET, socket.SOCK_STREAM, _BACKLOG)),
             channel,
             descriptors.add(os.open(directory / STATUS, flags, 0o600)),
             descriptors.add(listen(directory / SAVING_SOCKET)),
         ]
-        numbers = "".join(f"{each}:" for each in self._peers) + ",".join(map(str, kept))
-        self._add_program(f"bridge={numbers}", [tag], [*self._peers, *kept])
-        return self._outside
+        numbers = "".join(f"{each}:" for each in self._peers) + ",".join(map(str, bridge_fds))
+        self._add_program(f"bridge={numbers}", [tag], [*self._peers, *bridge_fds])
+        return self._jail_settings
 
-    def _first_files(self, kernel: Kernel, supervisor: bytes) -> bytes:
+    def _build_initramfs(self, kernel: Kernel, supervisor: bytes) -> bytes:
         modules = kernel.modules_for([*self._drivers, *(["virtiofs"] if self._shared else [])])
         for name, content in modules.items():
             self._files.add_file(f"{name}.ko", content)
@@ -250,23 +250,25 @@ class Launch:
     def _add_server(self, kind: str, path: Path) -> None:
         """Add a file server, and connect QEMU to it through a temporary socket at `path`."""
         listener = self._descriptors.add(listen(path, socket.SOCK_STREAM))
-        name = os.open(path, os.O_PATH | os.O_CLOEXEC)
+        path_fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
         try:
             with socket.socket(socket.AF_UNIX) as connection:
-                connection.connect(f"/proc/self/fd/{name}")
+                connection.connect(f"/proc/self/fd/{path_fd}")
                 self._hardware.shares[kind] = self._descriptors.add(connection.detach())
         finally:
-            os.close(name)
+            os.close(path_fd)
             path.unlink()
         command = qemu.file_server_arguments(
             f"/shares/{kind}", listener, can_change=kind == _VOLUMES
         )
         self._add_program(f"server={qemu.find_file_server()}", command, [listener])
 
-    def _add_program(self, setting: str, arguments: Sequence[str], kept: Sequence[int]) -> None:
-        self._outside.append(setting)
-        self._outside += (f"argument={each}" for each in arguments)
-        self._outside += (f"keep={each}" for each in kept)
+    def _add_program(
+        self, setting: str, arguments: Sequence[str], inherited_fds: Sequence[int]
+    ) -> None:
+        self._jail_settings.append(setting)
+        self._jail_settings += (f"argument={each}" for each in arguments)
+        self._jail_settings += (f"keep={each}" for each in inherited_fds)
 
 
 def _mapped_parts(blocks: Sequence[int], memory_bytes: int) -> bytes:

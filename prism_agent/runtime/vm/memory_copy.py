@@ -20,10 +20,10 @@ _PAGE_BYTES: Final = 4096
 _ZEROS: Final = bytes(BLOCK_BYTES)
 #: Memory whose pages are looked up at once.
 _WINDOW_BYTES: Final = 64 * 1024 * 1024
-#: By the last byte of an entry of /proc/PID/pagemap: 1 if the page is in memory or in swap space,
-#: and is not that of a file. So the guest has changed it since its start.
+#: Maps the last byte of an entry of /proc/PID/pagemap to 1 if the page is in memory or in swap
+#: space, and is not file-backed. The guest has changed such a page since its start.
 _IS_CHANGED: Final = bytes(bool(each & 0xC0) and not each & 0x20 for each in range(256))
-_SENDER: Final = struct.Struct("=3i")
+_UCRED: Final = struct.Struct("=3i")
 _ADDRESSES_END: Final = 1 << 56
 
 
@@ -45,7 +45,7 @@ class MemoryCopy:
                 connect(directory / COPIES_SOCKET, socket.SOCK_SEQPACKET, with_sender=True)
             )
             # The buffer has no space for descriptors, so the helper cannot pass any.
-            data, parts, _, _ = self._connection.recvmsg(8, socket.CMSG_SPACE(_SENDER.size))
+            data, parts, _, _ = self._connection.recvmsg(8, socket.CMSG_SPACE(_UCRED.size))
             self._address = int.from_bytes(data, "little")
             if not 0 < self._address < _ADDRESSES_END or self._address % _PAGE_BYTES or not parts:
                 raise OSError(errno.ENOMEM, "the node cannot copy the memory of the machine")
@@ -55,9 +55,9 @@ class MemoryCopy:
                 stack.callback(os.close, descriptor)
                 return descriptor
 
-            # The kernel reports the sender's pid. But the sender may have ended, and its pid be
-            # reused.
-            process = open_file(f"/proc/{_SENDER.unpack(parts[0][2])[0]}")
+            # The kernel reports the sender's pid. Check its user too, because the sender may have
+            # ended, and its pid may have been reused.
+            process = open_file(f"/proc/{_UCRED.unpack(parts[0][2])[0]}")
             self._memory, self._pages = open_file("mem", process), open_file("pagemap", process)
             if b"\nUid:\t%d\t" % uid not in os.read(open_file("status", process), 4096):
                 raise OSError(errno.ESRCH, "the copy of the memory has ended")
@@ -85,16 +85,16 @@ class MemoryCopy:
     def write(
         self, file: int, offset: int, blocks: Iterable[int], on_part: Callable[[], None]
     ) -> None:
-        """Write some blocks and all changed pages to a file that has the rest at an offset."""
+        """Write `blocks` and all changed pages to a file that has the other memory at `offset`."""
         whole = ((each, each + BLOCK_BYTES) for each in blocks)
         for start, end in itertools.chain(whole, self._changed_ranges()):
             on_part()
-            for at in range(start, end, BLOCK_BYTES):
-                size = min(BLOCK_BYTES, end - at)
-                data = self.read(at, size)
-                if _ZEROS.startswith(data) and punch_hole(file, offset + at, size):
+            for position in range(start, end, BLOCK_BYTES):
+                size = min(BLOCK_BYTES, end - position)
+                data = self.read(position, size)
+                if _ZEROS.startswith(data) and punch_hole(file, offset + position, size):
                     continue
-                if os.pwrite(file, data, offset + at) != size:
+                if os.pwrite(file, data, offset + position) != size:
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def _changed_ranges(self) -> Iterator[tuple[int, int]]:
@@ -103,7 +103,7 @@ class MemoryCopy:
             entries = os.pread(self._pages, 8 * count, 8 * ((self._address + start) // _PAGE_BYTES))
             for run in re.finditer(b"\x01+", entries[7::8].translate(_IS_CHANGED)):
                 yield start + run.start() * _PAGE_BYTES, start + run.end() * _PAGE_BYTES
-        self.read(0, 1)  # a process that is killed seems to have no pages
+        self.read(0, 1)  # fail if the process was killed, which would look like no changes
 
     def close(self) -> None:
         """End the copy, and wait until its memory is free."""

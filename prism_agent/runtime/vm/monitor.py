@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, Self
 
-#: Sockets in the sandbox's directory: QEMU's monitor, the bridge's socket for saving, and that of
+#: Sockets in the sandbox's directory: for QEMU's monitor, for save requests to the bridge, and for
 #: the helper that copies the memory.
 MONITOR_SOCKET: Final = "monitor"
 SAVING_SOCKET: Final = "saving"
@@ -34,11 +34,11 @@ def connect(path: Path, kind: int, *, with_sender: bool = False) -> socket.socke
         connection = undo.enter_context(socket.socket(socket.AF_UNIX, kind))
         connection.settimeout(STEP_TIMEOUT_S)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, with_sender)
-        name = os.open(path, os.O_PATH | os.O_CLOEXEC)
+        path_fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
         try:
-            connection.connect(f"/proc/self/fd/{name}")
+            connection.connect(f"/proc/self/fd/{path_fd}")
         finally:
-            os.close(name)
+            os.close(path_fd)
         undo.pop_all()
         return connection
 
@@ -97,7 +97,7 @@ class Monitor:
             time.sleep(0.001)
 
     def resume(self) -> None:
-        """Resume the machine, at whatever point a save was interrupted."""
+        """Resume the VM, no matter at which step a save was interrupted."""
         self.call("migrate_cancel")
         # Until the migration has ended, QEMU refuses these commands, and may still stop the
         # machine.

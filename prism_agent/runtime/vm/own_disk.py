@@ -20,18 +20,18 @@ _PART_TIMEOUT_S: Final = 120.0
 #: Total timeout: this time plus a second for each MiB that the disk takes, up to the maximum.
 _TOTAL_TIMEOUT_S: Final = 300.0
 _TOTAL_TIMEOUT_S_MAX: Final = 3600.0
-#: How often a wait checks whether it must end.
-_LOOK_INTERVAL_S: Final = 0.2
+#: How often a wait checks for a stop request or a timeout.
+_POLL_INTERVAL_S: Final = 0.2
 
 
 class _DiskSystem(GuestSystem):
-    """System calls that end at a deadline, or when `is_stopped` says so."""
+    """Makes system calls in a guest until a deadline, or until `is_stopped` returns True."""
 
     def __init__(
         self, connection: socket.socket, is_stopped: Callable[[], bool], timeout_s: float
     ) -> None:
         super().__init__(connection, self._has_time)
-        connection.settimeout(_LOOK_INTERVAL_S)
+        connection.settimeout(_POLL_INTERVAL_S)
         self._is_stopped = is_stopped
         self._end_s = time.monotonic() + timeout_s
         self.begin_step()
@@ -58,7 +58,7 @@ class _DiskSystem(GuestSystem):
         return disk
 
     def thaw(self, disk: int) -> None:
-        """Thaw the disk and end the guest process. Otherwise it would thaw the disk again later."""
+        """Thaw the disk, and end the guest process, which would otherwise thaw it again later."""
         self.begin_step()
         with contextlib.suppress(OSError, SandboxGoneError):
             self.ioctl(disk, _THAW)
@@ -86,7 +86,8 @@ def read_own_disk(
         try:
             while True:
                 system.begin_step()
-                # Only during each step: the thread also does other work.
+                # Redirect the system calls only during each step, because the thread has other
+                # work.
                 with calling(system, system):
                     data = next(parts, None)
                 if data is None:

@@ -14,37 +14,38 @@ from prism_daemon_base.isolation import MACHINE_OVERHEAD_BYTES
 #: The accelerators, which execute the guest's instructions.
 KVM: Final = "kvm"
 EMULATION: Final = "emulation"
-#: The jail has only /usr.
+#: QEMU must be below /usr, because the jail contains no other programs.
 QEMU: Final = "/usr/bin/qemu-system-x86_64"
 _FILE_SERVERS: Final = ("/usr/libexec/virtiofsd", "/usr/lib/qemu/virtiofsd")
-#: The network between the guest and QEMU. Like that of all sandboxes, it is from RFC 2544.
+#: The network between the guest and QEMU. Like all sandbox networks, it uses the RFC 2544 range.
 ADDRESS: Final = "198.18.2.15"
 GATEWAY: Final = "198.18.2.2"
-#: QEMU passes queries on to the sandbox's server. Containers could not reach its loopback address.
+#: QEMU forwards DNS queries to the sandbox's server, whose loopback address containers in the guest
+#: could not reach.
 NAME_SERVER: Final = "198.18.2.3"
 NETWORK6: Final = "fd50:7269:736d:2::"
 _NETWORK: Final = f"net=198.18.2.0/24,host={GATEWAY},dns={NAME_SERVER},ipv6-net={NETWORK6}/64"
 #: Memory for translated code under emulation.
 _TRANSLATIONS_MIB: Final = 64
-#: Memory that QEMU, the file servers and the bridge may use beside that of the guest.
+#: Memory that QEMU, the file servers and the bridge may use in addition to the guest's memory.
 OVERHEAD_BYTES: Final = {KVM: MACHINE_OVERHEAD_BYTES, EMULATION: (128 + _TRANSLATIONS_MIB) * MIB}
-#: Slots of the PCI bus below this one have the other devices. Each further one has eight disks.
+#: The first PCI slot for disks. Each slot holds eight disks. Lower slots hold the other devices.
 _FIRST_DISK_SLOT: Final = 8
 DISKS_MAX: Final = 8 * (31 - _FIRST_DISK_SLOT)
-#: Each disk has the set of descriptors with its number. These two follow them.
+#: Each disk uses the QEMU fdset with its own number. These two fdsets come after those of disks.
 _MAP_SET, _BASE_SET = DISKS_MAX, DISKS_MAX + 1
 _KERNEL_ARGUMENTS: Final = (
-    # A pause, or a busy node, looks like a fault of the processor or of its clock.
+    # Otherwise a pause or a busy node would look like a fault of the processor or its clock.
     "console=ttyS0 quiet panic=-1 nowatchdog no_timer_check tsc=reliable "
     "rcupdate.rcu_cpu_stall_suppress=1 "
-    # Docker would need the programs of AppArmor.
+    # Omit AppArmor. Otherwise Docker would need AppArmor's programs.
     "lsm=landlock,yama "
-    # These only take time.
+    # Skip tests and probes that only slow down the boot.
     "cryptomgr.notests i8042.nokbd i8042.noaux pci=lastbus=0 rcupdate.rcu_expedited=1 -- boot"
 )
-#: The kinds of `ioctl` that QEMU needs: for terminals, sockets and KVM. With those of loop devices,
-#: it could replace a layer that other sandboxes use too. With those of all disks, it could trace
-#: such a layer, into buffers of any size in the node's kernel.
+#: The `ioctl` types that QEMU needs: for terminals, sockets and KVM. With the ioctls of loop
+#: devices, QEMU could replace a layer that other sandboxes use too. With the ioctls of block
+#: devices, it could trace such a layer into buffers of any size in the node's kernel.
 IOCTL_KINDS: Final = (0x54, 0x89, 0xAE)
 _FILTER: Final = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny"
 
@@ -53,21 +54,21 @@ def find_version() -> str:
     """Return the version of QEMU. Blocking.
 
     Raises:
-        StartError: It is not installed.
+        StartError: QEMU is not installed.
     """
     try:
-        done = subprocess.run([QEMU, "--version"], capture_output=True, text=True, check=False)  # noqa: S603
+        result = subprocess.run([QEMU, "--version"], capture_output=True, text=True, check=False)  # noqa: S603
     except OSError:
         raise StartError(f"{QEMU} is missing (Debian: apt install qemu-system-x86)") from None
-    found = re.search(r"version ([0-9.]+)", done.stdout)
-    return found[1] if found else "unknown"
+    match = re.search(r"version ([0-9.]+)", result.stdout)
+    return match[1] if match else "unknown"
 
 
 def find_file_server() -> str:
     """Return the path of virtiofsd.
 
     Raises:
-        StartError: It is not installed.
+        StartError: virtiofsd is not installed.
     """
     for path in _FILE_SERVERS:
         if os.access(path, os.X_OK):
@@ -79,7 +80,7 @@ def file_server_arguments(directory: str, listener: int, *, can_change: bool) ->
     """Return the command line of a file server.
 
     Args:
-        directory: What it serves.
+        directory: The directory to serve.
         listener: Descriptor of the socket to which QEMU is connected.
         can_change: Whether others can change the files while the guest uses them.
     """
@@ -100,9 +101,9 @@ class Hardware:
         initramfs: The initramfs.
         channel: The socket to the bridge.
         own_disk: Its first disk, with the header.
-        base: The device of the snapshot on which that disk lies; -1: there is none.
+        base: The device of the base snapshot that backs the first disk; -1: there is none.
         base_bytes: Where the disk ends on that device.
-        block_map: Says which blocks are in `own_disk`, and not in `base`.
+        block_map: The map of the blocks that are stored in `own_disk` instead of `base`.
         modules: Its second disk, with modules of the kernel.
         layers: Its further disks, which are read-only.
         shares: The sockets of the file servers, by their tags.
@@ -144,7 +145,7 @@ class Hardware:
 
 
 def disk_device(number: int) -> str:
-    """Return the path in the guest of a disk: vda for 0, which is its own, and vdaa for 26."""
+    """Return the device of a disk in the guest: vda for 0 (the writable disk), vdaa for 26."""
     first, last = divmod(number, 26)
     return f"/dev/vd{chr(ord('a') + first - 1) if first else ''}{chr(ord('a') + last)}"
 
@@ -197,38 +198,42 @@ def _disk_options(index: int, descriptor: int, machine: Hardware) -> list[tuple[
     # The format is always given: QEMU would otherwise guess it from bytes that a guest can write.
     drive = f"driver=raw,node-name=disk{index}"
     if index:
-        drive += f",read-only=on,{_file('file', index, 'file' if index == 1 else 'host_device')}"
+        drive += (
+            f",read-only=on,{_file_options('file', index, 'file' if index == 1 else 'host_device')}"
+        )
     else:
         size_bytes = (machine.disk_bytes - len(GUEST_HEADER)) // 512 * 512
         drive += f",offset={len(GUEST_HEADER)},size={size_bytes},discard=unmap,"
-        drive += _file("file", 0) if machine.base < 0 else _on_snapshot(machine.base_bytes)
+        drive += (
+            _file_options("file", 0) if machine.base < 0 else _overlay_options(machine.base_bytes)
+        )
         if machine.base >= 0:
             files |= {_MAP_SET: machine.block_map, _BASE_SET: machine.base}
     slot, function = divmod(index, 8)
-    place = f"addr={_FIRST_DISK_SLOT + slot:x}.{function},multifunction=on"
+    pci_address = f"addr={_FIRST_DISK_SLOT + slot:x}.{function},multifunction=on"
     return [
         *(("-add-fd", f"fd={each},set={number}") for number, each in files.items()),
         ("-blockdev", drive),
         # With `stop`, the default for a full disk of the node, the machine would hang.
-        ("-device", f"virtio-blk-pci,drive=disk{index},num-queues=1,werror=report,{place}"),
+        ("-device", f"virtio-blk-pci,drive=disk{index},num-queues=1,werror=report,{pci_address}"),
     ]
 
 
-def _file(role: str, number: int, driver: str = "file") -> str:
+def _file_options(role: str, number: int, driver: str = "file") -> str:
     """Return the options for the file in a set of descriptors."""
     # After each save, QEMU would drop the node's cache of the file, which others use too.
     options = f"driver={driver}", f"filename=/dev/fdset/{number}", "locking=off", "drop-cache=off"
     return ",".join(f"{role}.{each}" for each in options)
 
 
-def _on_snapshot(base_bytes: int) -> str:
-    """Return the options for an own disk that has only the changes (`data/disks/block_map.py`)."""
+def _overlay_options(base_bytes: int) -> str:
+    """Return the options for a disk that stores only changes (`data/disks/block_map.py`)."""
     return ",".join(
         (
             f"file.driver=qcow2,file.l2-cache-size={4 * MIB},file.l2-cache-entry-size=4096",
-            _file("file.file", _MAP_SET),
-            _file("file.data-file", 0),
+            _file_options("file.file", _MAP_SET),
+            _file_options("file.data-file", 0),
             f"file.backing.driver=raw,file.backing.read-only=on,file.backing.size={base_bytes}",
-            _file("file.backing.file", _BASE_SET, "host_device"),
+            _file_options("file.backing.file", _BASE_SET, "host_device"),
         )
     )

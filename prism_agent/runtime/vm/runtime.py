@@ -66,9 +66,9 @@ from prism_contract.limits import MIB
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.capabilities import Capability, can_resume
 
-#: QEMU loads it, so that machines can be saved and share their memory.
+#: A library that is preloaded into QEMU, so that VMs can be saved and can share their memory.
 MEMORY_LIBRARY: Final = Path(__file__).parent / "preload" / "libprism-memory.so"
-#: Time for a boot. A /dev/kvm that does not work can let a machine hang.
+#: Timeout of a boot. A broken /dev/kvm can make a VM hang.
 _BOOT_TIMEOUT_S: Final = {qemu.KVM: 20.0, qemu.EMULATION: 120.0}
 _POLL_INTERVAL_S: Final = 0.01
 
@@ -170,21 +170,23 @@ class VmRuntime(CgroupRuntime):
         If sandboxes are running, reuse the last result of this boot, because their leases could
         expire during the test.
         """
-        note = self._program.with_name(f"test-{self._accelerator}")
+        result_file = self._program.with_name(f"test-{self._accelerator}")
         records = self._journal.load()[0].values()
         if any(each.boot_id == boot_id() and each.phase in UP for each in records):
             with contextlib.suppress(FileNotFoundError):
-                boot, has_ended, problem = note.read_text("utf-8", "replace").partition("\n")
+                boot, is_complete, problem = result_file.read_text("utf-8", "replace").partition(
+                    "\n"
+                )
                 if boot == boot_id() and problem:
                     raise StartError(f"{problem} (tested again at a start without sandboxes)")
-                if boot == boot_id() and has_ended:
+                if boot == boot_id() and is_complete:
                     return
         try:
             await super()._test(image)
         except StartError as error:
-            note.write_text(f"{boot_id()}\n{error}", "utf-8")
+            result_file.write_text(f"{boot_id()}\n{error}", "utf-8")
             raise
-        note.write_text(f"{boot_id()}\n", "utf-8")
+        result_file.write_text(f"{boot_id()}\n", "utf-8")
 
     def _prepare(self) -> str:
         if platform.machine() != "x86_64":
@@ -205,9 +207,9 @@ class VmRuntime(CgroupRuntime):
         self._kernel = load_kernel(path, self._program.with_name("kernel"))
         if self._accelerator == qemu.KVM:
             os.close(os.open("/dev/kvm", os.O_RDWR | os.O_CLOEXEC))
-        draft = shutil.copyfile(MEMORY_LIBRARY, self._library.with_suffix(".new"))
-        draft.chmod(0o444)
-        draft.replace(self._library)
+        temporary = shutil.copyfile(MEMORY_LIBRARY, self._library.with_suffix(".new"))
+        temporary.chmod(0o444)
+        temporary.replace(self._library)
         self._machine = saving.describe_machine(self._accelerator, version, self._kernel.version)
         return f"QEMU {version}, Linux {self._kernel.version}, {self._accelerator}"
 
@@ -235,7 +237,7 @@ class VmRuntime(CgroupRuntime):
         runtime_state.uid = self._ids.take()
         runtime_state.cgroup, record.boot_id = record.sandbox_id, boot_id()
         runtime_state.memory_bytes, runtime_state.shape = limits.memory_bytes, sizes.shape(limits)
-        if saved:  # it keeps the hardware of its boot
+        if saved:  # a resumed VM keeps the hardware with which it has booted
             runtime_state.memory_bytes = min(limits.memory_bytes, saved.memory_bytes + MIB - 1)
         runtime_state.is_frozen = 0
         runtime_state.base = "" if not saved else DISK if source == disks.own else SHARED
@@ -262,7 +264,7 @@ class VmRuntime(CgroupRuntime):
             raise
         self._reap()
         return VmGuest(
-            self._place(record), runtime_state, bridge, self._memory(record, bool(saved))
+            self._location(record), runtime_state, bridge, self._memory(record, bool(saved))
         )
 
     def _memory(self, record: Record, is_resumed: bool = False) -> saving.VmMemory | None:
@@ -293,8 +295,8 @@ class VmRuntime(CgroupRuntime):
         runtime_state, directory = RuntimeState(record), self._journal.directory(record.sandbox_id)
         processors = saved.processors if saved else sizes.processors(limits)
         hardware = qemu.Hardware(self._accelerator, runtime_state.memory_bytes, processors)
-        bounds = sizes.cgroup_limits(hardware, limits.cpu_millicores)
-        self._cgroups.create(runtime_state.cgroup, bounds)
+        cgroup_limits = sizes.cgroup_limits(hardware, limits.cpu_millicores)
+        self._cgroups.create(runtime_state.cgroup, cgroup_limits)
         directory.mkdir(mode=0o700, exist_ok=True)
         disk_bytes = saved.disk_bytes if saved else self._prepare_disk(disks, limits.disk_bytes)
         hardware.disk_bytes = disk_bytes
@@ -304,7 +306,7 @@ class VmRuntime(CgroupRuntime):
         with contextlib.ExitStack() as stack:
             with LaunchDescriptors() as descriptors:
                 descriptors.log = open_log(self._start_log(record))
-                launch = self._describe(record, limits, disks, hardware, descriptors, saved)
+                launch = self._build_launch(record, limits, disks, hardware, descriptors, saved)
                 if launch.can_be_saved:
                     memory = _saved_memory(disks, source, saved) if saved else None
                     launch.add_saving(self._library, directory, memory)
@@ -319,7 +321,7 @@ class VmRuntime(CgroupRuntime):
                 # A new launcher sees the mounts that were made until now.
                 launcher = self._children[tag] = Launcher(self._program, runtime_state.uid)
                 launcher.launch(settings, descriptors)
-            # The launcher answers in one piece. It waits for nothing that a guest does.
+            # The launcher sends its answer in one write, and does not wait for the guest.
             poll = select.poll()
             poll.register(pipe, select.POLLIN)
             answer = os.read(pipe, 32) if poll.poll(START_TIMEOUT_S * 1000) else b""
@@ -351,7 +353,7 @@ class VmRuntime(CgroupRuntime):
             os.truncate(path, size_bytes)
         return path.stat().st_size
 
-    def _describe(
+    def _build_launch(
         self,
         record: Record,
         limits: sandbox_pb2.Limits,
@@ -361,7 +363,7 @@ class VmRuntime(CgroupRuntime):
         saved: SavedMachine | None,
     ) -> Launch:
         launch = Launch(hardware, descriptors)
-        launch.add_own_disk(disks.own, _base(disks))
+        launch.add_own_disk(disks.own, _base_snapshot(disks))
         launch.add_image(disks.image)
         launch.add_mounts(list(self._mount_settings(record, disks, descriptors, launch.add_layer)))
         launch.add_secrets(disks.secrets)
@@ -417,12 +419,12 @@ class VmRuntime(CgroupRuntime):
             return None
         memory = self._memory(record)
         if memory is not None:
-            with contextlib.suppress(OSError):  # then it may hang, like any machine
+            with contextlib.suppress(OSError):  # after a failure the VM may hang, as any VM can
                 await asyncio.to_thread(memory.finish_save)
         if find_saved(self._journal.directory(record.sandbox_id) / DISK):
             bridge.close()
             return None
-        guest = VmGuest(self._place(record), runtime_state, bridge, memory)
+        guest = VmGuest(self._location(record), runtime_state, bridge, memory)
         if not runtime_state.is_frozen:
             # The last agent may have been killed while it copied the disk.
             with contextlib.suppress(OSError):
@@ -521,16 +523,16 @@ class VmRuntime(CgroupRuntime):
         return []
 
 
-def _base(disks: SandboxDisks) -> MountedLayer | None:
-    """Return the blob of the snapshot on which the disk of a machine lies, if any."""
+def _base_snapshot(disks: SandboxDisks) -> MountedLayer | None:
+    """Return the blob of the base snapshot that backs the disk of a VM, if there is one."""
     if len(disks.image.saved) != map_of(disks.own).exists():
         raise StartError("its disk has only changes, and the node does not have the rest of it")
     return next(iter(disks.image.saved), None)
 
 
 def _saved_memory(disks: SandboxDisks, source: Path, saved: SavedMachine) -> SavedMemory:
-    """Return the saved memory of a machine: in its own disk, or in the snapshot of its ticket."""
-    base = None if source == disks.own else _base(disks)
-    in_disk = partial(os.open, source, os.O_RDONLY | os.O_CLOEXEC)
+    """Return the saved memory of a VM, which is in its own disk or in its base snapshot."""
+    base = None if source == disks.own else _base_snapshot(disks)
+    open_disk = partial(os.open, source, os.O_RDONLY | os.O_CLOEXEC)
     blocks = saved_blocks(source, saved, is_ticket=base is not None)
-    return SavedMemory(in_disk if base is None else base.open_device, saved.memory_offset, blocks)
+    return SavedMemory(open_disk if base is None else base.open_device, saved.memory_offset, blocks)

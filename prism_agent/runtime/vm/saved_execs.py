@@ -1,6 +1,6 @@
-"""The execs that run in a saved machine: their records and their output, as a part of its file.
+"""Stores the records and the output of running execs in the file of a saved VM.
 
-For each exec there are: the bridge's entry, two sizes, the record, and the data of the ring.
+Each exec is stored as the bridge's entry, two sizes, the record, and the data of the ring.
 """
 
 import contextlib
@@ -40,8 +40,8 @@ def _decode(entry: bytes) -> tuple[int, wire.RingHeaderFields]:
 def hold_execs(execs: Path, entries: bytes) -> list[HeldExec]:
     """Return the execs that the bridge has listed, with their records from `execs`."""
     held = []
-    for at in range(0, len(entries) - ENTRY_BYTES + 1, ENTRY_BYTES):
-        entry, record = entries[at : at + ENTRY_BYTES], b""
+    for offset in range(0, len(entries) - ENTRY_BYTES + 1, ENTRY_BYTES):
+        entry, record = entries[offset : offset + ENTRY_BYTES], b""
         with contextlib.suppress(FileNotFoundError):  # only its background processes still run
             record = (execs / f"{_decode(entry)[0]}.json").read_bytes()
         held.append(HeldExec(entry, record[-_RECORD_BYTES_MAX:]))
@@ -50,60 +50,62 @@ def hold_execs(execs: Path, entries: bytes) -> list[HeldExec]:
 
 def write_execs(execs: Path, held: list[HeldExec], file: int, offset: int) -> int:
     """Append execs to a file, and return the written size. The execs may have continued since."""
-    at = offset
+    position = offset
     for entry, record in held:
         number, header = _decode(entry)
-        start = at + ENTRY_BYTES + _SIZES.size + len(record)
+        start = position + ENTRY_BYTES + _SIZES.size + len(record)
         size, tail = min(header.head, header.capacity, limits.RING_BYTES), header.head
         with (
             contextlib.suppress(FileNotFoundError, ProtocolError),
             contextlib.closing(Ring.open(execs / f"{number}.ring")) as ring,
         ):
             copy_range(ring.fileno(), RING_HEADER_BYTES, file, start, size)
-            # What newer output has overwritten until now is not in the copy.
+            # Advance the tail, because output that was overwritten meanwhile is not in the copy.
             tail = min(ring.header().tail, header.head)
         fields = wire.RING_HEADER.pack(*header._replace(tail=tail))
-        os.pwrite(file, entry[: _ENTRY.size] + fields + _SIZES.pack(len(record), size) + record, at)
-        at = start + size
-    os.ftruncate(file, at)
-    return at - offset
+        os.pwrite(
+            file, entry[: _ENTRY.size] + fields + _SIZES.pack(len(record), size) + record, position
+        )
+        position = start + size
+    os.ftruncate(file, position)
+    return position - offset
 
 
 def read_execs(execs: Path, file: int, offset: int, size_bytes: int) -> Iterator[tuple[bytes, int]]:
-    """Create the files of saved execs in a directory. The saved data is hostile.
+    """Create the files of saved execs in a directory. The saved data is untrusted.
 
     Yields:
-        For each exec its entry for the bridge, and its ring, which is open until the next one.
+        Each exec's entry for the bridge, and its ring, which stays open until the next iteration.
     """
     execs.mkdir(mode=0o700, exist_ok=True)
-    at, end = offset, offset + size_bytes
+    position, end = offset, offset + size_bytes
     for _ in range(protocol.EXECS_MAX):
-        if at == end:
+        if position == end:
             return
-        start = os.pread(file, ENTRY_BYTES + _SIZES.size, at)
-        if len(start) != ENTRY_BYTES + _SIZES.size:
+        prefix = os.pread(file, ENTRY_BYTES + _SIZES.size, position)
+        if len(prefix) != ENTRY_BYTES + _SIZES.size:
             break
         (number, header), (record_bytes, size) = (
-            _decode(start),
-            _SIZES.unpack_from(start, ENTRY_BYTES),
+            _decode(prefix),
+            _SIZES.unpack_from(prefix, ENTRY_BYTES),
         )
-        data = at + len(start) + record_bytes
+        data_offset = position + len(prefix) + record_bytes
         is_valid = size <= header.capacity <= limits.RING_BYTES and 0 < number < 2**62
-        if not is_valid or record_bytes > _RECORD_BYTES_MAX or data + size > end:
+        if not is_valid or record_bytes > _RECORD_BYTES_MAX or data_offset + size > end:
             break
-        with open(execs / f"{number}.json", "wb", opener=_private) as record:
-            record.write(os.pread(file, record_bytes, at + len(start)))
+        with open(execs / f"{number}.json", "wb", opener=_open_private) as record:
+            record.write(os.pread(file, record_bytes, position + len(prefix)))
         # After a failed start, the output of an earlier run must still be there.
-        draft = execs / "resumed"
-        draft.unlink(missing_ok=True)
-        with contextlib.closing(Ring.create(draft, header.capacity)) as ring:
-            copy_range(file, data, ring.fileno(), RING_HEADER_BYTES, size)
-            yield start[:ENTRY_BYTES], ring.fileno()
-        draft.rename(execs / f"{number}.ring")
-        at = data + size
-    if at != end:
+        temporary = execs / "resumed"
+        temporary.unlink(missing_ok=True)
+        with contextlib.closing(Ring.create(temporary, header.capacity)) as ring:
+            copy_range(file, data_offset, ring.fileno(), RING_HEADER_BYTES, size)
+            yield prefix[:ENTRY_BYTES], ring.fileno()
+        temporary.rename(execs / f"{number}.ring")
+        position = data_offset + size
+    if position != end:
         raise OSError(errno.EBADMSG, "its saved execs are damaged")
 
 
-def _private(path: str, flags: int) -> int:
+def _open_private(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)

@@ -43,8 +43,8 @@ from prism_agent.runtime.vm.saved_execs import (
     write_execs,
 )
 
-#: Increase this when machines that the last release has saved cannot be resumed: after a change of
-#: the devices, of the frames of the channel, or of the saved execs.
+#: Increase this when VMs that the last release has saved can no longer be resumed: after a change
+#: of the devices, of the channel's frames, or of the format of saved execs.
 FORMAT: Final = 1
 #: A marker file in the sandbox's directory, which exists while a save is in progress.
 _UNFINISHED: Final = "unfinished-save"
@@ -61,9 +61,9 @@ def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -
     """Return the format of saved machines. Only nodes with the same format can resume them."""
     processor = "emulation"
     if accelerator == qemu.KVM:  # the guest has seen the model and the features of this processor
-        first = Path("/proc/cpuinfo").read_text("ascii", "replace").partition("\n\n")[0]
+        first_cpu = Path("/proc/cpuinfo").read_text("ascii", "replace").partition("\n\n")[0]
         keys = ("vendor_id", "cpu family", "model\t", "flags")
-        facts = "".join(line for line in first.splitlines() if line.startswith(keys))
+        facts = "".join(line for line in first_cpu.splitlines() if line.startswith(keys))
         processor = f"kvm-{hashlib.sha256(facts.encode()).hexdigest()[:12]}"
     release = ".".join(qemu_version.split(".")[:2])
     return f"{processor}/qemu-{release}/linux-{kernel_version}/{FORMAT}"
@@ -77,11 +77,13 @@ def cannot_resume(why: str) -> StartError:
     )
 
 
-def _ask(bridge: socket.socket, request: bytes, *descriptors: int) -> None:
+def _send_request(bridge: socket.socket, request: bytes, *descriptors: int) -> None:
     socket.send_fds(bridge, [request], descriptors)
 
 
-def _answer(bridge: socket.socket, step: str, on_part: Callable[[], None] = lambda: None) -> bytes:
+def _read_answer(
+    bridge: socket.socket, step: str, on_part: Callable[[], None] = lambda: None
+) -> bytes:
     deadline_s, poll = time.monotonic() + STEP_TIMEOUT_S, select.poll()
     poll.register(bridge, select.POLLIN)
     while not poll.poll(_CHECK_INTERVAL_MS):
@@ -104,7 +106,7 @@ def _memory_file(content: bytes = b"") -> Iterator[int]:
 
 
 @contextlib.contextmanager
-def _explained() -> Iterator[None]:
+def _translate_timeout() -> Iterator[None]:
     try:
         yield
     except TimeoutError:
@@ -121,23 +123,23 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
         settings: The new settings for the guest (`guest/supervisor/src/vm/resuming.h`).
     """
     with (
-        _explained(),
+        _translate_timeout(),
         connect(directory / SAVING_SOCKET, socket.SOCK_SEQPACKET) as bridge,
         _memory_file(os.pread(file, saved.state_bytes, saved.state_offset)) as state,
         _memory_file(settings) as settings_file,
     ):
         execs = read_execs(directory / _EXECS, file, saved.execs_offset, saved.execs_bytes)
         for entry, ring in execs:
-            _ask(bridge, _ADOPT + entry, ring)
-            _answer(bridge, "take over a saved exec")
+            _send_request(bridge, _ADOPT + entry, ring)
+            _read_answer(bridge, "take over a saved exec")
         with Monitor(directory) as monitor:
             monitor.prepare(state)
             monitor.begin("migrate-incoming")
             monitor.finish()
             saved_machine.use_up(directory / DISK, directory / saved_machine.SHARED)
             monitor.call("cont")
-            _ask(bridge, _RESUME, settings_file)
-        _answer(bridge, "resume")
+            _send_request(bridge, _RESUME, settings_file)
+        _read_answer(bridge, "resume")
 
 
 @dataclass(slots=True)
@@ -158,8 +160,8 @@ class VmMemory:
         directory: The sandbox's directory.
         runtime_state: The runtime's part of its record.
         cgroups: The cgroups of all sandboxes.
-        sync: Lets the guest sync its file systems.
-        make_room: With True, raises the cgroup's limits for a save; with False, lowers them.
+        sync: Tells the guest to sync its file systems.
+        set_save_limits: With True, raises the cgroup's limits for a save. With False, lowers them.
         is_resumed: See `GuestMemory`.
     """
 
@@ -174,7 +176,7 @@ class VmMemory:
     def obstacle(self) -> str:
         """Why the machine cannot be saved; empty if it can.
 
-        File servers have state outside QEMU.
+        A VM with a file server cannot be saved, because the server has state outside QEMU.
         """
         if self.runtime_state.machine:
             return ""
@@ -187,8 +189,8 @@ class VmMemory:
         """Save a copy. Programs pause briefly, and their writes block until the disk is read."""
         machine = self._description()
         with (
-            tempfile.TemporaryFile(dir=self.directory) as rest,
-            self._capture(on_part, goes_on=not self.runtime_state.is_frozen) as checkpoint,
+            tempfile.TemporaryFile(dir=self.directory) as state_file,
+            self._capture(on_part, resumes_at_once=not self.runtime_state.is_frozen) as checkpoint,
         ):
 
             def release() -> None:
@@ -204,8 +206,8 @@ class VmMemory:
                 copy.keep(machine.memory_offset, machine.state_offset)
             for position in sorted(blocks):
                 copy.put(machine.memory_offset + position, checkpoint.memory.read(position))
-            machine = self._write_rest(checkpoint, rest.fileno())
-            copy.add_file(rest.fileno(), machine.state_offset, machine.end)
+            machine = self._write_state_and_execs(checkpoint, state_file.fileno())
+            copy.add_file(state_file.fileno(), machine.state_offset, machine.end)
         return machine
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
@@ -216,7 +218,7 @@ class VmMemory:
         blocks = self._saved_blocks() if self.runtime_state.base == saved_machine.SHARED else []
         with (
             (self.directory / DISK).open("r+b", buffering=0) as disk,
-            self._capture(on_part, goes_on=False) as checkpoint,
+            self._capture(on_part, resumes_at_once=False) as checkpoint,
         ):
             file, machine = disk.fileno(), self._description()
             # The size that the file must keep if the save fails and the machine continues.
@@ -230,7 +232,7 @@ class VmMemory:
                 size_bytes = len(blocks) * BLOCK_BYTES + checkpoint.memory.changed_bytes()
                 check_space(self.directory, min(size_bytes, machine.memory_bytes))
                 checkpoint.memory.write(file, machine.memory_offset, blocks, on_part)
-                saved = self._write_rest(checkpoint, file)
+                saved = self._write_state_and_execs(checkpoint, file)
                 os.fsync(file)
                 write_header(file, saved)
                 os.fdatasync(file)
@@ -246,7 +248,7 @@ class VmMemory:
         base, machine = self.runtime_state.base, self._description()
         return saved_machine.saved_blocks(self.directory / base, machine, is_ticket=base != DISK)
 
-    def _write_rest(self, checkpoint: _Checkpoint, file: int) -> SavedMachine:
+    def _write_state_and_execs(self, checkpoint: _Checkpoint, file: int) -> SavedMachine:
         """Write the device state and the execs to a file, and return the updated header."""
         machine = self._description()
         if os.pwrite(file, checkpoint.state, machine.state_offset) != len(checkpoint.state):
@@ -256,15 +258,17 @@ class VmMemory:
         return replace(machine, execs_bytes=size)
 
     @contextlib.contextmanager
-    def _capture(self, on_part: Callable[[], None], *, goes_on: bool) -> Iterator[_Checkpoint]:
+    def _capture(
+        self, on_part: Callable[[], None], *, resumes_at_once: bool
+    ) -> Iterator[_Checkpoint]:
         """Stop the machine, and yield its state.
 
-        It resumes at once with `goes_on`, otherwise after the block.
+        With `resumes_at_once` the VM continues immediately, otherwise after the `with` block.
         """
         runtime_state, directory = self.runtime_state, self.directory
         if not runtime_state.is_frozen:
             self.sync()  # so that the freeze of the disk is shorter
-        with _explained(), contextlib.ExitStack() as stack:
+        with _translate_timeout(), contextlib.ExitStack() as stack:
             (directory / _UNFINISHED).touch(mode=0o600)
             bridge = stack.enter_context(connect(directory / SAVING_SOCKET, socket.SOCK_SEQPACKET))
             stack.callback(self.finish_save)
@@ -273,8 +277,8 @@ class VmMemory:
                 self.cgroups.thaw(runtime_state.cgroup)
             with Monitor(directory) as monitor, _memory_file() as state:
                 monitor.prepare(state)
-                _ask(bridge, _HOLD)
-                entries = _answer(bridge, "freeze its disk and its programs", on_part)
+                _send_request(bridge, _HOLD)
+                entries = _read_answer(bridge, "freeze its disk and its programs", on_part)
                 monitor.call("stop")
                 monitor.begin("migrate")
                 execs = hold_execs(directory / _EXECS, entries)
@@ -283,8 +287,8 @@ class VmMemory:
                 stack.callback(memory.close)
                 monitor.finish()
                 _check_held(bridge)
-                if goes_on:
-                    _ask(bridge, _GO_ON)
+                if resumes_at_once:
+                    _send_request(bridge, _GO_ON)
                     monitor.call("cont")
                 if len(content := os.pread(state, STATE_BYTES_MAX, 0)) == STATE_BYTES_MAX:
                     raise OSError(errno.EFBIG, "the state of the machine's devices is too large")
@@ -300,7 +304,8 @@ class VmMemory:
         if saved_machine.find_saved(self.directory / DISK):  # it must not run twice
             self.cgroups.kill(self.runtime_state.cgroup)
         with contextlib.ExitStack() as stack:
-            # Also after an error: a QEMU that stalls would delay each later start of the agent.
+            # Remove the marker even after an error. Otherwise a QEMU that stalls would delay each
+            # later start of the agent.
             stack.callback((self.directory / _UNFINISHED).unlink)
             if self.cgroups.pids(self.runtime_state.cgroup):
                 self.cgroups.thaw(self.runtime_state.cgroup)

@@ -23,9 +23,9 @@ logger = logging.getLogger(__name__)
 
 #: Debian's kernel takes about 50 MiB, and needs more while it is unpacked.
 _MEMORY_BYTES_MIN: Final = 128 * MIB
-#: Threads of QEMU, the file servers and the bridge, without one for each processor.
+#: Threads of QEMU, the file servers and the bridge. Each virtual processor adds one more.
 _THREADS: Final = 192
-#: The most that q35 has without further devices.
+#: Maximum processors that the machine type q35 supports without further devices.
 _PROCESSORS_MAX: Final = 255
 
 
@@ -39,7 +39,7 @@ def check_memory(limits: sandbox_pb2.Limits) -> None:
 
 
 def check_saved(saved: SavedMachine, limits: sandbox_pb2.Limits, *, is_copy: bool) -> None:
-    """Raise a StartError if a saved machine exceeds the limits, or if a copy is smaller."""
+    """Raise a StartError if a saved VM's memory exceeds the limit, or a copy's is below it."""
     wanted_bytes = limits.memory_bytes // MIB * MIB
     if saved.memory_bytes > wanted_bytes or (is_copy and saved.memory_bytes < wanted_bytes):
         raise cannot_resume(f"its memory limit must be {saved.memory_bytes // MIB} MiB")

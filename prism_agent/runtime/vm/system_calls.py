@@ -1,8 +1,8 @@
-"""Makes system calls in a virtual machine (`guest/supervisor/src/vm/agent.h`), in the form of `os`.
+"""Makes system calls in a virtual machine, with the interface of `os`.
 
-Each response is untrusted, and is at most as large as requested. A descriptor of the guest gets a
-number here that no descriptor of the agent can have. So if code passes one to `os` by mistake, that
-call fails.
+`guest/supervisor/src/vm/agent.h` describes the protocol. Each response is untrusted, and is at most
+as large as requested. A descriptor of the guest gets a number here that no descriptor of the agent
+can have. So if code passes one to `os` by mistake, that call fails.
 """
 
 # ruff: noqa: D102
@@ -26,28 +26,28 @@ from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import KIB, MIB
 
 #: Added to the number of a descriptor in the guest.
-_OFFSET: Final = 1 << 30
+_DESCRIPTOR_OFFSET: Final = 1 << 30
 #: The descriptor of the guest's root directory, after `GuestSystem.begin`.
-ROOT_DESCRIPTOR: Final = _OFFSET + 1
-_BY_DESCRIPTOR: Final = re.compile(rb"(?<=^/proc/self/fd/)[0-9]+")
+ROOT_DESCRIPTOR: Final = _DESCRIPTOR_OFFSET + 1
+_PROC_FD_NUMBER: Final = re.compile(rb"(?<=^/proc/self/fd/)[0-9]+")
 #: `struct call`, and the result of one.
 _CALL: Final = struct.Struct("=6I6q")
 _RESULT: Final = struct.Struct("=q")
-#: The most data that one call reads or writes.
+#: Maximum bytes that one call reads or writes.
 _DATA_BYTES_MAX: Final = MIB
 _ATTRIBUTE_BYTES_MAX: Final = 64 * KIB
 _PATH_BYTES_MAX: Final = 4096
 _LISTING_BYTES: Final = 32 * KIB
 #: The agent's processor time for one step. It is enough to remove some hundred thousand files.
-#: A hostile guest can list without end, and would keep the agent busy as long as a client waits.
+#: A hostile guest can list files forever, and would keep the agent busy while a client waits.
 _STEP_CPU_S: Final = 30.0
 #: `struct stat`: device, inode, links, mode, owner, group, its device, size, blocks, three times.
 _STATUS: Final = struct.Struct("=QQQIII4xQq8xq6q24x")
 #: `struct linux_dirent64` up to the name: its size, and the type of the file.
 _ENTRY: Final = struct.Struct("=16xHB")
-_HERE, _NO_FOLLOW, _REMOVE_DIRECTORY, _FOLLOW = -100, 0x100, 0x200, 0x400
+_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_REMOVEDIR, _AT_SYMLINK_FOLLOW = -100, 0x100, 0x200, 0x400
 #: The numbers of the calls on x86-64.
-_NUMBERS: Final = {
+_SYSCALL_NUMBERS: Final = {
     "read": 0, "write": 1, "close": 3, "fstat": 5, "poll": 7, "lseek": 8, "ioctl": 16, "pread": 17,
     "pwrite": 18, "access": 21, "dup": 32, "sendfile": 40, "exit": 60, "ftruncate": 77,
     "fchmod": 91, "fchown": 93, "setgroups": 116, "setresuid": 117, "setresgid": 119,
@@ -71,32 +71,32 @@ class _Out:
 
 
 def _fd(descriptor: int | None) -> int:
-    return _HERE if descriptor is None else descriptor - _OFFSET
+    return _AT_FDCWD if descriptor is None else descriptor - _DESCRIPTOR_OFFSET
 
 
-def _text(text: _Name) -> bytes:
+def _c_string(text: _Name) -> bytes:
     if b"\0" in (encoded := os.fsencode(text)):
         raise ValueError("embedded null byte")
     return encoded + b"\0"
 
 
 def _path(path: _Name) -> bytes:
-    if len(encoded := _text(path)) > _PATH_BYTES_MAX:
+    if len(encoded := _c_string(path)) > _PATH_BYTES_MAX:
         raise OSError(errno.ENAMETOOLONG, os.strerror(errno.ENAMETOOLONG))
-    return _BY_DESCRIPTOR.sub(lambda found: b"%d" % (int(found[0]) % _OFFSET), encoded)
+    return _PROC_FD_NUMBER.sub(lambda found: b"%d" % (int(found[0]) % _DESCRIPTOR_OFFSET), encoded)
 
 
 def _to_status(data: bytes) -> os.stat_result:
     device, inode, links, mode, uid, gid, special, size, blocks, *times = _STATUS.unpack(data)
-    more = {"st_blocks": blocks, "st_rdev": special}
+    extra_fields = {"st_blocks": blocks, "st_rdev": special}
     for index, name in enumerate(("st_atime_ns", "st_mtime_ns", "st_ctime_ns")):
-        more[name] = times[2 * index] * 10**9 + times[2 * index + 1]
+        extra_fields[name] = times[2 * index] * 10**9 + times[2 * index + 1]
     fields = (mode & 0xFFFF, inode, device, links, uid, gid, max(size, 0), *times[::2])
-    return os.stat_result(fields, more)
+    return os.stat_result(fields, extra_fields)
 
 
 class GuestSystem(Kernel):
-    """A process in a guest that makes system calls. Methods block, and work as those of `os`.
+    """A process in a guest that makes system calls. Methods block, and behave as in `os`.
 
     Args:
         connection: A stream to that process, with a timeout. The caller closes it.
@@ -118,7 +118,7 @@ class GuestSystem(Kernel):
         self._cpu_end_s = time.thread_time() + _STEP_CPU_S
 
     def begin(self, purpose: int = 0) -> None:
-        """Let the guest start the process for a purpose of `agent.h`, and open its root directory.
+        """Start the process in the guest, and open its root directory. See `agent.h` for `purpose`.
 
         Raises:
             OSError: The guest cannot do that.
@@ -178,7 +178,7 @@ class GuestSystem(Kernel):
             if isinstance(argument, _Out):
                 numbers[index], out = len(memory), argument
         sizes = (len(memory), len(memory), out.size, out.is_counted)
-        self._send(_CALL.pack(_NUMBERS[name], pointers, *sizes, *numbers) + memory)
+        self._send(_CALL.pack(_SYSCALL_NUMBERS[name], pointers, *sizes, *numbers) + memory)
         (result,) = _RESULT.unpack(self._receive(_RESULT.size))
         if result < 0:
             code = -result if -result in errno.errorcode else errno.EIO
@@ -188,9 +188,9 @@ class GuestSystem(Kernel):
     def _call(self, name: str, *arguments: int | bytes) -> int:
         return self._exchange(name, *arguments)[0]
 
-    def _new(self, name: str, *arguments: int | bytes) -> int:
+    def _call_for_descriptor(self, name: str, *arguments: int | bytes) -> int:
         """Make a call that returns a descriptor."""
-        return _OFFSET + self._call(name, *arguments) % _OFFSET
+        return _DESCRIPTOR_OFFSET + self._call(name, *arguments) % _DESCRIPTOR_OFFSET
 
     # ── the process ──
 
@@ -208,14 +208,14 @@ class GuestSystem(Kernel):
     # ── descriptors ──
 
     def open(self, path: _Name, flags: int, mode: int = 0o777, *, dir_fd: int | None = None) -> int:
-        return self._new("openat", _fd(dir_fd), _path(path), flags, mode)
+        return self._call_for_descriptor("openat", _fd(dir_fd), _path(path), flags, mode)
 
     def close(self, descriptor: int) -> None:
         with contextlib.suppress(_BrokenError):  # the process has ended, with all its descriptors
             self._call("close", _fd(descriptor))
 
     def dup(self, descriptor: int) -> int:
-        return self._new("dup", _fd(descriptor))
+        return self._call_for_descriptor("dup", _fd(descriptor))
 
     def read(self, descriptor: int, size: int) -> bytes:
         size = min(size, _DATA_BYTES_MAX)
@@ -256,7 +256,7 @@ class GuestSystem(Kernel):
         self._call("mkdirat", _fd(dir_fd), _path(path), mode)
 
     def rmdir(self, path: _Name, *, dir_fd: int) -> None:
-        self._call("unlinkat", _fd(dir_fd), _path(path), _REMOVE_DIRECTORY)
+        self._call("unlinkat", _fd(dir_fd), _path(path), _AT_REMOVEDIR)
 
     def unlink(self, path: _Name, *, dir_fd: int) -> None:
         self._call("unlinkat", _fd(dir_fd), _path(path), 0)
@@ -265,7 +265,7 @@ class GuestSystem(Kernel):
         self._call("renameat", _fd(src_dir_fd), _path(source), _fd(dst_dir_fd), _path(target))
 
     def symlink(self, target: _Name, path: _Name, *, dir_fd: int) -> None:
-        self._call("symlinkat", _text(target)[:_PATH_BYTES_MAX], _fd(dir_fd), _path(path))
+        self._call("symlinkat", _c_string(target)[:_PATH_BYTES_MAX], _fd(dir_fd), _path(path))
 
     def link(
         self,
@@ -277,7 +277,7 @@ class GuestSystem(Kernel):
         follow_symlinks: bool,
     ) -> None:
         places = (_fd(src_dir_fd), _path(source), _fd(dst_dir_fd), _path(target))
-        self._call("linkat", *places, _FOLLOW * follow_symlinks)
+        self._call("linkat", *places, _AT_SYMLINK_FOLLOW * follow_symlinks)
 
     def readlink(self, path: AnyStr, *, dir_fd: int | None = None) -> AnyStr:
         out = _Out(_PATH_BYTES_MAX)
@@ -292,16 +292,16 @@ class GuestSystem(Kernel):
         self.lseek(directory, 0, os.SEEK_SET)
         out, dots = _Out(_LISTING_BYTES), 0
         while data := self._exchange("getdents", _fd(directory), out, out.size)[1]:
-            at = 0
-            while at + _ENTRY.size < len(data):
-                size, kind = _ENTRY.unpack_from(data, at)
-                name = data[at + _ENTRY.size : at + size].partition(b"\0")[0]
+            offset = 0
+            while offset + _ENTRY.size < len(data):
+                size, kind = _ENTRY.unpack_from(data, offset)
+                name = data[offset + _ENTRY.size : offset + size].partition(b"\0")[0]
                 dots += (is_dot := name in (b".", b".."))
                 if not 0 < len(name) < 256 or b"/" in name or dots > 2:
                     raise self._broken()
                 if not is_dot:
                     yield _Entry(self, directory, os.fsdecode(name), kind << 12)
-                at += size
+                offset += size
 
     # ── file metadata ──
 
@@ -309,7 +309,7 @@ class GuestSystem(Kernel):
         return _to_status(self._exchange("fstat", _fd(descriptor), _Out(_STATUS.size, False))[1])
 
     def stat(self, path: _Name, *, dir_fd: int | None, follow_symlinks: bool) -> os.stat_result:
-        out, flags = _Out(_STATUS.size, False), _NO_FOLLOW * (not follow_symlinks)
+        out, flags = _Out(_STATUS.size, False), _AT_SYMLINK_NOFOLLOW * (not follow_symlinks)
         return _to_status(self._exchange("fstatat", _fd(dir_fd), _path(path), out, flags)[1])
 
     def access(self, path: _Name, mode: int) -> bool:
@@ -322,7 +322,7 @@ class GuestSystem(Kernel):
         if isinstance(file, int):
             self._call("fchmod", _fd(file), mode)
         else:
-            self._call("fchmodat", _HERE, _path(file), mode)
+            self._call("fchmodat", _AT_FDCWD, _path(file), mode)
 
     def chown(
         self,
@@ -336,7 +336,7 @@ class GuestSystem(Kernel):
         if isinstance(file, int):
             self._call("fchown", _fd(file), uid, gid)
         else:
-            flags = _NO_FOLLOW * (not follow_symlinks)
+            flags = _AT_SYMLINK_NOFOLLOW * (not follow_symlinks)
             self._call("fchownat", _fd(dir_fd), _path(file), uid, gid, flags)
 
     fchmod, fchown = chmod, chown
@@ -351,45 +351,45 @@ class GuestSystem(Kernel):
     ) -> None:
         times = struct.pack("=4q", *divmod(ns[0], 10**9), *divmod(ns[1], 10**9))
         place = (_fd(file), 0) if isinstance(file, int) else (_fd(dir_fd), _path(file))
-        self._call("utimensat", *place, times, _NO_FOLLOW * (not follow_symlinks))
+        self._call("utimensat", *place, times, _AT_SYMLINK_NOFOLLOW * (not follow_symlinks))
 
-    def _on_file(
+    def _xattr_call(
         self, name: str, file: int | _Name, follows: bool, *arguments: int | bytes | _Out
     ) -> bytes:
-        """Make the variant of a call for attributes that takes a descriptor, a path or a link."""
+        """Make an xattr call, in the variant for a descriptor, a path or a link."""
         if isinstance(file, int):
             return self._exchange(f"f{name}", _fd(file), *arguments)[1]
         return self._exchange(name if follows else f"l{name}", _path(file), *arguments)[1]
 
     def listxattr(self, file: int | _Name, *, follow_symlinks: bool = True) -> list[str]:
         out = _Out(_ATTRIBUTE_BYTES_MAX)
-        names = self._on_file("listxattr", file, follow_symlinks, out, out.size)
+        names = self._xattr_call("listxattr", file, follow_symlinks, out, out.size)
         return [os.fsdecode(name) for name in names.split(b"\0") if name]
 
     def getxattr(self, file: int | _Name, name: _Name, *, follow_symlinks: bool = True) -> bytes:
         out = _Out(_ATTRIBUTE_BYTES_MAX)
-        return self._on_file("getxattr", file, follow_symlinks, _path(name), out, out.size)
+        return self._xattr_call("getxattr", file, follow_symlinks, _path(name), out, out.size)
 
     def setxattr(self, file: int | _Name, name: _Name, value: bytes) -> None:
         if len(value) > _ATTRIBUTE_BYTES_MAX:
             raise OSError(errno.E2BIG, os.strerror(errno.E2BIG))
-        self._on_file("setxattr", file, True, _path(name), value, len(value), 0)
+        self._xattr_call("setxattr", file, True, _path(name), value, len(value), 0)
 
     def removexattr(self, file: int, name: _Name) -> None:
-        self._on_file("removexattr", file, True, _path(name))
+        self._xattr_call("removexattr", file, True, _path(name))
 
     # ── `Kernel` ──
 
     def openat2(self, directory: int, path: bytes, flags: int, resolve: int) -> int:
         how = OPEN_HOW.pack(flags, 0, resolve)
-        return self._new("openat2", _fd(directory), _path(path), how, len(how))
+        return self._call_for_descriptor("openat2", _fd(directory), _path(path), how, len(how))
 
     def file_system(self, descriptor: int) -> int:
         data = self._exchange("fstatfs", _fd(descriptor), _Out(120, False))[1]
         return int.from_bytes(data[:4], "little")
 
     def inotify_init(self, flags: int) -> int:
-        return self._new("inotify_init", flags)
+        return self._call_for_descriptor("inotify_init", flags)
 
     def inotify_add(self, queue: int, path: bytes, mask: int) -> int:
         return self._call("inotify_add_watch", _fd(queue), _path(path), mask)
@@ -398,12 +398,12 @@ class GuestSystem(Kernel):
         self._call("inotify_rm_watch", _fd(queue), watch)
 
     def wait_readable(self, descriptor: int, timeout_s: float) -> bool:
-        wanted = struct.pack("=ihh", _fd(descriptor), 1, 0)
-        return self._call("poll", wanted, 1, int(1000 * timeout_s)) > 0
+        pollfd = struct.pack("=ihh", _fd(descriptor), 1, 0)
+        return self._call("poll", pollfd, 1, int(1000 * timeout_s)) > 0
 
 
 class _BrokenError(SandboxGoneError):
-    """The stream has ended. Not an OSError, because callers would blame that on a single file."""
+    """The stream has ended. Not an OSError, which callers would treat as one file's error."""
 
 
 @dataclass(frozen=True, slots=True)

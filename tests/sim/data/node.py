@@ -111,10 +111,10 @@ class _Layers(SnapshotLayers):
 
 
 class _Committer(Committer):
-    def _read(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
+    def _archive_from_disk(self, disk: SourceDisk, *_: object) -> Iterator[bytes]:
         yield b" ".join((*map(self.read_layer, disk.layers), disk.path.read_bytes()))
 
-    def _read_saved(self, blobs: list[str], *_: object) -> Iterator[bytes]:
+    def _archive_from_layers(self, blobs: list[str], *_: object) -> Iterator[bytes]:
         yield b" ".join(map(self.read_layer, blobs))
 
 
@@ -125,7 +125,7 @@ class _ImageService(ImageService):
         async with store.begin(OwnedName.parse(object_reference("", first.lease)), 0) as transfer:
             layer = await store.transfers.store(transfer, lambda: [first.data])
             stored = await store.save(transfer, config_of(first.data), [layer])
-        image = self._proto(replace(stored, references=(first.image,)))
+        image = self._to_proto(replace(stored, references=(first.image,)))
         return image_pb2.ImportImageResponse(images=[image])
 
 

@@ -192,8 +192,8 @@ async def test_connections_end_with_their_permission_and_their_sandbox(node: Nod
 async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(direct_module, "_GREETING_S", 600)
-    monkeypatch.setattr(direct_module, "_UNKNOWN_MAX", 3)
+    monkeypatch.setattr(direct_module, "_GREETING_TIMEOUT_S", 600)
+    monkeypatch.setattr(direct_module, "_UNAUTHENTICATED_MAX", 3)
     address = parse_address(node.ports.address, "")
     silent = [await asyncio.open_connection(address.host, address.port) for _ in range(10)]
     with node.ports.allow(SANDBOX, PORT) as secret:
@@ -202,7 +202,7 @@ async def test_silent_clients_are_disconnected_and_do_not_keep_gateways_out(
         stream.close()
     # The oldest connections made room for the later ones.
     await expect_end(silent[0][0])
-    monkeypatch.setattr(direct_module, "_GREETING_S", 0.01)
+    monkeypatch.setattr(direct_module, "_GREETING_TIMEOUT_S", 0.01)
     silent.append(await asyncio.open_connection(address.host, address.port))
     await expect_end(silent[-1][0])
     for _, writer in silent:
