@@ -103,7 +103,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         It includes the latest files only if the sandbox may be restored from them.
         """
         record = recorder.handle.record
-        has_files = recorder.is_restored and not head.is_deleted and head.files_step >= 0
+        has_files = recorder.restores_on_node_loss and not head.is_deleted and head.files_step >= 0
         layers = (*(head.files.layers if has_files else ()), *head.packs)
         # If the files and the packs share their chunks, count them only once.
         counted = head.packs if head.files == head.packed else layers

@@ -28,7 +28,7 @@ from prism_daemon_base.files import write_atomically
 
 logger = logging.getLogger(__name__)
 
-#: The agent's file: the id of the last table that it includes, and a ListConnectionsResponse.
+#: The agent's file. It contains the id of the last merged table, and a ListConnectionsResponse.
 FILE: Final = "connections"
 #: Upper bound for the size of a log.
 FILE_BYTES_MAX: Final = 4 * MIB
@@ -36,19 +36,19 @@ _ID_BYTES: Final = 8
 #: Entries of each kind in the log of a sandbox. Allowed and refused connections are different
 #: kinds, and so are DNS queries and HTTP requests: a flood of one kind does not hide the others.
 _ENTRIES_MAX: Final = 500
-_OWN_KINDS: Final = (pb.CONNECTION_PROTOCOL_DNS, pb.CONNECTION_PROTOCOL_HTTP)
-#: Characters of a text. A DNS name has at most 253.
+_SEPARATELY_LIMITED_PROTOCOLS: Final = (pb.CONNECTION_PROTOCOL_DNS, pb.CONNECTION_PROTOCOL_HTTP)
+#: The maximum length of a text field. A DNS name has at most 253 characters.
 _TEXT_MAX: Final = 300
-_TEXTS: Final = ("name", "address", "rule", "allow_option", "detail", "url")
+_TEXT_FIELDS: Final = ("name", "address", "rule", "allow_option", "detail", "url")
 _NOT_PRINTABLE: Final = re.compile(r"[^ -~]")
-_SUMS: Final = ("count", "failed_count", "sent_bytes", "received_bytes", "cached_bytes")
-_DROPPED_SUMS: Final = ("allowed_count", "refused_count", "sent_bytes", "received_bytes")
+_COUNTER_FIELDS: Final = ("count", "failed_count", "sent_bytes", "received_bytes", "cached_bytes")
+_DROPPED_COUNTER_FIELDS: Final = ("allowed_count", "refused_count", "sent_bytes", "received_bytes")
 _SUM_MAX: Final = 2**63 - 1
-#: Clients cannot show much later times.
+#: The latest accepted timestamp. Clients cannot display much later times.
 _SECONDS_MAX: Final = 2**33
 #: A changed log is saved after this time. A large log waits longer, so that a sandbox cannot make
 #: the agent write more than `_SAVED_BYTES_PER_S`.
-_SAVE_S: Final = 1.0
+_SAVE_INTERVAL_S: Final = 1.0
 _SAVED_BYTES_PER_S: Final = 20_000
 
 
@@ -74,11 +74,11 @@ class _Entries:
         for connection in part.connections:
             self.add(connection)
         if part.dropped.ByteSize():
-            _add_numbers(self.message.dropped, part.dropped, _DROPPED_SUMS)
+            _add_numbers(self.message.dropped, part.dropped, _DROPPED_COUNTER_FIELDS)
 
     def add(self, new: pb.Connection) -> None:
         """Add connections with their times. If the log is full, they only count as dropped."""
-        for name in _TEXTS:
+        for name in _TEXT_FIELDS:
             if text := getattr(new, name):
                 setattr(new, name, _printable(text))
         for moment in (new.first_time, new.last_time):
@@ -88,13 +88,16 @@ class _Entries:
         key = (*destination, new.result, new.rule, new.allow_option, new.detail)
         entry = self._entries.get(key)
         is_refused = new.result == pb.CONNECTION_RESULT_REFUSED
-        kind = is_refused, new.protocol if new.protocol in _OWN_KINDS else 0
+        kind = is_refused, new.protocol if new.protocol in _SEPARATELY_LIMITED_PROTOCOLS else 0
         if entry is not None:
-            _add_numbers(entry, new, _SUMS)
+            _add_numbers(entry, new, _COUNTER_FIELDS)
             if new.last_time.ToNanoseconds() >= entry.last_time.ToNanoseconds():
                 # Update in place: protobuf does not free the memory of a replaced field.
                 entry.last_time.FromNanoseconds(new.last_time.ToNanoseconds())
-                if entry.address != new.address and new.protocol not in _OWN_KINDS:
+                if (
+                    entry.address != new.address
+                    and new.protocol not in _SEPARATELY_LIMITED_PROTOCOLS
+                ):
                     entry.address = new.address
         elif self._kinds[kind] < _ENTRIES_MAX:
             self._kinds[kind] += 1
@@ -107,7 +110,7 @@ class _Entries:
                 sent_bytes=new.sent_bytes,
                 received_bytes=new.received_bytes,
             )
-            _add_numbers(self.message.dropped, dropped, _DROPPED_SUMS)
+            _add_numbers(self.message.dropped, dropped, _DROPPED_COUNTER_FIELDS)
 
 
 def _add_numbers(total: object, part: object, fields: tuple[str, ...]) -> None:
@@ -256,7 +259,7 @@ class ConnectionLogs:
         """Save the logs that have changed, until cancelled, and then once more."""
         try:
             while True:
-                await asyncio.sleep(_SAVE_S)
+                await asyncio.sleep(_SAVE_INTERVAL_S)
                 await self._save_all(time.monotonic())
         finally:
             await self._save_all(float("inf"))
@@ -277,7 +280,7 @@ class ConnectionLogs:
         try:
             await asyncio.to_thread(write_atomically, path, data, durable=False)
         except OSError as error:
-            log.is_changed, log.next_save_s = True, log.next_save_s + 10 * _SAVE_S
+            log.is_changed, log.next_save_s = True, log.next_save_s + 10 * _SAVE_INTERVAL_S
             logger.warning(
                 "cannot save the log of connections",
                 extra={"sandbox": sandbox_id, "error": error.strerror},
@@ -315,7 +318,7 @@ def _gather(directory: Path) -> Path | None:
 
 def _read(directory: Path, own: bytes | None, only_refused: bool) -> pb.ListConnectionsResponse:
     whole = _load_whole(directory, own).entries.message
-    found = [
+    selected = [
         each
         for each in whole.connections
         if each.result == pb.CONNECTION_RESULT_REFUSED or not only_refused
@@ -324,6 +327,6 @@ def _read(directory: Path, own: bytes | None, only_refused: bool) -> pb.ListConn
     if only_refused:
         dropped = pb.DroppedConnections(refused_count=dropped.refused_count)
     return pb.ListConnectionsResponse(
-        connections=sorted(found, key=lambda each: each.first_time.ToNanoseconds()),
+        connections=sorted(selected, key=lambda each: each.first_time.ToNanoseconds()),
         dropped=dropped if dropped.ByteSize() else None,
     )

@@ -13,9 +13,9 @@ from prism_daemon_base.direct_ports import is_cut_off
 
 #: Value of SO_LINGER that makes `close` reset the connection, so that the peer cannot mistake
 #: partial data for a complete transfer.
-_RESET: Final = struct.pack("ii", 1, 0)
-#: Time for a client to receive the last data after the server has ended. It may be slow.
-_LAST_DATA_S: Final = 3600.0
+_LINGER_RESET: Final = struct.pack("ii", 1, 0)
+#: How long a client may take to receive the remaining data after the server has closed.
+_SHUTDOWN_TIMEOUT_S: Final = 3600.0
 
 
 class Endpoint(asyncio.Protocol):
@@ -25,9 +25,9 @@ class Endpoint(asyncio.Protocol):
         self._is_server = is_server
         self.transport: asyncio.Transport = None  # type: ignore[assignment]
         self._other: Endpoint | None = None
-        self._early = bytearray()
+        self._buffer = bytearray()
         self._has_ended = self._has_data = False
-        #: Set when data or the end has arrived.
+        #: Set when data arrives or the connection ends.
         self._readable = asyncio.Event()
         self._closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
@@ -42,23 +42,24 @@ class Endpoint(asyncio.Protocol):
         Raises:
             OSError: The client has no valid certificate, or has disconnected.
         """
-        side = cls()  # uvloop does not return it
-        timeout = {"ssl_shutdown_timeout": _LAST_DATA_S} if context else {}
+        # Create the protocol here, because uvloop does not return it.
+        side = cls()
+        timeout = {"ssl_shutdown_timeout": _SHUTDOWN_TIMEOUT_S} if context else {}
         await asyncio.get_running_loop().connect_accepted_socket(
-            lambda: side, _take(client), ssl=context, **timeout
+            lambda: side, _detach_socket(client), ssl=context, **timeout
         )
         if side.transport is None:
             raise ConnectionResetError("the client has disconnected")
         return side
 
     async def read(self, size: int) -> bytes:
-        """Return the first bytes that have arrived; less if the connection ends before."""
-        while len(self._early) < size and not self._has_ended and not self._closed.done():
+        """Return the next `size` bytes, or fewer if the connection ends first."""
+        while len(self._buffer) < size and not self._has_ended and not self._closed.done():
             self._readable.clear()
             await self._readable.wait()
-        found = bytes(self._early[:size])
-        del self._early[:size]
-        return found
+        data = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return data
 
     async def copy(self, server: socket.socket) -> None:
         """Copy data to and from a server until one side has ended. Closes both connections.
@@ -67,11 +68,13 @@ class Endpoint(asyncio.Protocol):
         """
         other = Endpoint(is_server=True)
         try:
-            await asyncio.get_running_loop().create_connection(lambda: other, sock=_take(server))
+            await asyncio.get_running_loop().create_connection(
+                lambda: other, sock=_detach_socket(server)
+            )
             self._other, other._other = other, self
             for side, receiver in ((self, other), (other, self)):
-                if side._early:
-                    receiver.transport.write(bytes(side._early))
+                if side._buffer:
+                    receiver.transport.write(bytes(side._buffer))
                 side.transport.resume_reading()
                 if side._has_ended:
                     receiver.transport.close()
@@ -88,24 +91,24 @@ class Endpoint(asyncio.Protocol):
             return
         if (connection := self.transport.get_extra_info("socket")) is not None:
             with contextlib.suppress(OSError):  # it is closed already
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
         self.transport.abort()
 
-    # ── What the event loop calls ────────────────────────────────────────────────────────────
+    # ── Callbacks of the event loop ──
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Store the transport."""
         self.transport = transport  # type: ignore[assignment]
 
     def data_received(self, data: bytes) -> None:
-        """Pass data on, or keep them until there is a server."""
+        """Forward data, or buffer it until the server is connected."""
         self._has_data = True
         if self._other is not None:
             self._other.transport.write(data)
             return
-        self._early += data
+        self._buffer += data
         self._readable.set()
-        if len(self._early) > limits.FORWARD_BYTES:
+        if len(self._buffer) > limits.FORWARD_BYTES:
             self.transport.pause_reading()
 
     def eof_received(self) -> None:
@@ -146,14 +149,14 @@ class Endpoint(asyncio.Protocol):
 
 def _read_rest(transport: asyncio.BaseTransport) -> bytes:
     """Return data that has arrived, but was not read before the connection failed."""
-    found = b""
+    unread = b""
     with contextlib.suppress(OSError):
         descriptor = transport.get_extra_info("socket").fileno()
-        while len(found) < limits.FORWARD_BYTES and (data := os.read(descriptor, 65536)):
-            found += data
-    return found
+        while len(unread) < limits.FORWARD_BYTES and (data := os.read(descriptor, 65536)):
+            unread += data
+    return unread
 
 
-def _take(connection: socket.socket) -> socket.socket:
+def _detach_socket(connection: socket.socket) -> socket.socket:
     """Detach the descriptor into a new socket object, which the event loop will own."""
     return socket.socket(fileno=connection.detach())

@@ -34,27 +34,27 @@ logger = logging.getLogger(__name__)
 QUERY_BYTES_MAX: Final = 512
 #: The question count in the header of a query with one question.
 _ONE_QUESTION: Final = b"\0\1"
-#: Lookups of one sandbox that may be in progress. Further queries get SERVFAIL.
+#: The maximum number of concurrent lookups of one sandbox. Further queries get SERVFAIL.
 _LOOKUPS_MAX: Final = 16
 _LOOKUP_TIMEOUT_S: Final = 5.0
 #: Rate (per second) and burst of lookups of one sandbox. Each lookup sends a query to the DNS
 #: servers of the node and changes the firewall. A name needs two: for IPv4 and for IPv6.
 _LOOKUP_RATE: Final = (20.0, 200.0)
-#: Answers in the cache of one sandbox. The oldest entries are removed first.
+#: The maximum number of cached answers of one sandbox. The oldest are removed first.
 _CACHE_MAX: Final = 512
-#: Addresses of one answer. Further addresses are neither returned nor opened. So each answer has at
-#: most 512 bytes, which every program can receive by UDP.
+#: The maximum number of addresses in one answer. Further addresses are neither returned nor opened.
+#: So each answer has at most 512 bytes, which every program can receive by UDP.
 _ADDRESSES_MAX: Final = 8
 #: Bounds of an answer's time to live, whatever the DNS server says. The firewall closes an address
 #: later (`policy.py`).
 _TTL_MIN_S, _TTL_MAX_S = 5, 300
-#: Addresses in a private network change when a sandbox starts again.
+#: The TTL for peers is short, because a sandbox's private address changes when it restarts.
 _PEER_TTL_S: Final = 1
 #: Types of records that sandboxes may ask for. Others, such as TXT, could carry data out.
 _TYPES: Final = (dns.rdatatype.A, dns.rdatatype.AAAA)
 _PLAIN_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*")
 
-#: Opens the firewall for some groups of the policy, and addresses.
+#: Opens the firewall for the given addresses in the given groups of the policy.
 OpenFirewall: TypeAlias = Callable[[list[int], list[Address]], Awaitable[None]]
 #: Returns the address of a sandbox in the same private network; None if none has the name.
 FindPeer: TypeAlias = Callable[[str], Address | None]
@@ -126,12 +126,12 @@ class DnsResponder:
 
     async def resolve(self, host: str) -> list[Address]:
         """Return the addresses of a host, and open the firewall for the proxy to reach them."""
-        found: list[Address] = []
+        resolved: list[Address] = []
         for kind in self._types:
             _, addresses, _ = await self._look_up((host, kind), self._policy.groups_of(host))
-            found += addresses
-        self._log.answered(host, found)
-        return found
+            resolved += addresses
+        self._log.answered(host, resolved)
+        return resolved
 
     async def answer(self, data: bytes) -> bytes:
         """Return the response to a DNS query, or nothing if the query is malformed or too long."""
@@ -159,7 +159,7 @@ class DnsResponder:
             if question.rdtype == dns.rdatatype.A:
                 _add_addresses(response, question, _PEER_TTL_S, [peer])
             return
-        if self._leads_to_proxy(name) and question.rdclass == dns.rdataclass.IN:
+        if self._resolves_to_proxy(name) and question.rdclass == dns.rdataclass.IN:
             if question.rdtype == dns.rdatatype.A:
                 _add_addresses(response, question, _TTL_MAX_S, [PROXY_ADDRESS])
             return
@@ -175,7 +175,8 @@ class DnsResponder:
             response.set_rcode(dns.rcode.NXDOMAIN)
             return
         if question.rdtype not in self._types:
-            return  # "no such record"
+            # An empty response means that the name has no record of this type.
+            return
         code, addresses, left_s = await self._look_up((name, question.rdtype), groups)
         response.set_rcode(code)
         if addresses:
@@ -193,7 +194,7 @@ class DnsResponder:
         failure.protocol, failure.result = pb.CONNECTION_PROTOCOL_DNS, pb.CONNECTION_RESULT_ALLOWED
         self._log.add(failure)
 
-    def _leads_to_proxy(self, name: str) -> bool:
+    def _resolves_to_proxy(self, name: str) -> bool:
         if self._policy.downloads is Mode.REPLAY and "." in name and _PLAIN_NAME.fullmatch(name):
             return bool(self._policy.groups_of(name))
         return name in self._policy.secret_hosts
@@ -244,16 +245,18 @@ class DnsResponder:
             f"{name}.", kind, search=False, raise_on_no_answer=False
         )
         records = [] if answer.rrset is None else [_address_of(each) for each in answer.rrset]
-        found = [each for each in records if each is not None]
+        resolved = [each for each in records if each is not None]
         # The owner of a public name must not be able to point it at an internal address.
-        addresses = [each for each in found if self._policy.may_answer(each)][:_ADDRESSES_MAX]
+        addresses = [each for each in resolved if self._policy.may_answer(each)][:_ADDRESSES_MAX]
         if not addresses:
-            if found:
-                self._log_refusal(name, address_option(found[0]), "the name has no public address")
+            if resolved:
+                self._log_refusal(
+                    name, address_option(resolved[0]), "the name has no public address"
+                )
             # An error here could make a program ignore the addresses of the other IP version.
             return dns.rcode.NOERROR, [], 0
         ttl_s = min(max(answer.rrset.ttl if answer.rrset else 0, _TTL_MIN_S), _TTL_MAX_S)
-        # Addresses in special ranges are open only as far as a rule of the policy allows.
+        # Addresses in special ranges are not opened here. Only a rule of the policy can allow them.
         public = [each for each in addresses if is_public(each)]
         if public:
             await self._open_firewall(groups, public)

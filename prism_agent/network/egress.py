@@ -39,13 +39,13 @@ _Result = TypeVar("_Result")
 
 #: File in a sandbox's directory that its network namespace is mounted on.
 _FILE: Final = "network"
-#: The /etc/resolv.conf of all sandboxes. One without a network can get a network later, and some
-#: programs read the file only once.
+#: The /etc/resolv.conf of all sandboxes, even those without a network. They can get a network
+#: later, and some programs read the file only once.
 RESOLV_CONF: Final = f"nameserver {DNS_ADDRESS}\n"
 #: The message for users if a sandbox needs a network, but no node offers one.
 _NOT_ENABLED: Final = "start prism-agent with --egress (local cluster: PRISM_EGRESS=1 prismctl up)"
 #: Interval at which `watch` checks that all relays run. Without a relay a sandbox reaches nothing.
-_WATCH_S: Final = 5.0
+_WATCH_INTERVAL_S: Final = 5.0
 
 
 def namespace_path(directory: Path) -> Path:
@@ -70,9 +70,10 @@ class _ActiveNetwork:
     #: Its project; empty: the default one.
     project: str = ""
     port_reserve: int = 0
-    #: Whether `policy` is certainly the one in force. An earlier agent may have failed to apply it.
+    #: Whether `policy` is known to be in effect. An earlier agent may have failed to apply it.
     is_applied: bool = False
-    #: Counts how often its rules were replaced. Lookups under earlier rules open no addresses.
+    #: Counts how often the rules were replaced. A lookup that began under earlier rules does not
+    #: open the firewall.
     generation: int = 0
     #: Name of the sandbox's cgroup; empty: the sandbox has not started yet, or has none.
     cgroup: str = ""
@@ -135,7 +136,7 @@ class NetworkManager:
     async def probe(self) -> node_pb2.EgressStatus:
         """Create and remove test networks, and store and return whether egress works."""
         await self.private_networks.probe()
-        problem = _problem() if self._is_enabled else _NOT_ENABLED
+        problem = _unsupported_reason() if self._is_enabled else _NOT_ENABLED
         if not problem:
             try:
                 await self._create_test_network()
@@ -162,7 +163,7 @@ class NetworkManager:
             StartError: The network cannot be created. Call `remove` to remove its remains.
         """
         try:
-            network = _plan(spec)
+            network = _network_from_spec(spec)
         except InvalidArgumentError as error:
             raise StartError(f"invalid network in the spec: {error}") from None
         await self.remove(record)
@@ -310,7 +311,7 @@ class NetworkManager:
     ) -> None:
         """Change where a running sandbox may connect to, also if it has no network yet.
 
-        Its connections stay if rules are only added. Otherwise they all end.
+        Existing connections stay open if rules are only added. Otherwise they are all closed.
 
         Args:
             record: The sandbox's record.
@@ -324,7 +325,7 @@ class NetworkManager:
         """
         sandbox_id = record.sandbox_id
         self.proxied_hosts.resize(sandbox_id, spec)
-        active, wanted = self._active.get(sandbox_id), _plan(spec)
+        active, wanted = self._active.get(sandbox_id), _network_from_spec(spec)
         if wanted is None or wanted.policy is None:
             return
         if (active is None or active.policy is None) and not self.status.ready:
@@ -332,7 +333,7 @@ class NetworkManager:
         if active is None:
             if process is None:
                 raise OSError(0, "the sandbox gets its network at its next start")
-            # Without an await in between: from now on, `remove` waits for the lock.
+            # There is no await since the lookup above. From now on, `remove` waits for the lock.
             active = self._active[sandbox_id] = _ActiveNetwork(None, cgroup=cgroup)
             self._reserve_ports(record, active)
             record.device = PEER
@@ -364,7 +365,7 @@ class NetworkManager:
         await asyncio.to_thread(namespace.mount_existing, path, process)
 
     async def _extend(self, sandbox_id: str, network: _ActiveNetwork, wanted: Policy) -> bool:
-        """Return whether a policy only adds rules to the one in force. If so, tell the relay."""
+        """Return whether a policy only adds rules to the current one. If so, update the relay."""
         if network.policy is None:
             return False
         if network.relayed is None:
@@ -376,7 +377,7 @@ class NetworkManager:
 
     async def _reconnect(self, sandbox_id: str, network: _ActiveNetwork) -> None:
         """Replace the rules, the relay and the DNS server of a sandbox. Its lock must be held."""
-        # The relay lets connections go on that the old rules have allowed.
+        # End the relay, because it would keep the connections that the old rules have allowed.
         await asyncio.to_thread(relay_process.end, self._journal.directory(sandbox_id))
         async with self._firewall_lock:  # a lookup may be opening an address
             network.generation += 1
@@ -399,7 +400,7 @@ class NetworkManager:
             process: Its first process.
         """
         try:
-            active = _plan(spec)
+            active = _network_from_spec(spec)
             if active is None:
                 return
             active.cgroup, active.project = cgroup, record.wanted.project
@@ -451,9 +452,9 @@ class NetworkManager:
     # ── all networks ──
 
     async def watch(self) -> None:
-        """Start the relays that have ended, such as for lack of memory. Runs until cancelled."""
+        """Restart relays that have ended, for example for lack of memory, until cancelled."""
         while True:
-            await asyncio.sleep(_WATCH_S)
+            await asyncio.sleep(_WATCH_INTERVAL_S)
             for sandbox_id in list(self._active):
                 try:
                     await self._restore(sandbox_id)
@@ -505,7 +506,7 @@ class NetworkManager:
         return removed
 
 
-def _plan(spec: sandbox_pb2.SandboxSpec) -> _ActiveNetwork | None:
+def _network_from_spec(spec: sandbox_pb2.SandboxSpec) -> _ActiveNetwork | None:
     """Return the network that a spec asks for; None: it asks for none.
 
     Raises:
@@ -517,7 +518,7 @@ def _plan(spec: sandbox_pb2.SandboxSpec) -> _ActiveNetwork | None:
     return _ActiveNetwork(wanted, is_private) if wanted is not None or is_private else None
 
 
-def _problem() -> str:
+def _unsupported_reason() -> str:
     """Return why this machine cannot give sandboxes a network; empty if no reason is known."""
     if os.geteuid() != 0:
         return "prism-agent must run as root"

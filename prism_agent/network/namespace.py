@@ -27,8 +27,8 @@ from prism_agent.network import refusals, tools
 #: Name of the device in every sandbox.
 DEVICE: Final = "eth0"
 #: Addresses of every sandbox, and the port of its relay; `relay/` has the same values. The IPv4
-#: address is from a range for benchmarks (RFC 2544), the IPv6 address from a private one. Both are
-#: seen only inside.
+#: address is from the benchmarking range (RFC 2544), and the IPv6 address is from a private range.
+#: Both are visible only inside the sandbox.
 ADDRESS: Final = IPv4Address("198.18.0.2")
 ADDRESS6: Final = IPv6Address("fd50:7269:736d::2")
 _RELAY_PORT: Final = 1
@@ -100,7 +100,7 @@ def mount_existing(path: Path, process: Process | None) -> None:
         raise OSError(0, "the sandbox has ended")
     descriptor = process.open_network_namespace()
     try:
-        # The rules for a sandbox would cut the node off.
+        # Loading a sandbox's firewall rules in the node's namespace would disconnect the node.
         if os.path.samestat(os.fstat(descriptor), Path("/proc/thread-self/ns/net").stat()):
             raise OSError(0, "the sandbox has no network namespace of its own")
         path.touch(mode=0o600)
@@ -138,8 +138,8 @@ def configure(rules: str, with_ipv6: bool) -> list[int]:
 
     Returns:
         The file descriptors for the relay: the device, the socket of `refusals.listen`, and a
-        listening socket for each IP version. The caller must close them. If no relay has them, this
-        removes the device.
+        listening socket for each IP version. The caller must close them. Unless a relay has
+        inherited them, closing them removes the device.
 
     Raises:
         OSError: A part cannot be created.
@@ -168,7 +168,7 @@ def configure(rules: str, with_ipv6: bool) -> list[int]:
 
 
 def divert(mark: int, address: IPv4Address) -> None:
-    """Deliver packets with a mark inside the sandbox, and give its loopback device an address.
+    """Route marked packets to the sandbox's loopback device, and give that device an address.
 
     Without a second address, the C library resolves no names for some programs. Must run once, in a
     thread that has entered the sandbox's network namespace.

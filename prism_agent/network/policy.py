@@ -1,8 +1,8 @@
 """Translates the network policy of a sandbox into nftables rules. Pure: returns rules as text.
 
-The rules are in the sandbox's own network namespace, on the way to its only device. Code in the
-sandbox cannot change them, because the namespace belongs to the node's user namespace. The last
-rule rejects everything that no earlier rule accepts.
+The rules are in the sandbox's own network namespace, and filter the packets to its only device.
+Code in the sandbox cannot change them, because the namespace belongs to the node's user namespace.
+The last rule rejects everything that no earlier rule accepts.
 
 The rules do not use the kernel's connection tracking: its table and its memory are shared with the
 node. The relay (`relay/`) knows the connections instead.
@@ -33,10 +33,10 @@ Ports: TypeAlias = tuple[tuple[int, int], ...]
 
 #: Addresses that can be open at once for one group of DNS names of a sandbox, for each IP version.
 _OPENED_MAX: Final = 2048
-#: An address is open for this time in seconds after its last lookup: as long as a DNS answer can be
-#: valid, and one minute more, because programs connect only after the lookup.
+#: How many seconds an address stays open after its last lookup: the maximum TTL of a DNS answer,
+#: plus one minute, because programs connect some time after the lookup.
 _OPEN_S: Final = 360
-#: The relay gets refused packets from this group of the kernel's log, for the log of connections.
+#: The netfilter log group from which the relay reads refused packets for the connection log.
 LOG_GROUP: Final = 1
 _REJECT: Final = f"log group {LOG_GROUP} reject with icmpx admin-prohibited"
 #: The group id of QEMU, like NO_GROUP in guest/supervisor/src/launcher/jail.c. QEMU passes a TCP
@@ -45,12 +45,13 @@ _NO_GROUP: Final = 65_534
 _RESET: Final = (
     f"meta skgid {_NO_GROUP} meta l4proto tcp log group {LOG_GROUP} reject with tcp reset"
 )
-#: UDP flows to DNS names that stay open, and the time in seconds after their last packet.
+#: The maximum number of open UDP flows to resolved names, and how many seconds a flow stays open
+#: after its last packet.
 _FLOWS_MAX: Final = 2048
 _FLOW_S: Final = 120
 _CHAIN: Final = "inet prism output"
 _INPUT: Final = "inet prism input"
-#: Names of the devices that lead to other sandboxes begin with this.
+#: The name prefix of the devices that connect to other sandboxes.
 PEER: Final = "peer"
 #: Address of the DNS server in every sandbox; systemd-resolved uses the same one.
 DNS_ADDRESS: Final = IPv4Address("127.0.0.53")
@@ -58,10 +59,11 @@ DNS_ADDRESS: Final = IPv4Address("127.0.0.53")
 _QUERY_RATE: Final = (100, 200)
 #: Address in every sandbox at which the proxy answers for the hosts of secrets, and of a replay.
 PROXY_ADDRESS: Final = IPv4Address("127.0.0.54")
-#: The rules change the ports to which programs connect, so that servers can use these ports.
+#: The ports on which the proxy listens. The rules rewrite the destination ports 443 and 80 to them,
+#: so that servers in the sandbox can still listen on 443 and 80.
 PROXY_PORTS: Final = {HTTPS_PORT: 2, HTTP_PORT: 3}
 #: The agent marks the connections that it opens for this proxy. Programs in sandboxes cannot do so.
-#: Only the first mark opens the hosts of secrets.
+#: Only `PROXY_MARK` allows connections to the hosts of secrets.
 PROXY_MARK: Final = 0x7072_6978
 DOWNLOAD_MARK: Final = PROXY_MARK + 1
 #: Packets with this mark stay in the sandbox, whatever their address is, and reach the proxy.
@@ -112,7 +114,7 @@ class Policy:
     """Destinations that one sandbox may connect to."""
 
     rules: tuple[Rule, ...] = ()
-    #: Name patterns, each with the index of its group. A group allows the same traffic to all.
+    #: Name patterns, each with the index of its group. All names of a group allow the same traffic.
     names: tuple[tuple[str, int], ...] = ()
     #: The traffic that each group allows.
     groups: tuple[Traffic, ...] = ()
@@ -237,8 +239,8 @@ def rules(policy: Policy, peers: str = "", *, keeps_open: bool = False) -> str:
     Args:
         policy: Where the sandbox may connect to.
         peers: The addresses of its private network; empty: it has none.
-        keeps_open: Whether resolved addresses and UDP flows stay open. The policy must only add
-            rules to the one in force.
+        keeps_open: Whether resolved addresses and UDP flows stay open. If so, the policy must only
+            add rules to the current policy.
     """
     lines = [
         "add table inet prism",
@@ -313,23 +315,24 @@ def _accept(destination: str, traffic: Traffic) -> Iterator[str]:
 
 
 def _proxy_ports(downloads: Mode) -> Iterator[str]:
-    """Yield rules that let the proxy answer on the ports of HTTP and HTTPS without using them."""
+    """Yield rules that let the proxy serve ports 80 and 443 without binding them."""
     chain, divert = "inet prism proxy", "inet prism divert"
     yield f"add chain {chain} {{ type filter hook output priority -300; }}"
-    # After the filter, so only for connections that the sandbox may open.
+    # This chain runs after the filter, so it sees only connections that the sandbox may open.
     yield f"add chain {divert} {{ type route hook output priority 10; }}"
     for port, own in PROXY_PORTS.items():
         yield f"add rule {chain} ip daddr {PROXY_ADDRESS} tcp dport {port} tcp dport set {own}"
         yield f"add rule {chain} oifname lo tcp sport {own} tcp sport set {port}"
         yield f"insert rule {_INPUT} iifname != lo tcp dport {own} drop"
         if downloads in (Mode.CACHE, Mode.RECORD):
-            # Not the packets of the proxy, and not those of the relay, which has port 1.
+            # Exclude the packets of the proxy, which are marked, and of the relay, which has port
+            # 1.
             match = f'oifname "eth0" meta mark 0 tcp sport != 1 tcp dport {port}'
             yield f"add rule {divert} {match} tcp dport set {own} meta mark set {DIVERT_MARK}"
 
 
 def _private_network(peers: str) -> Iterator[str]:
-    """Yield rules for packets from other sandboxes: to this one, and with their own addresses."""
+    """Yield rules that accept packets from peers only between private network addresses."""
     source = f'iifname "{PEER}*"'
     yield f"add rule {_INPUT} {source} ip saddr {peers} ip daddr {peers} accept"
     yield f"add rule {_INPUT} {source} drop"
@@ -352,14 +355,15 @@ def _set_name(group: int, version: int) -> str:
 def open_rules(groups: Sequence[int], addresses: Sequence[Address]) -> str:
     """Return the transaction that opens addresses for some groups of DNS names.
 
-    The kernel closes each one after `_OPEN_S`. The time starts again for those that are open.
+    The kernel closes each address after `_OPEN_S`. The timeout restarts for an address that is
+    already open.
     """
     lines = []
     for group in groups:
         for version in (4, 6):
-            found = ", ".join(str(each) for each in addresses if each.version == version)
-            if found:
-                element = f"element inet prism {_set_name(group, version)} {{ {found} }}"
+            listed = ", ".join(str(each) for each in addresses if each.version == version)
+            if listed:
+                element = f"element inet prism {_set_name(group, version)} {{ {listed} }}"
                 # The time of an existing element cannot be changed, so delete and add it again.
                 lines += [f"add {element}", f"delete {element}", f"add {element}"]
     return "\n".join(lines) + "\n"

@@ -1,4 +1,4 @@
-"""Private networks: connections between sandboxes of this node, which lead nowhere else.
+"""Private networks: connections between sandboxes of this node, with no route to the outside.
 
 Each pair of sandboxes in a segment of a network has a pair of connected devices (veth), one in the
 network namespace of each. Nothing else belongs to a network, so nothing is left after its last
@@ -31,10 +31,11 @@ from prism_agent.network.policy import PEER, Policy
 from prism_agent.storage.record import Record
 from prism_contract.egress import MEMBERS_MAX
 
-#: Addresses of the sandboxes in every private network, from the range for benchmarks. They must be
-#: apart from `namespace.ADDRESS`, and from 198.19.0.0/16, which the relay uses (`relay/tcp.c`).
+#: The addresses of the sandboxes in every private network, from the benchmarking range. They must
+#: not overlap with `namespace.ADDRESS`, or with 198.19.0.0/16, which the relay uses
+#: (`relay/tcp.c`).
 ADDRESSES: Final = IPv4Network("198.18.1.0/24")
-#: The port of `listen_on_all_ports`. The relay and the proxy have those below it.
+#: The port of `listen_on_all_ports`. The relay and the proxy use the ports below it.
 _ALL_PORTS: Final = 4
 _BACKLOG: Final = 512
 
@@ -79,7 +80,7 @@ class PrivateNetworks:
 
     async def probe(self) -> None:
         """Create a test network in a namespace that ends at once, and set `problem`."""
-        self.problem = _missing()
+        self.problem = _unsupported_reason()
         if not self.problem:
             try:
                 await run_in_new_thread(_create_test_network)
@@ -147,7 +148,8 @@ class PrivateNetworks:
         if sandbox_id not in self._members:
             await asyncio.to_thread(remove_namespace)
             return
-        async with self._lock:  # another one may be connecting to it
+        # Take the lock, because another sandbox may be connecting to this one.
+        async with self._lock:
             del self._members[sandbox_id]
             await asyncio.to_thread(remove_namespace)
 
@@ -192,7 +194,7 @@ def listen_on_all_ports(namespace_path: Path) -> int:
         return thread.submit(listen).result()
 
 
-def _missing() -> str:
+def _unsupported_reason() -> str:
     """Return why this machine has no private networks; empty if no reason is known."""
     if os.geteuid() != 0:
         return "prism-agent must run as root"
@@ -222,7 +224,7 @@ def _connect(own: IPv4Address, peer: IPv4Address, peer_namespace: int) -> None:
     device = _device(peer)
     with contextlib.suppress(OSError):
         socket.if_nametoindex(device)
-        # The kernel removes the devices of a sandbox that has ended a moment later.
+        # The device is left from an ended sandbox: the kernel removes such devices with a delay.
         tools.ip(f"link delete dev {device}\n")
     path = f"/proc/{os.getpid()}/fd/{peer_namespace}"
     tools.ip(
@@ -231,7 +233,7 @@ def _connect(own: IPv4Address, peer: IPv4Address, peer_namespace: int) -> None:
 
 
 def _enable_all(own: IPv4Address, peers: list[IPv4Address]) -> None:
-    # Also on loopback: without any other sandbox, it must still reach its own name.
+    # Add the address to loopback too, so that a sandbox without peers can reach its own name.
     tools.ip(f"addr replace {own}/32 dev lo\n" + "".join(_enable(own, peer) for peer in peers))
 
 

@@ -1,8 +1,8 @@
 """Connects the proxy with the networks of sandboxes (docs/adr/0084 and 0154).
 
-In a sandbox, the names of hosts with secrets lead to the proxy. If it serves the downloads, all
-connections to the ports of HTTP and HTTPS do. The proxy reaches the hosts from the same network, so
-the firewall rules and the relay of the sandbox decide about its connections too.
+In a sandbox, the names of hosts with secrets resolve to the proxy. If the proxy serves the
+downloads, it gets all connections to the HTTP and HTTPS ports. The proxy connects to the hosts from
+the sandbox's network, so the sandbox's firewall rules and relay apply to these connections too.
 """
 
 import asyncio
@@ -31,11 +31,12 @@ from prism_contract.limits import KIB, MEMORY_BYTES_DEFAULT
 
 #: Connections of programs that wait until the proxy accepts them.
 _BACKLOG: Final = 512
-#: Addresses of one host that are tried, and the time for each.
+#: How many addresses of one host are tried, and the connect timeout for each address.
 _ADDRESSES_MAX: Final = 4
-_CONNECT_S: Final = 7.0
-#: Buffers of the kernel for a socket of the proxy, in each direction. They would grow to many MiB,
-#: and count for no sandbox. The other end is on this node, so larger ones are not needed for speed.
+_CONNECT_TIMEOUT_S: Final = 7.0
+#: The size of the kernel's send and receive buffers for a socket of the proxy. By default they
+#: would grow to many MiB, which are charged to no sandbox. The other end is on this node, so larger
+#: buffers would not be faster.
 _BUFFER_BYTES: Final = 192 * KIB
 
 
@@ -115,7 +116,7 @@ class ProxiedHosts:
         self._proxy = proxy
         self._dns_servers = dns_servers
         self._open_namespace = open_namespace
-        #: Set it before the first sandbox that shares downloads.
+        #: Must be set before the first sandbox that shares downloads is served.
         self.store: DownloadStore | None = None
         self._downloads: dict[str, _Downloads] = {}
 
@@ -127,7 +128,7 @@ class ProxiedHosts:
         spec: sandbox_pb2.SandboxSpec,
         policy: Policy,
     ) -> None:
-        """Let the proxy answer for hosts inside a sandbox, if that needs it.
+        """Let the proxy serve a sandbox, if the sandbox has secret hosts or shares downloads.
 
         Args:
             sandbox_id: The sandbox. Its DNS server must run.
@@ -196,7 +197,8 @@ class ProxiedHosts:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
             if family == socket.AF_INET6:
                 listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-            if is_diverted:  # it answers with the addresses of the hosts
+            # The proxy must respond from the addresses of the hosts.
+            if is_diverted:
                 listener.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
             listener.bind(("" if is_diverted else str(PROXY_ADDRESS), PROXY_PORTS[port]))
             listener.listen(_BACKLOG)
@@ -246,9 +248,9 @@ class ProxiedHosts:
             try:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                async with asyncio.timeout(_CONNECT_S):
+                async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                     await asyncio.get_running_loop().sock_connect(connection, (str(each), port))
-                _check_leaves(connection)
+                _check_is_external(connection)
             except OSError as error:
                 connection.close()
                 failure = error
@@ -264,7 +266,7 @@ def _memory_bytes(spec: sandbox_pb2.SandboxSpec) -> int:
     return spec.limits.memory_bytes or MEMORY_BYTES_DEFAULT
 
 
-def _check_leaves(connection: socket.socket) -> None:
+def _check_is_external(connection: socket.socket) -> None:
     """Refuse a connection to the sandbox or its private network: they could imitate the host."""
     own, other = connection.getsockname()[0], connection.getpeername()[0]
     if own == other or ip_address(own) not in (ADDRESS, ADDRESS6):

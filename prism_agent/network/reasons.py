@@ -59,7 +59,7 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 def rules_of(policy: Policy) -> list[Rule]:
-    """Return the rules of a policy. Those for a proxy are first, because names lead to it."""
+    """Return the rules of a policy. Proxy rules come first: their names resolve to the proxy."""
     rules = [_rule(pattern, True, policy.groups[group]) for pattern, group in policy.names]
     for each in policy.rules:
         is_single = each.network.num_addresses == 1
@@ -107,7 +107,8 @@ def _option(target: str, is_name: bool, ports: Ports = (), transport: str = "") 
 def name_option(name: str, ports: Ports = (), transport: str = "") -> str:
     """Return the option that allows exactly one name; empty if none can.
 
-    Users paste it into a shell, so a sandbox must not get a pattern or a command into it.
+    Users paste the option into a shell, so a sandbox must not be able to inject a pattern or a
+    command.
     """
     try:
         is_plain = "*" not in name and parse_name(name, "name") == name
@@ -120,7 +121,7 @@ def address_option(address: Address, ports: Ports = (), transport: str = "") -> 
     """Return the option that allows exactly one address; empty if none can."""
     if any(address in each for each in (UNREACHABLE if address.version == 4 else UNREACHABLE6)):
         return ""
-    # These are the metadata services of clouds. Their credentials must not be one click away.
+    # These are cloud metadata services, which serve credentials. Never suggest opening them.
     if ip_network(address) in (*RESERVED, *RESERVED6):
         return ""
     return _option(str(address), False, ports, transport)
@@ -163,7 +164,8 @@ class Reasons:
         if verdict is Verdict.OWN_ADDRESS:
             name, connection.detail = "", "this is an address of the node"
         elif any(rule.is_proxied for rule in for_name):
-            # No option: with a rule for the address, code could send its own key to the host.
+            # Suggest no option: with a rule for the address, code could send its own key to the
+            # host.
             connection.detail = "only the node's proxy may connect to this name"
             return
         elif allowing:

@@ -15,7 +15,7 @@ _HEADER: Final = struct.Struct("=IHHII")
 _CONFIGURE, _REQUEST_WITH_ANSWER = 0x0401, 0x0005
 _COMMAND, _MODE, _QUEUE_LENGTH = 1, 2, 5
 _BIND, _COPY_PACKET = 1, 2
-#: Enough for the longest header of IPv4, and that of TCP.
+#: Enough for the longest IPv4 header and a TCP header.
 _COPIED_BYTES: Final = 80
 
 
@@ -38,7 +38,7 @@ def listen() -> int:
         reports.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
         header = _HEADER.pack(_HEADER.size + len(body), _CONFIGURE, _REQUEST_WITH_ANSWER, 0, 0)
         reports.send(header + body)
-        # The kernel has answered when `send` returns. Without a device, no report comes before.
+        # The kernel has replied when `send` returns. No report comes first: there is no device yet.
         (code,) = struct.unpack_from("=i", reports.recv(4096), _HEADER.size)
         if code:
             hint = ": run 'modprobe nfnetlink_log'" if -code == errno.EINVAL else ""

@@ -1,7 +1,7 @@
 """Starts, finds and ends the relay of a sandbox: `relay/relay.c`, which connects it to the network.
 
 A relay continues to run while no agent does. It holds a lock on a file in the sandbox's directory,
-and the kernel tells the next agent which process this is. Blocking.
+and the next agent finds the relay by asking the kernel who holds that lock. Blocking.
 """
 
 import fcntl
@@ -21,8 +21,8 @@ from prism_agent.paths import RELAY
 _FILE: Final = "relay"
 #: The struct flock of fcntl(2): type, whence, start, length, process id.
 _FLOCK: Final = struct.Struct("hhqqi4x")
-_END_S: Final = 10.0
-#: Small ranges of the node's ports, each for a project. The same as in `relay/routes.c`.
+_KILL_TIMEOUT_S: Final = 10.0
+#: The number of small port ranges that are reserved for projects, as in `relay/routes.c`.
 _PORT_RESERVES: Final = 16
 
 
@@ -52,8 +52,8 @@ def start(directory: Path, descriptors: Sequence[int], port_reserve: int) -> Non
         OSError: The relay cannot be started.
     """
     files = str(directory / _FILE), str(directory / relay_table.FILE)
-    # This ends when the relay closes its output. Until then it waits for nothing.
-    done = subprocess.run(  # noqa: S603
+    # This call returns when the relay closes its output. The relay does not block before that.
+    result = subprocess.run(  # noqa: S603
         [str(RELAY), *files, str(port_reserve), *map(str, descriptors)],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
@@ -65,13 +65,13 @@ def start(directory: Path, descriptors: Sequence[int], port_reserve: int) -> Non
         text=True,
         check=False,
     )
-    if done.stdout != "ready\n":
-        raise OSError(0, f"the relay did not start: {done.stdout.strip() or 'it ended'}")
+    if result.stdout != "ready\n":
+        raise OSError(0, f"the relay did not start: {result.stdout.strip() or 'it ended'}")
 
 
 def is_running(directory: Path) -> bool:
     """Return whether the relay of a sandbox runs."""
-    return _find(directory) != 0
+    return _find_pid(directory) != 0
 
 
 def enter(directory: Path, procs_files: Sequence[str]) -> None:
@@ -80,7 +80,7 @@ def enter(directory: Path, procs_files: Sequence[str]) -> None:
     Raises:
         OSError: A cgroup does not accept the process.
     """
-    pid = _find(directory)
+    pid = _find_pid(directory)
     for path in procs_files if pid else ():
         Path(path).write_text(str(pid), encoding="ascii")
 
@@ -91,13 +91,13 @@ def end(directory: Path) -> None:
     Raises:
         OSError: The process did not end in time.
     """
-    pid = _find(directory)
+    pid = _find_pid(directory)
     if pid:
         _kill(directory, pid)
     (directory / _FILE).unlink(missing_ok=True)
 
 
-def _find(directory: Path) -> int:
+def _find_pid(directory: Path) -> int:
     """Return the process id of the relay of a sandbox; 0 if none runs."""
     try:
         lock = os.open(directory / _FILE, os.O_RDWR | os.O_CLOEXEC)
@@ -118,11 +118,11 @@ def _kill(directory: Path, pid: int) -> None:
         return
     try:
         # If the process had ended before it was opened, another one may have its id now.
-        if _find(directory) == pid:
+        if _find_pid(directory) == pid:
             signal.pidfd_send_signal(process, signal.SIGKILL)
             poll = select.poll()  # `select.select` fails for descriptors from 1024 on
             poll.register(process, select.POLLIN)
-            if not poll.poll(_END_S * 1000):
+            if not poll.poll(_KILL_TIMEOUT_S * 1000):
                 raise OSError(0, f"process {pid}, the relay of a sandbox, does not end")
     finally:
         os.close(process)

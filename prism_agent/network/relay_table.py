@@ -1,8 +1,9 @@
 """The file in which the relay of a sandbox counts connections (`relay/table.h`). Blocking.
 
-The relay writes to a mapping of the file, so a connection costs neither a system call nor work of
-the agent, and counts also while no agent runs. The relay reads hostile packets, so nothing that it
-can write is trusted. After the part that it maps, the file has the rules that were in force.
+The relay writes to a memory mapping of the file. So counting a connection needs no system call and
+no work of the agent, and continues while no agent runs. The relay parses untrusted packets, so
+nothing that it can write is trusted. After the mapped part, the file contains the rules that were
+in effect.
 """
 
 import os
@@ -36,7 +37,8 @@ _OWN_AT: Final = _ANSWERS_AT + ANSWERS_MAX * _ANSWER.size
 #: The addresses that the sandbox may reach even if they belong to the node, and their number.
 _OWN: Final = struct.Struct(f"={16 * RULES_MAX}sQ")
 _RULES_AT: Final = _OWN_AT + _OWN.size
-#: No real number is larger, and sums of such numbers fit into the messages.
+#: Counters are clamped to this value. No real counter is larger, and sums of clamped values still
+#: fit into the messages.
 _NUMBER_MAX: Final = 2**62 - 1
 _PROTOCOLS: Final[dict[int, pb.ConnectionProtocol.ValueType]] = {
     socket.IPPROTO_TCP: pb.CONNECTION_PROTOCOL_TCP,
@@ -98,7 +100,7 @@ def _write_rules(file: int, rules: Sequence[Rule]) -> None:
 
 
 def add_answers(directory: Path, name: str, addresses: Sequence[Address]) -> None:
-    """Tell the relay the name of some addresses. It knows the last `ANSWERS_MAX` addresses.
+    """Tell the relay the DNS name of some addresses. It keeps the last `ANSWERS_MAX` addresses.
 
     Raises:
         OSError: The sandbox has no table.
@@ -117,7 +119,7 @@ def add_answers(directory: Path, name: str, addresses: Sequence[Address]) -> Non
 
 def read(directory: Path) -> tuple[int, pb.ListConnectionsResponse]:
     """Return the id of a sandbox's table and its contents; 0 and nothing if it has none."""
-    found = pb.ListConnectionsResponse()
+    response = pb.ListConnectionsResponse()
     try:
         with (directory / FILE).open("rb", buffering=0) as file:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_RANDOM)
@@ -128,16 +130,16 @@ def read(directory: Path) -> tuple[int, pb.ListConnectionsResponse]:
         allowed, refused, *destinations = _DESTINATION.iter_unpack(data)
         reasons = Reasons(rules)
     except (FileNotFoundError, struct.error, ValueError):  # also: damaged by a crash of the machine
-        return 0, found
-    found.dropped.allowed_count = _number(allowed[0])
-    found.dropped.refused_count = _number(refused[0])
-    found.dropped.sent_bytes, found.dropped.received_bytes = map(_number, allowed[2:4])
+        return 0, response
+    response.dropped.allowed_count = _number(allowed[0])
+    response.dropped.refused_count = _number(refused[0])
+    response.dropped.sent_bytes, response.dropped.received_bytes = map(_number, allowed[2:4])
     for *numbers, packed, port, protocol, is_ipv6, verdict, name in destinations:
         count, failed_count, sent_bytes, received_bytes, first_ns, last_ns = map(_number, numbers)
         if not count or protocol not in _PROTOCOLS or verdict > max(Verdict):
             continue
         address = ip_address(packed if is_ipv6 else packed[:4])
-        connection = found.connections.add(
+        connection = response.connections.add(
             name=name.partition(b"\0")[0].decode("ascii", "replace"),
             address=str(address),
             port=port,
@@ -150,7 +152,7 @@ def read(directory: Path) -> tuple[int, pb.ListConnectionsResponse]:
         connection.first_time.FromNanoseconds(first_ns)
         connection.last_time.FromNanoseconds(last_ns)
         reasons.explain(connection, address, Verdict(verdict))
-    return table_id, found
+    return table_id, response
 
 
 def _number(value: int) -> int:

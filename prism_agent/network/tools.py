@@ -48,7 +48,7 @@ def nft(transaction: str) -> None:
 
 def _run(arguments: list[str], text: str) -> None:
     try:
-        done = subprocess.run(  # noqa: S603
+        result = subprocess.run(  # noqa: S603
             [_find(arguments[0]) or arguments[0], *arguments[1:]],
             input=text,
             capture_output=True,
@@ -60,6 +60,6 @@ def _run(arguments: list[str], text: str) -> None:
         raise ToolError(f"{arguments[0]} did not finish within {_TIMEOUT_S:.0f} s") from None
     except OSError as error:
         raise ToolError(f"{arguments[0]}: {error.strerror}") from None
-    if done.returncode != 0:
-        lines = [line for line in done.stderr.splitlines() if line.strip()]
+    if result.returncode != 0:
+        lines = [line for line in result.stderr.splitlines() if line.strip()]
         raise ToolError(f"{arguments[0]}: {lines[0] if lines else 'failed without a message'}")

@@ -39,7 +39,7 @@ from prism_agent.reconciler.model import (
 from prism_agent.reconciler.transitions import UNINTERRUPTIBLE, Transitions
 
 #: Desired states without processes.
-_RESTING = frozenset({Desired.STOPPED, Desired.SAVED})
+_NOT_RUNNING = frozenset({Desired.STOPPED, Desired.SAVED})
 _LEASE_EXPIRED_MESSAGE = "the node had no contact with the leader until its lease expired"
 
 
@@ -197,7 +197,7 @@ class Reconciler(Transitions):
             actions.append(self._resize(sandbox))
         if new.desired is Desired.DELETED:
             return self._delete(sandbox)
-        if new.desired in _RESTING:
+        if new.desired in _NOT_RUNNING:
             return actions + self._converge_stopped(sandbox)
         if new.start_count < old.start_count:
             # A delayed copy of an older assignment.
@@ -246,16 +246,16 @@ class Reconciler(Transitions):
             case Phase.QUEUED:
                 self._queue.remove(sandbox.sandbox_id)
                 sandbox.phase = Phase.STOPPED
-                return [self._rest(sandbox)]
+                return [self._report_stopped(sandbox)]
             case Phase.PULLING:
                 sandbox.phase = Phase.STOPPED
                 sandbox.reason = sandbox.message = ""
-                return [CancelPull(sandbox.sandbox_id), self._rest(sandbox)]
+                return [CancelPull(sandbox.sandbox_id), self._report_stopped(sandbox)]
             case Phase.STOPPING:
                 return [ShortenGrace(sandbox.sandbox_id, sandbox.wanted.grace_s)]
             case Phase.STOPPED | Phase.FAILED:
                 # An earlier report may have had an older start count.
-                return [self._rest(sandbox)]
+                return [self._report_stopped(sandbox)]
             case _:
                 return []
 
@@ -290,7 +290,7 @@ class Reconciler(Transitions):
         actions = self._start_next()
         if sandbox.must_be_deleted:
             return actions + self._delete(sandbox)
-        if sandbox.wanted.desired in _RESTING:
+        if sandbox.wanted.desired in _NOT_RUNNING:
             return [*actions, self._end(sandbox)]
         sandbox.reason = sandbox.message = ""
         actions.append(Report(sandbox_id))
@@ -317,7 +317,7 @@ class Reconciler(Transitions):
         if sandbox.must_be_deleted:
             actions = self._delete(sandbox)
         elif sandbox.has_memory:
-            actions = [self._rest(sandbox)]
+            actions = [self._report_stopped(sandbox)]
         return self._start_next() + actions
 
     def start_is_slow(self, sandbox_id: str) -> list[Action]:
@@ -337,9 +337,9 @@ class Reconciler(Transitions):
         actions = self._start_next()
         if sandbox.must_be_deleted:
             return actions + self._delete(sandbox)
-        if sandbox.wanted.desired in _RESTING:
+        if sandbox.wanted.desired in _NOT_RUNNING:
             sandbox.phase = Phase.FAILED if sandbox.reason else Phase.STOPPED
-            return [*actions, self._rest(sandbox)]
+            return [*actions, self._report_stopped(sandbox)]
         sandbox.reason, sandbox.message = PULLING_IMAGE, ""
         return [*actions, Report(sandbox_id), PullImage(sandbox_id)]
 
@@ -366,13 +366,13 @@ class Reconciler(Transitions):
         actions = self._fail(sandbox, reason, message)
         if sandbox.is_restart:  # it keeps its files, and its owner can start or restore it again
             sandbox.phase = Phase.STOPPED
-            return [self._rest(sandbox)]
+            return [self._report_stopped(sandbox)]
         return actions
 
     def restore_prepared(self, sandbox_id: str, start_count: int, failure: str) -> list[Action]:
-        """Decide a restore after its `PrepareRestore`; `failure` says why that failed, or is empty.
+        """Apply or reject a restore after its `PrepareRestore`. `failure` is empty on success.
 
-        Call it while no other action is in progress. Either way the start counts as done.
+        Call this while no other action is in progress. In both cases the start counts as done.
         """
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or not sandbox.awaits_restore:
@@ -395,7 +395,7 @@ class Reconciler(Transitions):
         sandbox.phase = Phase.FAILED if sandbox.reason else Phase.STOPPED
         if sandbox.must_be_deleted:
             return self._delete(sandbox)
-        if sandbox.wanted.desired in _RESTING:
+        if sandbox.wanted.desired in _NOT_RUNNING:
             return [Report(sandbox_id)]
         return self._enqueue(sandbox)
 
@@ -424,7 +424,7 @@ class Reconciler(Transitions):
         if sandbox.must_be_deleted:
             return self._delete(sandbox)
         if sandbox.wanted.desired is Desired.STOPPED:
-            return [self._rest(sandbox)]
+            return [self._report_stopped(sandbox)]
         sandbox.reason = sandbox.message = ""
         return [Report(sandbox_id), *self._converge_running(sandbox)]
 

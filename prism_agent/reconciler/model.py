@@ -83,12 +83,13 @@ class Recovery(msgspec.Struct, frozen=True):
 class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state that the leader wants one sandbox to have.
 
-    `spec` is a serialized SandboxSpec, which the reconciler only compares. `expire_time_s` is wall
-    clock time; 0 means never. `reschedules`: if this node is lost, the leader starts the sandbox on
-    another one. `project` only decides in which order sandboxes start. `resumes`: the start resumes
-    the saved memory; otherwise that is discarded. `pin`: the object from which the sandbox starts,
-    if any. `restore`: the start with `start_count` is a restore that has not taken effect yet.
-    `next_step`, `recovery` and `mounted` are described in prism.agent.v1.Assignment.
+    `spec` is a serialized SandboxSpec, which the reconciler only compares. `expire_time_s` is a
+    wall clock time, and 0 means never. If `reschedules` is set, the leader starts the sandbox on
+    another node when this node is lost. `project` only decides in which order sandboxes start. If
+    `resumes` is set, the start resumes the saved memory. Otherwise the saved memory is discarded.
+    `pin` is the object from which the sandbox starts, if any. If `restore` is set, the start with
+    `start_count` is a restore that has not taken effect yet. `next_step`, `recovery` and `mounted`
+    are described in prism.agent.v1.Assignment.
     """
 
     sandbox_id: str
@@ -145,7 +146,7 @@ class RecordedState(msgspec.Struct):
     #: The latest assignment that was applied.
     wanted: WantedSandbox
     phase: Phase
-    #: The `start_count` of the last start that has begun; -1: none has.
+    #: The `start_count` of the last start that has begun, or -1 if no start has begun.
     start_count: int = -1
     reason: str = ""
     message: str = ""
@@ -154,7 +155,7 @@ class RecordedState(msgspec.Struct):
     memory_format: str = ""
     #: Its disk has saved programs.
     has_memory: bool = False
-    #: The `start_count` of the last restore that has taken effect; 0: none has.
+    #: The `start_count` of the last restore that has taken effect, or 0 if there was none.
     restored_start: int = 0
     #: Why the restore in `wanted` has failed; empty: it has not failed.
     restore_failure: str = ""

@@ -34,7 +34,7 @@ UNINTERRUPTIBLE = frozenset(
 
 
 class StartQueue:
-    """The sandboxes that wait for their start: projects take turns, each with its oldest first.
+    """The sandboxes that wait to start. Projects take turns, and each project's queue is FIFO.
 
     So a burst of one project delays a sandbox of another project by only one start. The leader
     already applies the weights of the projects when it sends the starts.
@@ -128,7 +128,7 @@ class Transitions:
         sandbox.reason = sandbox.message = ""
         return Save(sandbox.sandbox_id, is_paused)
 
-    def _rest(self, sandbox: Sandbox) -> Stop | Report:
+    def _report_stopped(self, sandbox: Sandbox) -> Stop | Report:
         """Report a sandbox without processes.
 
         If it must be STOPPED but has saved memory, discard that first.

@@ -57,7 +57,7 @@ class AdoptHandler:
             await self._adopt(record)
 
     def _config_of(self, handle: SandboxHandle) -> ImageConfig:
-        """Return the settings of a sandbox's image; the default if the image is damaged or gone."""
+        """Return the config of a sandbox's image, or the default if it is damaged or gone."""
         try:
             images, digest = self._dependencies.images, handle.record.image
             owner = split_owner(handle.spec.image)[0]
@@ -75,8 +75,8 @@ class AdoptHandler:
         self._check_boot(record)
         handle = self._state.add_handle(record)
         runtime = self._state.runtimes.get(record.runtime)
-        ran = record.phase in UP | {Phase.STOPPING, Phase.DELETING}
-        if runtime is not None and ran and not self._may_run_elsewhere(record):
+        was_running = record.phase in UP | {Phase.STOPPING, Phase.DELETING}
+        if runtime is not None and was_running and not self._may_run_elsewhere(record):
             guest = await runtime.adopt(record)
             if guest is not None:
                 devices = self._dependencies.devices.edits(record.devices)
@@ -89,8 +89,7 @@ class AdoptHandler:
                 async with asyncio.timeout(self._wait_s):
                     await handle.execs.connect(handle.running, record.phase_time_s)
             except TimeoutError:
-                # A guest with its own kernel can be silent on purpose. `SandboxMonitor` tries
-                # again.
+                # A guest with its own kernel can refuse to answer. `SandboxMonitor` tries again.
                 self._wait_s = limits.ADOPT_WAIT_AGAIN_S
             except (OSError, SandboxGoneError):
                 handle.running.guest.close()
@@ -110,7 +109,7 @@ class AdoptHandler:
             handle.execs.is_saved = record.has_memory
             if record.phase in UP | {Phase.FAILED}:
                 await handle.execs.move_output_to_disk()
-            _stop_dead(record)
+            _mark_stopped_if_up(record)
         self._state.journal.put(record)
         logger.info(
             "adopted",
@@ -154,11 +153,18 @@ class AdoptHandler:
         """
         if record.boot_id in ("", boot_id()):
             return
-        ran = record.phase in UP
-        goes_back = parse_spec(record.wanted.spec).on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
-        if ran and record.wanted.reschedules and not goes_back and record.phase is not Phase.SAVING:
+        was_running = record.phase in UP
+        restores_from_history = (
+            parse_spec(record.wanted.spec).on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
+        )
+        if (
+            was_running
+            and record.wanted.reschedules
+            and not restores_from_history
+            and record.phase is not Phase.SAVING
+        ):
             record.phase, record.phase_time_s = Phase.QUEUED, time.time()
-        elif ran:
+        elif was_running:
             record.phase, record.phase_time_s = Phase.STOPPED, time.time()
             record.reason = "NODE_REBOOTED"
             record.message = "its node was rebooted; its files are kept: start it again"
@@ -171,7 +177,7 @@ def note_memory(record: Record, disk: Path) -> None:
     record.memory_format = record.memory_format if saved is None else saved.machine
 
 
-def _stop_dead(record: Record) -> None:
+def _mark_stopped_if_up(record: Record) -> None:
     """Mark a sandbox without processes as stopped: it can start again with its files."""
     if record.phase in UP:
         record.phase, record.phase_time_s = Phase.STOPPED, time.time()

@@ -1,7 +1,7 @@
 """Writes all journal records that change in one iteration of the event loop together.
 
-After that write the operations that depend on it begin, and the leader gets its reports. So the
-journal always knows of an operation before the agent performs or reports it.
+After that write, the operations that depend on it begin, and the leader gets its reports. So an
+operation is always in the journal before the agent performs or reports it.
 """
 
 import asyncio
@@ -16,16 +16,16 @@ logger = logging.getLogger(__name__)
 
 
 class JournalBatch:
-    """The changes of the journal in this iteration of the event loop, and what waits for them."""
+    """The journal changes of one event loop iteration, and the work that waits for them."""
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        #: The tasks of `SandboxManager.run`; None while it does not run.
+        #: The task group of `SandboxManager.run`, or None while that method does not run.
         self.group: asyncio.TaskGroup | None = None
-        #: The scheduled `_flush`; None: nothing has changed since the last one.
+        #: The scheduled call of `_flush`, or None if nothing has changed since the last flush.
         self._scheduled_flush: asyncio.Handle | None = None
         self._operations: list[Coroutine[None, None, None]] = []
-        #: Callbacks by sandbox ID, in order: those to call after the write, and after the sync.
+        #: The callbacks to call after the write and after the sync, by sandbox ID and in order.
         self._after_write: dict[str, Callable[[str], None]] = {}
         self._after_sync: dict[str, Callable[[str], None]] = {}
         self._syncing = False
@@ -68,7 +68,7 @@ class JournalBatch:
         self._schedule_flush()
 
     def call_after_write(self, sandbox_id: str, call: Callable[[str], None]) -> None:
-        """Call a function with the ID after the write. It replaces an earlier one for this ID."""
+        """Call `call` with the ID after the write, instead of any earlier callback for this ID."""
         self._after_write[sandbox_id] = call
         self._schedule_flush()
 
@@ -82,7 +82,7 @@ class JournalBatch:
             self._scheduled_flush = asyncio.get_running_loop().call_soon(self._flush, self.group)
 
     def _flush(self, group: asyncio.TaskGroup) -> None:
-        """Write the batch, then begin all that waits for it."""
+        """Write the batch, then start the operations and callbacks that wait for the write."""
         self._scheduled_flush = None
         self._write()
         operations, self._operations = self._operations, []
@@ -111,7 +111,7 @@ class JournalBatch:
             self.group.create_task(self._sync())
 
     async def _sync(self) -> None:
-        """Sync the journal, with one fsync for all that wait, until nothing waits."""
+        """Sync the journal until no callback waits. Waiting callbacks share one fsync."""
         try:
             while self._after_sync or self._journal.needs_sync:
                 calls, self._after_sync = self._after_sync, {}

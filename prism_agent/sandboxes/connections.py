@@ -1,4 +1,4 @@
-"""The file calls and port forwards of one sandbox. They must end with it."""
+"""The file calls and port forwards of one sandbox, which must end when the sandbox ends."""
 
 import asyncio
 from contextlib import AbstractContextManager
@@ -17,11 +17,11 @@ class Connections:
     __slots__ = ("file_calls", "file_watches", "forwards")
 
     def __init__(self) -> None:
-        #: They hold open files of the sandbox, which keep its disk in use.
+        #: File calls hold files of the sandbox open, and open files keep its disk in use.
         self.file_calls: set[Files] = set()
         #: Watches of directories. They are file calls, but have their own limit.
         self.file_watches: set[Files] = set()
-        #: Without a close, their clients would not notice the end of the sandbox.
+        #: Port forwards must be closed, or their clients would not notice the end of the sandbox.
         self.forwards: set[PortForward] = set()
 
     async def close(self, why: str = "") -> None:

@@ -28,14 +28,14 @@ from prism_contract.limits import MIB
 
 logger = logging.getLogger(__name__)
 
-#: Programs write up to 2 GiB a second, first to memory.
+#: The interval is short, because programs can write up to 2 GiB a second to the page cache.
 _CHECK_INTERVAL_S: Final = 0.25
-#: Part of the memory that the kernel lets programs fill with data that is not on a disk yet.
+#: The fraction of the memory that the kernel lets programs fill with dirty pages.
 _UNWRITTEN_SHARE: Final = 0.2
 
 
 class DiskGuard:
-    """Stops sandboxes, one after the other, that use up the disk of the node.
+    """Stops the sandboxes that fill the node's disk, one at a time.
 
     Args:
         state: The sandboxes on this node.
@@ -61,10 +61,10 @@ class DiskGuard:
                     self._history = DiskHistory()
                     continue
                 measured = await asyncio.to_thread(self._measure, self._state.footprints())
-                if found := self._history.add(disk.total, disk.free, *measured):
-                    # In a task, because the programs end only when all their dirty data is on the
-                    # disk.
-                    group.create_task(self._stop(*found))
+                if victim := self._history.add(disk.total, disk.free, *measured):
+                    # Stop the sandbox in a separate task, because its programs end only when all
+                    # their dirty data is on the disk.
+                    group.create_task(self._stop(*victim))
 
     async def _stop(self, victim: DiskUser, grown_bytes: int) -> None:
         handle = self._state.handles.get(victim.sandbox_id)
@@ -87,7 +87,7 @@ class DiskGuard:
     ) -> tuple[list[DiskUser], list[VolumeUse]]:
         """Measure what sandboxes have on the disk of the node. Blocking."""
         disks = {each.record.sandbox_id: self._measure_disk(each, its) for each, its in guests}
-        self._used_bytes = {key: found[0] for key, found in disks.items() if found}
+        self._used_bytes = {key: sizes[0] for key, sizes in disks.items() if sizes}
         handles = [each for each, _ in guests if disks[each.record.sandbox_id]]
         volumes = self._measure_volumes(handles)
         volumes_of: defaultdict[str, list[VolumeUse]] = defaultdict(list)
@@ -102,7 +102,7 @@ class DiskGuard:
         return users, volumes
 
     def _measure_disk(self, handle: SandboxHandle, footprint: Footprint) -> tuple[int, int] | None:
-        """Return the space of a sandbox's files, and of its disk file; None: it has no disk."""
+        """Return the bytes used by a sandbox's files and by its disk file; None without a disk."""
         sandbox_id = handle.record.sandbox_id
         try:
             file = os.stat(f"{self._state.journal.directory(sandbox_id)}/{DISK}")
@@ -120,7 +120,8 @@ class DiskGuard:
         writers: defaultdict[str, set[str]] = defaultdict(set)
         for handle in handles:
             for mount in handle.spec.volumes:
-                if not mount.read_only and not mount.epoch:  # network volumes are elsewhere
+                # Network volumes, which have an epoch, are on another disk.
+                if not mount.read_only and not mount.epoch:
                     writers[mount.volume_id].add(handle.record.sandbox_id)
         volumes = []
         for volume_id, sandbox_ids in writers.items():

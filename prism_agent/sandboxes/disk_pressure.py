@@ -1,4 +1,4 @@
-"""Decides which sandbox to stop when the disk of the node runs full. Pure."""
+"""Decides which sandbox to stop when the node's disk is nearly full. Does no I/O."""
 
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
@@ -10,10 +10,10 @@ from prism_contract.limits import GIB, MIB
 
 #: Reason of a sandbox that was stopped because the disk of its node ran full.
 NODE_DISK_PRESSURE: Final = "NODE_DISK_PRESSURE"
-#: Free disk space below which sandboxes can be stopped: a fiftieth, but at most this much. New
-#: sandboxes need more than twice as much.
+#: Sandboxes can be stopped when the free space is below the reserve. The reserve is 2% of the disk,
+#: but at most this size. New sandboxes need more than twice as much free space.
 _RESERVE_BYTES: Final = 2 * GIB
-#: Measurements in the sliding window: 10 s.
+#: The number of measurements in the sliding window, which covers 10 s.
 _MEASUREMENTS_MAX: Final = 40
 #: A sandbox is stopped only if the projects that cause the shortage have grown by this fraction of
 #: the remaining space within the window.
@@ -37,9 +37,10 @@ class DiskUser:
         used_bytes: Space that its own disk and the output of its execs take.
         unwritten_bytes: The part of `used_bytes` that is dirty data in memory.
         project: Its project.
-        written_bytes: A counter of what its programs write to any file. It is needed only to tell
-            who fills a volume of several sandboxes.
-        has_file_calls: Whether a client may be writing to it, which this counter does not show.
+        written_bytes: The bytes that its programs have written to any file. This counter is only
+            used to find out which sandbox fills a volume that has several writers.
+        has_file_calls: Whether a client may be writing files to the sandbox. `written_bytes` does
+            not include such writes.
     """
 
     sandbox_id: str
@@ -79,12 +80,13 @@ class DiskHistory:
     def __init__(self) -> None:
         #: Space of each sandbox and volume at the last measurement, by id.
         self._used: dict[str, int] = {}
-        #: For each measurement, by sandbox: the space taken since the one before, also in volumes.
-        self._taken: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
+        #: For each measurement: how much each sandbox has grown since the previous measurement,
+        #: including its volumes.
+        self._growths: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
         #: For each measurement, by sandbox: `DiskUser.written_bytes`.
         self._written: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
-        #: By project: the space that it has taken since the free space fell below the reserve.
-        self._of_reserve: Counter[str] = Counter()
+        #: How much each project has grown since the free space fell below the reserve.
+        self._reserve_used_by_project: Counter[str] = Counter()
 
     def add(
         self,
@@ -100,29 +102,31 @@ class DiskHistory:
         enough.
 
         Returns:
-            The sandbox, and how many bytes it has written lately. None: the rest of the disk is
-            enough for a while, or no sandbox uses it up.
+            The sandbox, and how many bytes it has written recently. None if the free space will
+            last for a while, or if no sandbox causes the shortage.
         """
-        taken = self._record(users, volumes)
-        left_bytes = free_bytes - sum(each.unwritten_bytes for each in users)
-        left_bytes -= sum(each.unwritten_bytes for each in volumes)
+        growths = self._record(users, volumes)
+        available_bytes = free_bytes - sum(each.unwritten_bytes for each in users)
+        available_bytes -= sum(each.unwritten_bytes for each in volumes)
         reserve = reserve_bytes(total_bytes)
-        if left_bytes >= reserve:
-            self._of_reserve.clear()
+        if available_bytes >= reserve:
+            self._reserve_used_by_project.clear()
             return None
         for each in users:
-            self._of_reserve[each.project] += taken[each.sandbox_id]
-        causes = (
-            each for each in users if self._of_reserve[each.project] >= _CAUSE_SHARE * reserve
+            self._reserve_used_by_project[each.project] += growths[each.sandbox_id]
+        candidates = (
+            each
+            for each in users
+            if self._reserve_used_by_project[each.project] >= _CAUSE_SHARE * reserve
         )
-        found = _choose_victim({each: self._growth(each) for each in causes}, left_bytes)
-        if found is not None:
+        victim = _choose_victim({each: self._growth(each) for each in candidates}, available_bytes)
+        if victim is not None:
             # Reset the window, so that earlier writes do not stop more sandboxes.
-            self._taken.clear()
-        return found
+            self._growths.clear()
+        return victim
 
     def _record(self, users: Sequence[DiskUser], volumes: Sequence[VolumeUse]) -> Mapping[str, int]:
-        """Record a measurement, and return what each sandbox has taken since the last one."""
+        """Record a measurement, and return each sandbox's growth since the previous one."""
         before = self._used
         self._used = {}
 
@@ -131,14 +135,14 @@ class DiskHistory:
             return space.used_bytes - before.get(key, space.used_bytes - space.unwritten_bytes)
 
         by_id = {each.sandbox_id: each for each in users}
-        taken = {key: change(key, each) for key, each in by_id.items()}
+        growths = {key: change(key, each) for key, each in by_id.items()}
         for volume in volumes:
             grown = change(volume.volume_id, volume)
             for key, part in self._divide(grown, (by_id[key] for key in volume.writers)).items():
-                taken[key] += part
-        self._taken.append(taken)
+                growths[key] += part
+        self._growths.append(growths)
         self._written.append({key: each.written_bytes for key, each in by_id.items()})
-        return taken
+        return growths
 
     def _divide(self, grown_bytes: int, writers: Iterable[DiskUser]) -> dict[str, int]:
         """Divide the growth of a volume among its sandboxes, by how much they write."""
@@ -153,15 +157,15 @@ class DiskHistory:
 
     def _growth(self, user: DiskUser) -> int:
         """Return how much more space a sandbox takes than at its lowest point in the history."""
-        changes = (each.get(user.sandbox_id, 0) for each in reversed(self._taken))
+        changes = (each.get(user.sandbox_id, 0) for each in reversed(self._growths))
         return max(accumulate(changes, initial=0))
 
 
 def _choose_victim(grown: Mapping[DiskUser, int], left_bytes: int) -> tuple[DiskUser, int] | None:
     if sum(grown.values()) < _GROWTH_SHARE * left_bytes:
         return None
-    enough = max(_GROWTH_BYTES_MIN, _GROWTH_SHARE_MIN * max(grown.values(), default=0))
-    writers = [(user, size) for user, size in grown.items() if size >= enough]
+    growth_bytes_min = max(_GROWTH_BYTES_MIN, _GROWTH_SHARE_MIN * max(grown.values(), default=0))
+    writers = [(user, size) for user, size in grown.items() if size >= growth_bytes_min]
     projects: Counter[str] = Counter()  # by project, since anyone can set a high priority
     for user, size in writers:
         projects[user.project] += size

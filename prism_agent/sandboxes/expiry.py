@@ -1,8 +1,8 @@
 """Enforces the time to live (TTL) and the idle timeout of the sandboxes on this node.
 
 The agent deletes expired sandboxes by itself, so that they end on time even if no control node can
-be reached. The leader also deletes them, in case the agent is gone. They expire by the time of the
-cluster. The clock of this node counts only until the leader has sent that time.
+be reached. The leader also deletes them, in case the agent is gone. Deadlines use the cluster's
+time. The clock of this node is used only until the leader has sent the cluster's time.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ class ExpiryTimer:
         self._expire = expire
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._is_open = False
-        #: Time of the cluster since 1970 minus the monotonic clock; None: not known yet.
+        #: The cluster's Unix time minus the monotonic clock. None until the leader has sent it.
         self._offset_s: float | None = None
 
     def open(self) -> None:

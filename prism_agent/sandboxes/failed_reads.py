@@ -1,6 +1,6 @@
 """Reports failed reads of a sandbox's image in its status and in the results of its commands.
 
-No sandbox is stopped for that: most of them never need the data that is missing.
+A failed read does not stop a sandbox, because most sandboxes never need the missing data.
 """
 
 import contextlib
@@ -55,7 +55,7 @@ class FailedReads:
         record = handle.record
         is_running = (record.image or record.mounted) and record.phase is Phase.READY
         reason = self.find(record, None) if is_running else ""
-        # Each report is an entry in the log of the control plane, so the first reason stays.
+        # Each report adds an entry to the control plane's log, so a changed reason is not reported.
         if bool(reason) != bool(handle.failed_read):
             handle.failed_read = reason and _message(reason)
             self._report(record.sandbox_id)

@@ -41,7 +41,7 @@ class DiskLock(asyncio.Lock):
     neither be paused nor end, and the supervisor may not answer. So a pause holds this lock too.
     """
 
-    #: Ends the copy that is in progress; None: there is none.
+    #: Setting this event ends the copy in progress. None if there is no copy.
     _stop_copy: threading.Event | None = None
 
     @property
@@ -78,7 +78,7 @@ class SandboxHandle:
     #: `execs`, if it was created.
     execs_or_none: ExecManager | None = None
     running: RunningSandbox | None = None
-    #: Whether it has processes. They are killed after `running` is cleared.
+    #: Whether the sandbox has processes. They are killed after `running` is cleared.
     has_processes: bool = False
     #: False if this agent has started its programs, and has never paused them.
     may_be_frozen: bool = True
@@ -88,19 +88,19 @@ class SandboxHandle:
     start_position: int = 0
     #: Waits until the processes of the sandbox end.
     monitor_task: asyncio.Task[None] | None = None
-    #: Why the agent kills all its processes, as a reason code and a message; None: it does not.
+    #: Why the agent is killing all processes, as a reason code and a message. Otherwise None.
     end_reason: tuple[str, str] | None = None
     #: The message for the leader about failed reads of the image; empty: none has failed.
     failed_read: str = ""
     #: The grace period of the stop in progress; None: there is none.
     grace: GracePeriod | None = None
-    #: Whoever needs both locks takes this one first.
+    #: Code that needs both this lock and `guest_lock` must take this lock first.
     disk: DiskLock = field(default_factory=DiskLock)
     #: Held while the guest is frozen, thawed or resized, and while its end is handled.
     guest_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     connections: Connections = field(default_factory=Connections)
-    #: Usage in the last hour. Four numbers for each time: `time.time()`, CPU time in seconds, and
-    #: memory and disk space in bytes. An array needs a tenth of the memory of a list.
+    #: The usage in the last hour. Each sample has four numbers: `time.time()`, CPU time in seconds,
+    #: memory in bytes and disk space in bytes. An array needs a tenth of the memory of a list.
     usage_history: "array[float]" = field(default_factory=lambda: array("d"))
 
     @property

@@ -22,7 +22,7 @@ _SIZE_MIN_BYTES: Final = 8 * MIB
 
 
 class IdleMemory:
-    """Compresses the memory of idle sandboxes while that of the node is scarce.
+    """Compresses the memory of idle sandboxes while the node has little free memory.
 
     Args:
         state: The sandboxes on this node.
@@ -52,12 +52,12 @@ class IdleMemory:
 
     def _cpu_times(self, guests: list[tuple[SandboxHandle, Footprint]]) -> dict[str, int]:
         """Return the CPU time that sandboxes have used, if the kernel counts it. Blocking."""
-        found = {}
+        cpu_times = {}
         for handle, footprint in guests:
             used = footprint.cpu_ns()
             if used is not None:
-                found[handle.record.sandbox_id] = used
-        return found
+                cpu_times[handle.record.sandbox_id] = used
+        return cpu_times
 
     def _compress(self, handle: SandboxHandle) -> None:
         """Compress the memory of a sandbox, unless that frees little. Blocking."""

@@ -18,7 +18,7 @@ class Leases:
 
     def __init__(self, handles: Mapping[str, SandboxHandle]) -> None:
         self._handles = handles
-        #: Monotonic time; None: neither a leader nor the data directory has given a lease.
+        #: The monotonic time at which the lease ends. None until a lease is renewed or restored.
         self._until_s: float | None = None
 
     def renew(self, until_s: float) -> None:
@@ -37,8 +37,9 @@ class Leases:
         """Set the lease of an earlier agent process, for sandboxes that start without a leader.
 
         Without a lease such a sandbox would run forever if this process were killed before it
-        reaches a leader. Adopted sandboxes are not updated: their supervisors already know the
-        lease, by a clock that cannot be set, unlike the wall clock that this time comes from.
+        reaches a leader. Adopted sandboxes are not updated, because their supervisors already have
+        the lease on a monotonic clock. `until_s` is less reliable: it is derived from the wall
+        clock.
         """
         if self._until_s is None:
             self._until_s = until_s

@@ -96,12 +96,12 @@ from prism_daemon_base.capabilities import Capability, explain_unsupported
 _WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
 _ENDING: Final = frozenset({Phase.STOPPING, Phase.STOPPED, Phase.FAILED})
 #: Metadata that tells the control node to look up why the sandbox has ended.
-_ENDED: Final = {"ended": "true"}
+_ENDED_METADATA: Final = {"ended": "true"}
 
 #: Polling interval for the sandboxes whose reads may have failed.
-_READS_LOOK_S = 1.0
+_READS_POLL_INTERVAL_S = 1.0
 #: Polling interval for a sandbox that must be stopped as soon as it has started.
-_STARTS_LOOK_S: Final = 0.05
+_STARTS_POLL_INTERVAL_S: Final = 0.05
 
 
 class _ClosedError(Exception):
@@ -182,7 +182,7 @@ class SandboxManager:
             if shared_memory
             else ()
         )
-        #: Set it when a read of an image has failed.
+        #: Other components set this event when a read of an image has failed.
         self.read_has_failed = asyncio.Event()
         self._closing = asyncio.Event()
         #: Set after every batch of actions.
@@ -344,7 +344,7 @@ class SandboxManager:
 
         Args:
             sandbox_id: Id of the sandbox.
-            user: User whose permissions count, as `find_user` reads it; empty: root.
+            user: The user whose permissions apply, in the format of `find_user`. Empty means root.
             accepts_stopped: Whether the sandbox may be stopped. The call must only read.
 
         Raises:
@@ -372,7 +372,8 @@ class SandboxManager:
                 with self.failed_reads.explaining(handle):
                     yield call
             except DiskFullError:
-                await call.end()  # so that the space of the unfinished file is free again
+                # Wait for the end, so that the space of the unfinished file is freed.
+                await call.end()
                 raise
             finally:
                 call.end()
@@ -385,7 +386,8 @@ class SandboxManager:
                 with self.failed_reads.explaining(handle):
                     yield call
             finally:
-                await call.end()  # its files are on the disk
+                # Wait for the end, because the call has open files on the disk.
+                await call.end()
 
     @contextlib.asynccontextmanager
     async def open_file_watch(self, sandbox_id: str) -> AsyncIterator[Files]:
@@ -439,7 +441,7 @@ class SandboxManager:
         self._refuse_saved(sandbox_id)
         handle = self._find(sandbox_id, frozenset({Phase.READY}))
         self._check_room(CONNECTIONS, sandbox_id, lambda each: len(each.connections.forwards))
-        forward = _or_gone(handle.running).guest.connect(handle.execs.link)
+        forward = _require_running(handle.running).guest.connect(handle.execs.link)
         return track(forward, handle.connections.forwards, handle.execs.activity.in_use())
 
     @contextlib.asynccontextmanager
@@ -472,24 +474,24 @@ class SandboxManager:
             path = self._state.journal.directory(sandbox_id) / DISK
             if not path.exists():
                 raise NotServedError("a copy of the disk of a sandbox without one")
-            running, is_of_guest = handle.running, await self._mark_disk(handle)
+            running, is_guest_disk = handle.running, await self._mark_disk(handle)
             async with contextlib.AsyncExitStack() as stack:
                 stop = stack.enter_context(handle.disk.copying())
-                if for_files and is_of_guest and running is None:
+                if for_files and is_guest_disk and running is None:
                     running = await stack.enter_async_context(self._stopped.started(handle))
-                elif for_files and is_of_guest:
+                elif for_files and is_guest_disk:
                     self._find_for_files(sandbox_id, _WITH_DISK)
                 guest = None if running is None else running.guest
                 record = handle.record
                 yield (
                     record,
-                    SourceDisk(path, guest, stop, is_of_guest, record.layers, record.disk_key),
+                    SourceDisk(path, guest, stop, is_guest_disk, record.layers, record.disk_key),
                 )
 
     async def _mark_disk(self, handle: SandboxHandle) -> bool:
         """Return whether a disk belongs to a guest kernel.
 
-        If so, mark it, so that copies are too.
+        If it does, mark the disk, so that its copies carry the mark too.
         """
         runtime = self._state.runtimes.get(handle.record.runtime)
         try:
@@ -510,14 +512,14 @@ class SandboxManager:
         handle = self._state.handles.get(sandbox_id)
         if sandbox is None or sandbox.phase is Phase.DELETED:
             text = f"sandbox {sandbox_id} is not on this node"
-            raise NotFoundError(text, field="sandbox", metadata=_ENDED)
+            raise NotFoundError(text, field="sandbox", metadata=_ENDED_METADATA)
         if phases is not None and sandbox.phase is Phase.DELETING:
             raise SandboxGoneError(f"sandbox {sandbox_id} was deleted")
         if handle is None or (phases is not None and sandbox.phase not in phases):
             raise WrongStateError(
                 f"sandbox {sandbox_id} is {sandbox.phase.value}, not ready"
                 + (f": {sandbox.message}" if sandbox.message else ""),
-                metadata=_ENDED if sandbox.phase in _ENDING else None,
+                metadata=_ENDED_METADATA if sandbox.phase in _ENDING else None,
             )
         runtime = self._state.runtimes.get(sandbox.runtime)
         if runtime is not None and Capability.PROGRAMS not in runtime.capabilities:
@@ -550,7 +552,7 @@ class SandboxManager:
     def layers_in_use(self) -> dict[str, tuple[str, ...]]:
         """Return the `Record.layers` of each sandbox, by its `Record.disk_key`.
 
-        The blobs of histories and of mounted snapshots have other keys. For any thread.
+        The blobs of histories and of mounted snapshots have other keys. Thread-safe.
         """
         handles = list(self._state.handles.values())
         layers = {each.record.disk_key: each.record.layers for each in handles}
@@ -573,20 +575,22 @@ class SandboxManager:
     async def stop_users_of_forged(self, digest: str) -> None:
         """Kill the programs of all sandboxes whose image has failed its check."""
         state = self._state
-        left = {key: each for key, each in state.handles.items() if digest in each.record.images}
-        while left:
-            for key, handle in tuple(left.items()):
+        remaining = {
+            key: each for key, each in state.handles.items() if digest in each.record.images
+        }
+        while remaining:
+            for key, handle in tuple(remaining.items()):
                 sandbox = self.reconciler.sandboxes.get(key)
                 if sandbox is not None and sandbox.phase is Phase.STARTING:
                     continue  # it may have mounted the image already
-                del left[key]
+                del remaining[key]
                 if state.runs_programs(key):
-                    is_own = handle.record.image == digest
+                    is_root_image = handle.record.image == digest
                     error = ImageForgedError(
-                        split_owner(handle.spec.image)[1] if is_own else digest
+                        split_owner(handle.spec.image)[1] if is_root_image else digest
                     )
                     await kill_immediately(handle, error.reason, error.message)
-            await asyncio.sleep(_STARTS_LOOK_S if left else 0)
+            await asyncio.sleep(_STARTS_POLL_INTERVAL_S if remaining else 0)
 
     def image_uses(self) -> set[tuple[str, str]]:
         """Return the digest and the reference of each image that a sandbox has or mounts."""
@@ -601,15 +605,16 @@ class SandboxManager:
         """Keep the reports about failed reads of images up to date. Runs until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_READS_LOOK_S):
+                async with asyncio.timeout(_READS_POLL_INTERVAL_S):
                     await self.read_has_failed.wait()
             is_new = self.read_has_failed.is_set()
             self.read_has_failed.clear()
             for handle in self._state.handles.values():
                 if is_new or handle.failed_read:
                     self.failed_reads.update(handle)
-            # A program can fail thousands of reads in a second.
-            await asyncio.sleep(_READS_LOOK_S if is_new else 0)
+            # Limit the rate of updates, because a program can cause thousands of failed reads a
+            # second.
+            await asyncio.sleep(_READS_POLL_INTERVAL_S if is_new else 0)
 
     def layers_of(self, owner: str) -> list[str]:
         """Return the layers below the disks of the sandboxes that use an owner's snapshots."""
@@ -637,7 +642,7 @@ class SandboxManager:
 
     @contextlib.asynccontextmanager
     async def hold_stopped(self, sandbox_id: str) -> AsyncIterator[tuple[Record, Path]]:
-        """Return the record of a stopped sandbox and its disk, which nothing mounts meanwhile.
+        """Yield the record and the disk of a stopped sandbox, and keep the disk unmounted.
 
         The disk is missing if the sandbox has never run.
 
@@ -728,13 +733,13 @@ class SandboxManager:
             self._state.expiry.update(handle)
 
 
-def _or_gone(running: RunningSandbox | None) -> RunningSandbox:
+def _require_running(running: RunningSandbox | None) -> RunningSandbox:
     if running is None:
         raise SandboxGoneError("the sandbox ended")
     return running
 
 
 def _open_files(running: RunningSandbox | None, user: str = "") -> Files:
-    running = _or_gone(running)
+    running = _require_running(running)
     access = FileAccess(user, running.working_directory, user or running.config.user)
     return running.guest.open_files(access)

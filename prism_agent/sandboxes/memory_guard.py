@@ -133,14 +133,14 @@ def _measure_processes() -> dict[MemoryUser, ProjectProcess]:
 
 
 class _StallMeter:
-    """Measures how much of the time all running programs of the machine wait for memory."""
+    """Measures the fraction of time in which all running programs are stalled on memory."""
 
     def __init__(self) -> None:
         self._share = 0.0
         self._begin_s, self._stalled_s = time.monotonic(), _stalled_s()
 
     def share(self) -> float:
-        """Return the share in the last second; 0 in the first one."""
+        """Return the stalled fraction of the last second, or 0 during the first second."""
         now_s = time.monotonic()
         elapsed_s = now_s - self._begin_s
         if elapsed_s >= _STALL_PERIOD_S:

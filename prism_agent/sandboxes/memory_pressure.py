@@ -1,4 +1,4 @@
-"""Decides what to do when the memory of the node runs short. Pure."""
+"""Decides what to do when the node is short of memory. Does no I/O."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -11,20 +11,20 @@ from prism_daemon_base.isolation import overhead_bytes
 
 #: Reason of a sandbox that was stopped because its node was short of memory.
 NODE_MEMORY_PRESSURE: Final = "NODE_MEMORY_PRESSURE"
-#: Every sandbox is guaranteed this much, also if it reserves less. The node has a slot for each
-#: 16 MiB, so it always has this much for all of them.
+#: Every sandbox is guaranteed this much memory, even if it reserves less. The node has one sandbox
+#: slot for each 16 MiB, so it can always meet this guarantee.
 _GUARANTEED_BYTES_MIN: Final = 16 * MIB
 #: The guarantee for a proxy or a worker process. An idle one needs less.
 PROCESS_GUARANTEED_BYTES: Final = 32 * MIB
-#: Free share of the memory below which that of idle sandboxes is compressed.
+#: The memory of idle sandboxes is compressed when less than this fraction of the memory is free.
 _SCARCE_SHARE: Final = 0.25
 #: Share of a core that an idle sandbox may use. A web server that waits needs less.
 _IDLE_CORES: Final = 0.01
 #: Sandboxes are stopped when the free share of the memory is below `_SHORT_SHARE`. The threshold is
-#: `_STALLED_SHARE` if programs wait for memory during more than `_STALLED` of the time.
+#: `_STALLED_SHARE` if programs wait for memory during more than `_STALL_TIME_SHARE` of the time.
 _SHORT_SHARE: Final = 0.05
 _STALLED_SHARE: Final = 0.1
-_STALLED: Final = 0.5
+_STALL_TIME_SHARE: Final = 0.5
 #: Sandboxes cause a shortage only if their memory above their guarantees is at least this fraction
 #: of the memory that other programs of the machine use.
 _CAUSE_SHARE: Final = 0.25
@@ -57,7 +57,7 @@ class SharedMemory:
     @property
     def is_short(self) -> bool:
         """Whether the kernel would soon kill programs."""
-        share = _STALLED_SHARE if self.stalled > _STALLED else _SHORT_SHARE
+        share = _STALLED_SHARE if self.stalled > _STALL_TIME_SHARE else _SHORT_SHARE
         return self.free_bytes < share * self.total_bytes
 
     @property
@@ -72,7 +72,7 @@ class MemoryUser:
 
     Attributes:
         key: The id of a sandbox, or any other unique text.
-        priority: None for a process.
+        priority: The priority of a sandbox, or None for a process.
     """
 
     key: str
@@ -94,7 +94,7 @@ def guaranteed_bytes(spec: sandbox_pb2.SandboxSpec) -> int:
 
 
 def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser | None:
-    """Return the sandbox to stop: of the lowest priority, the one furthest above its guarantee.
+    """Return the sandbox to stop: the one furthest above its guarantee in the lowest priority.
 
     The victim belongs to the project that is furthest above its guarantees, because anyone can
     choose a high priority. Only one is chosen, because that may be enough. A process of this
@@ -102,7 +102,7 @@ def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser |
 
     Args:
         users: The sandboxes and processes.
-        taken_bytes: How much of the shared memory is not free, whoever has it.
+        taken_bytes: How much of the shared memory is in use, also by other programs.
 
     Returns:
         None if the sandboxes did not cause the shortage: they are within their guarantees, or other
@@ -115,14 +115,16 @@ def choose_victim(users: Sequence[MemoryUser], taken_bytes: int) -> MemoryUser |
     for each in users:
         if each.excess_bytes > 0:
             by_project.setdefault(each.project, []).append(each)
-    most = max(
+    worst_project = max(
         by_project.values(),
         key=lambda members: sum(each.excess_bytes for each in members),
         default=[],
     )
-    lowest = min((each.priority for each in most if each.priority is not None), default=None)
+    lowest_priority = min(
+        (each.priority for each in worst_project if each.priority is not None), default=None
+    )
     return min(
-        (each for each in most if each.priority in (lowest, None)),
+        (each for each in worst_project if each.priority in (lowest_priority, None)),
         key=lambda each: (-each.excess_bytes, each.key),
         default=None,
     )
@@ -144,7 +146,7 @@ class _IdlePeriod:
 
 
 class IdleSandboxes:
-    """Finds the sandboxes that wait, by their CPU time.
+    """Finds idle sandboxes by their CPU time.
 
     Running commands and open connections do not count: an AI agent mostly waits for its model.
     """
@@ -157,23 +159,25 @@ class IdleSandboxes:
     def observe(self, now_s: float, cpu_ns: Mapping[str, int]) -> None:
         """Compare the CPU time of each sandbox with that of the last call."""
         self._idle_periods = {key: self._update(key, now_s, used) for key, used in cpu_ns.items()}
-        self._popped &= {key for key, rest in self._idle_periods.items() if rest.since_s < now_s}
+        self._popped &= {
+            key for key, period in self._idle_periods.items() if period.since_s < now_s
+        }
 
     def _update(self, sandbox_id: str, now_s: float, cpu_ns: int) -> _IdlePeriod:
-        rest = self._idle_periods.get(sandbox_id)
-        if rest is None or cpu_ns - rest.cpu_ns > _IDLE_CORES * (now_s - rest.seen_s) * 1e9:
+        period = self._idle_periods.get(sandbox_id)
+        if period is None or cpu_ns - period.cpu_ns > _IDLE_CORES * (now_s - period.seen_s) * 1e9:
             return _IdlePeriod(now_s, now_s, cpu_ns)
-        return _IdlePeriod(rest.since_s, now_s, cpu_ns)
+        return _IdlePeriod(period.since_s, now_s, cpu_ns)
 
     def pop(self) -> str | None:
-        """Return the sandbox that has waited longest; each only once until it works again."""
-        waiting = (
-            (rest.since_s, key)
-            for key, rest in self._idle_periods.items()
-            if rest.since_s < rest.seen_s and key not in self._popped
+        """Return the sandbox that has been idle longest. Each is returned once per idle period."""
+        idle = (
+            (period.since_s, key)
+            for key, period in self._idle_periods.items()
+            if period.since_s < period.seen_s and key not in self._popped
         )
-        found = min(waiting, default=None)
-        if found is None:
+        longest = min(idle, default=None)
+        if longest is None:
             return None
-        self._popped.add(found[1])
-        return found[1]
+        self._popped.add(longest[1])
+        return longest[1]

@@ -26,7 +26,11 @@ class SandboxMonitor:
     def watch(self, handle: SandboxHandle) -> None:
         """Start to monitor a sandbox, if it has processes."""
         running, group = handle.running, self._state.batch.group
-        if group is not None and running is not None and self._can(handle, Capability.PROGRAMS):
+        if (
+            group is not None
+            and running is not None
+            and self._has_capability(handle, Capability.PROGRAMS)
+        ):
             handle.monitor_task = group.create_task(self._watch(handle, running))
 
     async def _watch(self, handle: SandboxHandle, running: RunningSandbox) -> None:
@@ -82,10 +86,10 @@ class SandboxMonitor:
         """
         link = handle.execs.link
         link.disconnected.clear()
-        # The node does not see the programs of such a sandbox.
-        if self._can(handle, Capability.OWN_KERNEL):
+        # The node cannot see the programs of a sandbox that has its own kernel.
+        if self._has_capability(handle, Capability.OWN_KERNEL):
             return
-        # Nothing freezes the sandbox or its disk meanwhile.
+        # The locks prevent a freeze of the sandbox or its disk during the check.
         async with handle.disk, handle.guest_lock:
             if not self._is_ready(handle) or await link.answers():
                 return
@@ -98,7 +102,7 @@ class SandboxMonitor:
             except OSError as error:
                 log_warning("cannot kill the programs of a sandbox", handle.record, error)
 
-    def _can(self, handle: SandboxHandle, capability: Capability) -> bool:
+    def _has_capability(self, handle: SandboxHandle, capability: Capability) -> bool:
         return capability in self._state.runtimes[handle.record.runtime].capabilities
 
     def _is_ready(self, handle: SandboxHandle) -> bool:

@@ -1,7 +1,7 @@
 """The images and snapshots that sandboxes mount (docs/architecture.md).
 
-A sandbox mounts only objects, which it pins for its whole life. So each start finds them by their
-references, or fetches them: also on another node, and after a restore.
+A sandbox mounts only image objects, and pins them for its whole life. So each start can find or
+fetch them by their references, even on another node or after a restore.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
@@ -38,23 +38,25 @@ class MountedImages:
         self.wait_for_pin: WaitForPin = _without_cluster
 
     def find(self, handle: SandboxHandle) -> dict[str, Image] | None:
-        """Return the mounted images by path, and store them in the record. None: call `pull` first.
+        """Return the mounted images by path, and store them in the record.
+
+        Return None if an image is missing. The caller must then call `pull`.
 
         Raises:
             PrismError: An image cannot be mounted.
         """
-        found = {}
+        images_by_path = {}
         for mount, reference in _mounts_of(handle):
             with known_as(mount.image):
                 image = self._images.find(reference) if is_object(reference) else None
             if image is None:
                 return None
-            found[mount.path] = _only_files(image, mount)
+            images_by_path[mount.path] = _without_host_directories(image, mount)
         handle.record.mounted = tuple(
             (image.digest, tuple(each.blob for each in reversed(image.saved)))
-            for image in found.values()
+            for image in images_by_path.values()
         )
-        return found
+        return images_by_path
 
     async def pull(self, handle: SandboxHandle, on_progress: OnProgress) -> None:
         """Fetch the mounted images.
@@ -77,7 +79,7 @@ def _mounts_of(handle: SandboxHandle) -> Iterator[tuple[sandbox_pb2.Mount, str]]
     return zip(mounts, handle.record.wanted.mounted, strict=True)
 
 
-def _only_files(image: Image, mount: sandbox_pb2.Mount) -> Image:
+def _without_host_directories(image: Image, mount: sandbox_pb2.Mount) -> Image:
     """Return an image without the directories of this node, which the image `host` has."""
     subject = f"snapshot {mount.image.removeprefix(SNAPSHOT)}"
     if image.disk or image.is_machine:

@@ -24,10 +24,12 @@ logger = logging.getLogger(__name__)
 
 #: Time between two reports about a pull. Each is an entry in the log of the control plane.
 _REPORT_INTERVAL_S: Final = 2.0
-#: How long a pull retries for a source node, and the retry interval. By then the node is back, or
-#: the leader has declared it lost and chooses an earlier step.
+#: How long a pull retries while its source node is unavailable, and the retry interval. After this
+#: time the node is back, or the leader has declared it lost and chooses an earlier step.
 _SOURCE_WAIT_S, _RETRY_S = 30.0, 1.0
-_SOURCE_IS_AWAY: Final = frozenset({"SNAPSHOT_UNKNOWN", "SNAPSHOT_FAILED", DATA_UNAVAILABLE})
+_SOURCE_UNAVAILABLE_REASONS: Final = frozenset(
+    {"SNAPSHOT_UNKNOWN", "SNAPSHOT_FAILED", DATA_UNAVAILABLE}
+)
 
 
 class PullHandler:
@@ -72,9 +74,9 @@ class PullHandler:
             try:
                 if not self._waits_only_for_mounts(sandbox_id):
                     with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
-                        found = await self._get(sandbox_id, pin or image, record)
-                    if found.disk or found.make_disk:
-                        await self._copy_disk(sandbox_id, found, record)
+                        pulled = await self._pull_with_retries(sandbox_id, pin or image, record)
+                    if pulled.disk or pulled.make_disk:
+                        await self._copy_disk(sandbox_id, pulled, record)
                 await self._mounted.pull(state.handles[sandbox_id], record)
             except PrismError as error:
                 reason, message = error.reason, error.message
@@ -94,10 +96,10 @@ class PullHandler:
         else:
             state.perform(state.reconciler.pulled(sandbox_id))
 
-    async def _get(
+    async def _pull_with_retries(
         self, sandbox_id: str, reference: str, record: Callable[[PullProgress], None]
     ) -> Image:
-        """Pull an image. If the sandbox is restored to a step, retry while the source is away."""
+        """Pull an image. During a recovery to a step, retry while the source is unavailable."""
         wanted, loop = self._state.handles[sandbox_id].record.wanted, asyncio.get_running_loop()
         is_recovering = wanted.recovery is not None and wanted.start_count == 1
         end_s = loop.time() + _SOURCE_WAIT_S * is_recovering
@@ -105,7 +107,7 @@ class PullHandler:
             try:
                 return await self._images.pull(reference, record)
             except PrismError as error:
-                if error.reason not in _SOURCE_IS_AWAY or loop.time() >= end_s:
+                if error.reason not in _SOURCE_UNAVAILABLE_REASONS or loop.time() >= end_s:
                     raise
             await asyncio.sleep(_RETRY_S)
 

@@ -1,4 +1,4 @@
-"""Tells the leader, and the clients that wait on this node, in which state a sandbox is."""
+"""Reports the state of sandboxes to the leader, and to clients that wait on this node."""
 
 import time
 
@@ -67,7 +67,7 @@ def build_report(
 
 
 class Reporter:
-    """Reports each state of a sandbox only after the journal has it.
+    """Reports each state of a sandbox only after it is written to the journal.
 
     Args:
         state: The sandboxes on this node.

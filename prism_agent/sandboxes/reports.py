@@ -18,8 +18,8 @@ _TRANSIENT: Final = frozenset(
 _ENDED: Final = frozenset({agent_pb2.OBSERVED_STATE_STOPPED, agent_pb2.OBSERVED_STATE_DELETED})
 #: Sequence number of a report that was not sent yet.
 _UNSENT: Final = 0
-#: If the mean time between two urgent reports is below this, many sandboxes start at once: a client
-#: that creates and deletes them one after the other reaches about fifty a second.
+#: A burst is in progress if the mean time between two urgent reports is below this value. A client
+#: that creates and deletes sandboxes sequentially is slower: about 50 a second.
 _BURST_INTERVAL_S: Final = 0.016
 #: A longer interval between two urgent reports counts as this long in the mean.
 _INTERVAL_MAX_S: Final = 0.1
@@ -75,7 +75,7 @@ class ReportQueue:
         self._pending[sandbox_id] = report
         self._latest[sandbox_id] = _UNSENT
         now_s = asyncio.get_running_loop().time()
-        due_s = max(self._due_of(report.state, project, now_s), now_s + delay_s)
+        due_s = max(self._due_time_s(report.state, project, now_s), now_s + delay_s)
         if report.state in _TRANSIENT:
             self._transient_due_s[sandbox_id] = due_s
         else:
@@ -84,7 +84,7 @@ class ReportQueue:
             self._due_s = min(due_s, self._due_s)
             self._changed.set()
 
-    def _due_of(
+    def _due_time_s(
         self, state: agent_pb2.ObservedState.ValueType, project: str, now_s: float
     ) -> float:
         """Return the loop time at which a new report of a state is due."""
@@ -115,7 +115,7 @@ class ReportQueue:
         return agent_pb2.ReportBatch(sequence=self._sequence, reports=batch.values())
 
     def _due_reports(self) -> list[str]:
-        """Return the sandboxes to report now: all but those whose transient state is new.
+        """Return the sandboxes to report now, except those that just entered a transient state.
 
         A report of a transient state costs a write on every control node, even if it is sent with
         other reports.

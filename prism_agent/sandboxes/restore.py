@@ -1,7 +1,7 @@
-"""Replaces the files of sandboxes by those of snapshots (docs/adr/0190).
+"""Replaces the files of a sandbox with the files of a snapshot (docs/adr/0190).
 
-`prepare` gets the snapshot while the sandbox stays as it is, so it can fail without a loss.
-`discard` then removes the sandbox's programs and its disk. An ordinary start does the rest.
+`prepare` fetches the snapshot without changing the sandbox, so a failure loses nothing. `discard`
+then removes the sandbox's programs and its disk. An ordinary start does the rest.
 """
 
 import asyncio
@@ -37,10 +37,10 @@ from prism_daemon_base.objects import known_as
 logger = logging.getLogger(__name__)
 
 #: Polling interval for a sandbox whose pause or resume must end before its restore.
-_LOOK_S: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
 #: The old disk is kept open for this time, because freeing its blocks would delay the start.
 _FREE_AFTER_S: Final = 1.0
-_WHY: Final = "it was restored from a snapshot"
+_STOP_REASON: Final = "it was restored from a snapshot"
 
 
 class RestoreHandler:
@@ -56,13 +56,13 @@ class RestoreHandler:
     # ── before the decision ──
 
     def prepare(self, action: PrepareRestore) -> None:
-        """Begin to get the snapshot of a restore."""
+        """Start fetching the snapshot for a restore."""
         self.cancel(action.sandbox_id)
         if (group := self._state.batch.group) is not None:
             self._tasks[action.sandbox_id] = group.create_task(self._prepare(action))
 
     def cancel(self, sandbox_id: str) -> None:
-        """Stop getting the snapshot for a sandbox, if that is in progress."""
+        """Cancel the fetch of a sandbox's snapshot, if one is in progress."""
         if (task := self._tasks.pop(sandbox_id, None)) is not None:
             task.cancel()
 
@@ -81,7 +81,7 @@ class RestoreHandler:
             await history.wait_for_files()
         sandboxes = state.reconciler.sandboxes
         while sandbox_id in sandboxes and sandboxes[sandbox_id].phase in BUSY:  # noqa: ASYNC110
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         del self._tasks[sandbox_id]
         state.perform(state.reconciler.restore_prepared(sandbox_id, action.start_count, failure))
 
@@ -96,7 +96,8 @@ class RestoreHandler:
         has_files = image.disk or image.saved or image.make_disk
         if not has_files or Capability.PROGRAMS not in runtime.capabilities:
             return
-        async with handle.disk:  # this also lets a snapshot that is being made end first
+        # Taking the lock also waits for a snapshot that is in progress.
+        async with handle.disk:
             is_machine = await runtime.mark_disk(handle.record)
         if is_machine != image.is_machine:
             kind = "not " * is_machine + "of a virtual machine"
@@ -116,7 +117,7 @@ class RestoreHandler:
             self._state.batch.run_after_write(self._discard(handle))
 
     async def _discard(self, handle: SandboxHandle) -> None:
-        """Retry until the old disk is gone. A restarted agent repeats all of this."""
+        """Remove the old disk, and retry until it is gone. A restarted agent repeats this."""
         state, record = self._state, handle.record
         runtime = state.runtimes.get(record.runtime)
         with tracing.sandbox_span("discard files", record.sandbox_id):
@@ -162,11 +163,11 @@ class RestoreHandler:
             await asyncio.wait({monitor_task})  # it uses the guest
         if handle.running is not None:
             async with handle.disk:  # a copy uses the guest too
-                handle.execs.begin_stop(_WHY)
+                handle.execs.begin_stop(_STOP_REASON)
                 handle.lose_execs()
                 handle.running.guest.close()
                 handle.running = handle.end_reason = None
-        await handle.connections.close(_WHY)
+        await handle.connections.close(_STOP_REASON)
 
     async def _kill(self, handle: SandboxHandle, runtime: Runtime) -> None:
         usage.count_end(self._state, handle)
@@ -182,16 +183,16 @@ class RestoreHandler:
                 stack.callback(
                     loop.call_later, _FREE_AFTER_S, loop.run_in_executor, None, os.close, descriptor
                 )
-            await asyncio.to_thread(_remove_for_good, disk)
+            await asyncio.to_thread(_remove_durably, disk)
 
 
 def _forget_files(record: Record) -> None:
-    """Clear all that a record says about the old files, so that the next start uses the pin."""
+    """Clear the record's fields about the old files, so that the next start uses the pin."""
     record.image, record.layers = "", ()
     record.resuming_start = 0
 
 
-def _remove_for_good(disk: Path) -> None:
+def _remove_durably(disk: Path) -> None:
     """Remove a disk durably, so that it does not reappear after a crash of the machine."""
     with contextlib.suppress(FileNotFoundError):  # a sandbox that has never run has no directory
         ticket_of(disk).unlink(missing_ok=True)

@@ -31,7 +31,7 @@ class SaveHandler:
         self._monitor = monitor
         #: For each save in progress: the memory of the sandbox, and the timeout.
         self._memory_bytes: dict[str, int] = {}
-        self._limits_s: dict[str, float] = {}
+        self._timeouts_s: dict[str, float] = {}
 
     def save(self, action: Save) -> None:
         """Write the journal record of a sandbox, then save the sandbox."""
@@ -42,18 +42,18 @@ class SaveHandler:
     async def _save(self, handle: SandboxHandle, is_paused: bool) -> None:
         state, sandbox_id = self._state, handle.record.sandbox_id
         began_s, failure = time.monotonic(), None
-        async with contextlib.AsyncExitStack() as held:
-            held.enter_context(self._sharing_the_disk(sandbox_id, handle.spec.limits.memory_bytes))
+        async with contextlib.AsyncExitStack() as stack:
+            stack.enter_context(self._track_save(sandbox_id, handle.spec.limits.memory_bytes))
             try:
-                async with asyncio.timeout(self._limits_s[sandbox_id]):
-                    await held.enter_async_context(handle.disk)
-                    await held.enter_async_context(handle.guest_lock)
+                async with asyncio.timeout(self._timeouts_s[sandbox_id]):
+                    await stack.enter_async_context(handle.disk)
+                    await stack.enter_async_context(handle.guest_lock)
                 sandbox = state.reconciler.sandboxes.get(sandbox_id)
                 if sandbox is None or sandbox.phase is not Phase.SAVING:
                     return  # it has ended during the wait
                 await self._write(handle, began_s)
             except OSError as error:  # also the base of TimeoutError
-                limit_s = self._limits_s[sandbox_id]
+                limit_s = self._timeouts_s[sandbox_id]
                 failure = error.strerror or str(error) or f"it took more than {limit_s:.0f} s"
             else:
                 await self._clean_up(handle)
@@ -64,19 +64,19 @@ class SaveHandler:
             state.perform(state.reconciler.save_failed(sandbox_id, text, is_paused=is_paused))
 
     @contextlib.contextmanager
-    def _sharing_the_disk(self, sandbox_id: str, memory_bytes: int) -> Iterator[None]:
-        """Set the timeout of a save, and extend those of the others.
+    def _track_save(self, sandbox_id: str, memory_bytes: int) -> Iterator[None]:
+        """Set the timeout of a save, and extend the timeouts of the other saves in progress.
 
-        A drain starts many at once.
+        All saves share the node's disk, and a drain starts many saves at once.
         """
-        for other in self._limits_s:
-            self._limits_s[other] += memory_bytes / _BYTES_PER_S
+        for other in self._timeouts_s:
+            self._timeouts_s[other] += memory_bytes / _BYTES_PER_S
         self._memory_bytes[sandbox_id] = memory_bytes
-        self._limits_s[sandbox_id] = SAVE_S + sum(self._memory_bytes.values()) / _BYTES_PER_S
+        self._timeouts_s[sandbox_id] = SAVE_S + sum(self._memory_bytes.values()) / _BYTES_PER_S
         try:
             yield
         finally:
-            del self._memory_bytes[sandbox_id], self._limits_s[sandbox_id]
+            del self._memory_bytes[sandbox_id], self._timeouts_s[sandbox_id]
 
     async def _write(self, handle: SandboxHandle, began_s: float) -> None:
         """Save and end the guest. After an OSError, the guest continues unchanged."""
@@ -84,15 +84,15 @@ class SaveHandler:
         if memory is None or memory.obstacle:
             obstacle = "its runtime cannot do that" if memory is None else memory.obstacle
             raise OSError(errno.ENOTSUP, obstacle)
-        watching = handle.monitor_task
+        monitor_task = handle.monitor_task
         handle.stop_monitoring()
-        if watching is not None:
-            await asyncio.wait({watching})
+        if monitor_task is not None:
+            await asyncio.wait({monitor_task})
         try:
             with handle.disk.copying() as stop:
 
                 def check() -> None:
-                    limit_s = self._limits_s[handle.record.sandbox_id]
+                    limit_s = self._timeouts_s[handle.record.sandbox_id]
                     if stop.is_set() or time.monotonic() > began_s + limit_s:
                         raise TimeoutError
 

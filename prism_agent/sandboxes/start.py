@@ -133,7 +133,7 @@ class StartHandler:
             if await _check_memory(handle, disk):
                 # The runtime writes the record before it marks the saved memory as used.
                 record.resuming_start = record.start_count
-                at_end.callback(self._give_way_later(record.sandbox_id).cancel)
+                at_end.callback(self._schedule_slot_release(record.sandbox_id).cancel)
             running = handle.running = await self._launch(handle, runtime, image, disk, mounted)
         if history is not None:
             history.started(has_new_disk=has_new_disk)
@@ -144,17 +144,17 @@ class StartHandler:
             with tracing.span("connect to supervisor"):
                 await handle.execs.connect(running, time.time())
             set_up = start_command.resume if is_resumed else start_command.start
-            is_hostile = Capability.OWN_KERNEL in runtime.capabilities
+            is_untrusted = Capability.OWN_KERNEL in runtime.capabilities
             try:
-                async with asyncio.timeout(limits.SET_UP_TIMEOUT_S if is_hostile else None):
+                async with asyncio.timeout(limits.SET_UP_TIMEOUT_S if is_untrusted else None):
                     await set_up(handle, directory)
             except TimeoutError:
                 raise StartError("the sandbox does not answer during its start") from None
         runtime.limit_cpu(record, handle.spec)
         return True
 
-    def _give_way_later(self, sandbox_id: str) -> asyncio.TimerHandle:
-        """Keep a saved machine that stalls its start from delaying other starts."""
+    def _schedule_slot_release(self, sandbox_id: str) -> asyncio.TimerHandle:
+        """Free the start slot after a delay, so that a stalled resume does not block others."""
         state = self._state
         return asyncio.get_running_loop().call_later(
             limits.SLOW_RESUME_S, lambda: state.perform(state.reconciler.start_is_slow(sandbox_id))
@@ -181,7 +181,7 @@ class StartHandler:
             # The blob of a virtual machine has untrusted bytes of its guest, and must never be read
             # as a layer.
             record.began_with_disk = bool(has_own_files or image.is_machine)
-        # The disk can also be a copy from another node, which came like an image.
+        # A disk that was copied from another node also arrives as an image.
         is_of_snapshot = reference.startswith(SNAPSHOT)
         record.image = image.digest or (HOST_IMAGE if is_of_snapshot else record.image)
         return image
@@ -190,8 +190,8 @@ class StartHandler:
         """Copy the disk of a snapshot.
 
         Returns:
-            False if that takes long. Then the sandbox waits for the copy as for an image, so that
-            others can start.
+            False if the copy is slow. The sandbox then waits for the copy as it would wait for an
+            image pull, so that other sandboxes can start.
         """
         check_disk_limit(image, handle.spec)
         if not (image.disk or image.make_disk):
@@ -223,7 +223,9 @@ class StartHandler:
         )
         handle.failed_read = ""
         with tracing.span("launch"):
-            async with self._filling(handle, runtime) if disks.may_fill else nullcontext():
+            async with (
+                self._while_filling_volumes(handle, runtime) if disks.may_fill else nullcontext()
+            ):
                 guest = await runtime.start(record, spec, disks, devices)
         handle.has_processes = True
         handle.may_be_frozen = guest.memory is not None  # a save or a resume can leave it frozen
@@ -233,8 +235,10 @@ class StartHandler:
         return RunningSandbox(guest, image.config, devices)
 
     @asynccontextmanager
-    async def _filling(self, handle: SandboxHandle, runtime: Runtime) -> AsyncIterator[None]:
-        """If a launch fills volumes slowly, free its start slot. Abort it on a delete."""
+    async def _while_filling_volumes(
+        self, handle: SandboxHandle, runtime: Runtime
+    ) -> AsyncIterator[None]:
+        """Free the start slot if filling volumes is slow, and abort the launch on a delete."""
         state, sandbox_id = self._state, handle.record.sandbox_id
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
@@ -242,7 +246,7 @@ class StartHandler:
         def look() -> None:
             nonlocal timer
             if state.reconciler.sandboxes[sandbox_id].must_be_deleted:
-                patience.reschedule(0)
+                deadline.reschedule(0)
                 return
             timer = loop.call_later(limits.SLOW_START_S, look)
             with suppress(OSError):  # its cgroup does not exist yet
@@ -251,7 +255,7 @@ class StartHandler:
 
         timer = loop.call_later(limits.SLOW_START_S, look)
         try:
-            async with asyncio.timeout(None) as patience:
+            async with asyncio.timeout(None) as deadline:
                 yield
         except TimeoutError:
             raise StartError("the sandbox was deleted during its start") from None
@@ -266,7 +270,7 @@ class StartHandler:
             raise StartError(f"runtime {requested} does not work on this node")
         lacks = []
         for runtime in (working[requested],) if requested else working.values():
-            if not (lack := _lack(runtime, handle.spec)):
+            if not (lack := _missing_capability(runtime, handle.spec)):
                 return runtime
             lacks.append(lack)
         raise StartError("; ".join(lacks) or "no runtime works on this node")
@@ -313,7 +317,8 @@ class StartHandler:
         if not state.reconciler.sandboxes[sandbox_id].is_restart:
             await state.record_failure(handle, reason, message)
         disk, has_memory = state.journal.directory(sandbox_id) / DISK, handle.record.has_memory
-        with suppress(OSError):  # then the next start finds it out
+        # If the disk cannot be read, the next start checks it again.
+        with suppress(OSError):
             has_memory = has_memory and find_saved(disk) is not None
         actions = state.reconciler.start_failed(sandbox_id, reason, message, has_memory=has_memory)
         state.update_record(sandbox_id)
@@ -345,7 +350,7 @@ async def _check_memory(handle: SandboxHandle, disk: Path) -> bool:
     return False
 
 
-def _lack(runtime: Runtime, spec: sandbox_pb2.SandboxSpec) -> str:
+def _missing_capability(runtime: Runtime, spec: sandbox_pb2.SandboxSpec) -> str:
     """Describe a capability that a sandbox needs and a runtime lacks; empty if there is none."""
     needs = needed_capabilities(
         volumes=bool(spec.volumes),
@@ -363,6 +368,6 @@ def _lack(runtime: Runtime, spec: sandbox_pb2.SandboxSpec) -> str:
 
 
 def _holds_devices(handle: SandboxHandle) -> bool:
-    """Return whether a sandbox may use its devices now. The leader counts the same."""
+    """Return whether a sandbox may use its devices now. The leader uses the same rule."""
     ended = (Phase.STOPPED, Phase.FAILED, Phase.DELETING, Phase.DELETED)
     return handle.has_processes or handle.record.phase not in ended

@@ -26,15 +26,16 @@ from prism_contract.names import shorten
 
 logger = logging.getLogger(__name__)
 
-#: `ldconfig` takes less than a second. The sandbox waits for it, and its owner chose the program.
+#: The timeout of `ldconfig`, which normally takes less than a second. The start waits for this
+#: program, and it comes from the user's image.
 _LDCONFIG_S: Final = 10
 
 
 async def start(handle: SandboxHandle, directory: Path) -> None:
     """Create the directories of the image, and start its command if the sandbox runs it.
 
-    If the command cannot run, the sandbox starts only if it ran before: a failed sandbox would lose
-    its files, among them perhaps the reason.
+    If the command cannot run, the first start fails, but a later start succeeds. A failed sandbox
+    would lose its files, which may show why the command cannot run.
 
     Args:
         handle: The sandbox.
@@ -54,7 +55,8 @@ async def start(handle: SandboxHandle, directory: Path) -> None:
         header = main.header
         problem = os.strerror(header.error) if header is not None and header.error else ""
         if problem:
-            # Its process ends now. If the sandbox ended first, the exit status would be lost.
+            # Wait for the process to exit. If the sandbox ended first, the exit status would be
+            # lost.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(limits.SUPERVISOR_TIMEOUT_S):
                     await main.wait()
@@ -83,7 +85,7 @@ async def resume(handle: SandboxHandle, directory: Path) -> None:
 
 @contextlib.contextmanager
 def _open_files(handle: SandboxHandle, running: RunningSandbox) -> Iterator[Files]:
-    """Run a file call of the sandbox's root, for which relative paths begin in /."""
+    """Run a file call as the sandbox's root user, with / as the working directory."""
     files = running.guest.open_files(FileAccess())
     try:
         with handle.execs.activity.in_use():
@@ -95,7 +97,7 @@ def _open_files(handle: SandboxHandle, running: RunningSandbox) -> Iterator[File
 async def _make_directories(handle: SandboxHandle) -> None:
     """Create the working directory and the volumes of the image, as Docker does.
 
-    An exec reports a directory that cannot be created: it cannot start there.
+    A failure is only logged. An exec reports the error when it cannot start in that directory.
     """
     running = handle.running
     if running is None:
@@ -119,8 +121,8 @@ async def _make_directories(handle: SandboxHandle) -> None:
 async def _link_libraries(handle: SandboxHandle) -> None:
     """Let programs find the libraries that came with the devices of the sandbox.
 
-    Other runtimes start hooks of the vendor on the host for this. Here, the image's own `ldconfig`
-    does it in the sandbox, so a hostile image can only mislead itself.
+    Other container runtimes run the vendor's hooks on the host for this. Prism runs the image's own
+    `ldconfig` inside the sandbox, so a malicious image can affect only itself.
     """
     running = handle.running
     if running is None or not (running.devices.links or running.devices.library_directories):
@@ -138,9 +140,9 @@ async def _link_libraries(handle: SandboxHandle) -> None:
     command = ["/sbin/ldconfig", *running.devices.library_directories]
     request = sandbox_pb2.ExecStart(argv=command, user="0", detach=True, helper=True)
     request.timeout.FromSeconds(_LDCONFIG_S)
-    update = await handle.execs.start(request)
-    await update.wait()
-    if (ended := update.exit()) is None or ended.exit_code:
+    ldconfig = await handle.execs.start(request)
+    await ldconfig.wait()
+    if (status := ldconfig.exit()) is None or status.exit_code:
         # Images with the C library musl have no such program, and do not need it.
         problem = "ldconfig did not succeed in the sandbox"
     if problem:
@@ -163,11 +165,13 @@ async def _write_certificates(handle: SandboxHandle, directory: Path) -> None:
     # Imported here, because most agents never need it.
     from prism_agent.network.proxy.authority import read_certificate
 
-    own = await asyncio.to_thread(read_certificate, directory)
-    chosen = running.config.environment.get("SSL_CERT_FILE", "")
+    certificate = await asyncio.to_thread(read_certificate, directory)
+    image_cert_file = running.config.environment.get("SSL_CERT_FILE", "")
     with _open_files(handle, running) as files:
         try:
-            await write_certificates(files, own, chosen, download_mode(handle.spec))
+            await write_certificates(
+                files, certificate, image_cert_file, download_mode(handle.spec)
+            )
         except SandboxGoneError:
             raise
         except PrismError as error:

@@ -36,5 +36,5 @@ class StartDependencies:
     stack: StackLayers = lambda _: ()
 
     def with_layers(self, image: Image, record: Record) -> Image:
-        """Return the image of a sandbox together with the layers on which its disk lies."""
+        """Return the image of a sandbox together with the layers below its disk."""
         return replace(image, saved=self.stack(record.layers)) if record.layers else image

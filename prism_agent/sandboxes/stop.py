@@ -17,7 +17,7 @@ from prism_agent.sandboxes.pause import PauseHandler
 from prism_agent.sandboxes.reporter import Reporter
 from prism_agent.sandboxes.state import AgentState, log_warning
 
-#: The part of the grace period that the command of the image gets before all other processes.
+#: The fraction of the grace period in which only the image's command is asked to stop.
 _MAIN_SHARE: Final = 0.8
 
 
@@ -67,7 +67,8 @@ class StopHandler:
         if handle.running is None:
             await handle.connections.close()  # calls that read its files while it was stopped
         if handle.disk.is_copied or handle.running is None:
-            async with handle.disk:  # until nothing uses the disk
+            # Wait until nothing uses the disk.
+            async with handle.disk:
                 pass
         monitor_task = handle.monitor_task
         handle.stop_monitoring()
@@ -131,8 +132,8 @@ class StopHandler:
             or (sandbox.wanted.desired is Desired.DELETED and not sandbox.reason)
         ):
             # Either a new generation with its own record replaces the sandbox, or the leader asked
-            # for this deletion. In that case it needs no record: if the next agent process does not
-            # know the sandbox, the leader takes it as deleted.
+            # for this deletion. In that case no record is needed: if the next agent process does
+            # not know the sandbox, the leader treats the sandbox as deleted.
             state.forget(sandbox_id)
         handle.detach()
         state.perform(actions)

@@ -29,7 +29,7 @@ from prism_daemon_base.objects import is_object
 
 @dataclass(slots=True)
 class _Opened:
-    """A stopped sandbox whose files are accessible, while some calls use them."""
+    """The mounted files of a stopped sandbox, and the number of calls that use them."""
 
     running: asyncio.Future[RunningSandbox]
     calls: int = 0
@@ -64,8 +64,8 @@ class StoppedFiles:
         to do so first ends the calls with `Connections.close`.
 
         Yields:
-            The sandbox, and a function that releases the mount before the end of the block. A call
-            whose client does not read cannot leave the block.
+            The sandbox, and a function that releases the mount before the end of the block. The
+            function is needed because a call stays blocked while its client does not read.
 
         Raises:
             WrongStateError: Its files cannot be mounted.
@@ -141,9 +141,9 @@ class StoppedFiles:
         if image is None:
             raise StartError("its image was removed from this node")
         spec = sandbox_pb2.SandboxSpec(image=handle.spec.image, limits=handle.spec.limits)
-        own = self._state.journal.directory(record.sandbox_id) / DISK
+        disk = self._state.journal.directory(record.sandbox_id) / DISK
         image = self._dependencies.with_layers(image, record)
-        if handle.spec.image.startswith(SNAPSHOT) and not own.exists():
+        if handle.spec.image.startswith(SNAPSHOT) and not disk.exists():
             # An empty disk would take the place of the snapshot's files.
             raise StartError("it was stopped before it got the files of its snapshot: start it")
         if not all(map(is_object, record.wanted.mounted)):
@@ -151,5 +151,5 @@ class StoppedFiles:
         await self._dependencies.mounted.pull(handle, lambda _: None)  # it may have moved here
         if (mounted := self._dependencies.mounted.find(handle)) is None:
             raise StartError("an image that it mounts was removed from this node")
-        disks = SandboxDisks(image, own, handle.spec.volumes, (), handle.spec.mounts, mounted)
+        disks = SandboxDisks(image, disk, handle.spec.volumes, (), handle.spec.mounts, mounted)
         return RunningSandbox(await runtime.start(record, spec, disks, NO_EDITS), image.config)

@@ -16,9 +16,10 @@ from prism_contract.limits import MIB
 
 logger = logging.getLogger(__name__)
 
-#: How often the memory and the disk space of running sandboxes are read. CPU time is exact anyway.
+#: How often the memory and disk usage of running sandboxes are sampled. CPU time is a counter, so
+#: it is exact at any interval.
 _COUNT_INTERVAL_S: Final = 30.0
-#: Earlier usage that is kept for each sandbox: an hour.
+#: The number of samples that are kept for each sandbox. They cover one hour.
 _HISTORY_SAMPLES_MAX: Final = 120
 _SAMPLE_LENGTH: Final = 4
 #: How often the ledger is written, if it has changed. If the agent is killed, the usage of
@@ -55,8 +56,8 @@ def _samples(handle: SandboxHandle) -> Iterator[sandbox_pb2.UsageSample]:
         yield sample
 
 
-def _remember(handle: SandboxHandle, reading: Reading) -> None:
-    """Add what a sandbox uses now to its history."""
+def _add_sample(handle: SandboxHandle, reading: Reading) -> None:
+    """Add the current usage of a sandbox to its usage history."""
     history = handle.usage_history
     sample = (time.time(), reading.cpu_s, reading.memory_mib * MIB, reading.disk_mib * MIB)
     history.extend(sample)
@@ -94,7 +95,7 @@ def count_start(state: AgentState, handle: SandboxHandle) -> None:
 
 
 def count_end(state: AgentState, handle: SandboxHandle) -> None:
-    """Count what a sandbox has used. Call this before its runtime kills it."""
+    """Record the final usage of a sandbox. Call this before its runtime kills it."""
     sandbox_id = handle.record.sandbox_id
     if state.ledger.runs(sandbox_id):
         used = state.runtimes[handle.record.runtime].final_usage(handle.record)
@@ -105,7 +106,7 @@ def count_end(state: AgentState, handle: SandboxHandle) -> None:
 
 
 async def keep_ledger(state: AgentState) -> None:
-    """Count what all sandboxes use, until cancelled."""
+    """Record the usage of all sandboxes periodically, until cancelled."""
     next_count_s = time.monotonic() + _COUNT_INTERVAL_S
     while True:
         await asyncio.sleep(_SAVE_INTERVAL_S)
@@ -113,7 +114,7 @@ async def keep_ledger(state: AgentState) -> None:
             await _count_all(state)
             next_count_s = time.monotonic() + _COUNT_INTERVAL_S
         if state.ledger.has_changes:
-            # The disk can be busy for seconds with what sandboxes write.
+            # Use a thread, because writes of sandboxes can keep the disk busy for seconds.
             await asyncio.to_thread(save_ledger, state)
 
 
@@ -137,7 +138,7 @@ async def _count_all(state: AgentState) -> None:
                 handle.record.sandbox_id, state.project_of(handle.record.sandbox_id), reading
             )
             if reading is not None:
-                _remember(handle, reading)
+                _add_sample(handle, reading)
 
 
 def _reading(usage: Usage, limits: sandbox_pb2.Limits) -> Reading:

@@ -1,4 +1,4 @@
-"""Allows only one writer of a volume if file locks are not shared between them (docs/adr/0060)."""
+"""Allows only one writer of a volume if the writers cannot share file locks (docs/adr/0060)."""
 
 import asyncio
 import contextlib
@@ -13,12 +13,12 @@ from prism_daemon_base.capabilities import Capability
 
 #: How long a start waits for a writer that is being stopped or deleted: longer than the usual grace
 #: periods. A delete is answered before the processes have ended.
-_END_S: Final = 35.0
+_WRITER_END_TIMEOUT_S: Final = 35.0
 _POLL_INTERVAL_S: Final = 0.02
 
 
 class VolumeWriters:
-    """Knows which sandboxes can write to volumes now.
+    """Tracks which sandboxes can write to volumes.
 
     Args:
         state: The sandboxes on this node.
@@ -37,7 +37,7 @@ class VolumeWriters:
             StartError: Another sandbox writes to one of its volumes, and they share no locks.
         """
         loop = asyncio.get_running_loop()
-        end_s = loop.time() + _END_S
+        end_s = loop.time() + _WRITER_END_TIMEOUT_S
         while (conflict := self._conflict(handle)) is not None or self._must_wait(handle):
             if conflict is None:  # the other launch has a time limit
                 await asyncio.sleep(_POLL_INTERVAL_S)
@@ -60,29 +60,29 @@ class VolumeWriters:
 
     def _conflict(self, handle: SandboxHandle) -> tuple[SandboxHandle, str] | None:
         """Return a running writer that conflicts with a sandbox, and the name of the volume."""
-        own = _written(handle)
+        own = _writable_volumes(handle)
         if not own:
             return None
         shares_locks = self._shares_locks(handle)
         for key, other in self._state.handles.items():
             if other is handle or (shares_locks and self._shares_locks(other)):
                 continue
-            common = own.keys() & _written(other).keys()
+            common = own.keys() & _writable_volumes(other).keys()
             if common and self._may_run(key, other):
                 return other, own[min(common)]
         return None
 
     def _must_wait(self, handle: SandboxHandle) -> bool:
-        """Return whether the launch of a sandbox and another one could fill a volume at once.
+        """Return whether this launch and another launch could fill a volume at the same time.
 
-        The node takes a lock while it fills a volume. A guest that fills it itself cannot take that
-        lock.
+        The node takes a lock while it fills a volume. A guest that fills the volume itself cannot
+        take that lock.
         """
-        own = _filled(handle)
+        own = _volumes_to_fill(handle)
         if not own:
             return False
         for other in filter(None, map(self._state.handles.get, self._launching)):
-            others = _filled(other)
+            others = _volumes_to_fill(other)
             by_node = [self._has(each, Capability.READ_ONLY_FILL) for each in (handle, other)]
             for key in own.keys() & others.keys():
                 if not all(by_node) and (any(by_node) or own[key] or others[key]):
@@ -119,7 +119,7 @@ class VolumeWriters:
         return runtime is None or capability in runtime.capabilities
 
 
-def _filled(handle: SandboxHandle) -> dict[str, bool]:
+def _volumes_to_fill(handle: SandboxHandle) -> dict[str, bool]:
     """Return the volumes that a sandbox fills from its image if they are empty.
 
     The result maps each id to whether the sandbox can write to the volume.
@@ -128,7 +128,7 @@ def _filled(handle: SandboxHandle) -> dict[str, bool]:
     return {each.volume_id: not each.read_only for each in mounts if not each.no_copy}
 
 
-def _written(handle: SandboxHandle) -> dict[str, str]:
+def _writable_volumes(handle: SandboxHandle) -> dict[str, str]:
     """Return the names of the volumes to which a sandbox can write, by their ids."""
     return {
         mount.volume_id: mount.name.rpartition("/")[2]

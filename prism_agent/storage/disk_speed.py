@@ -24,8 +24,8 @@ FILE: Final = "disk-speed"
 class DiskSpeed:
     """How long the disk needs to sync a file.
 
-    The journal measures its own syncs. A node with a slow disk gets no new sandboxes, so that the
-    journal has nothing to sync. Then `problem` measures with a small file.
+    The journal measures its own syncs. But a node with a slow disk gets no new sandboxes, and then
+    the journal has nothing to sync. In that case `problem` measures the disk with a small file.
 
     Args:
         file: The file for measurements.
@@ -68,7 +68,8 @@ class DiskSpeed:
         is_slow = delay_s >= _SLOW_S
         is_due = not self._running_s and now_s - self._ended_s > _INTERVAL_S
         if is_due and (is_slow or is_starting):
-            self._ended_s = now_s  # else the next call could start another thread
+            # Set this now. Otherwise the next call could start a second thread.
+            self._ended_s = now_s
             # A daemon, because the agent must be able to end while the disk hangs.
             threading.Thread(target=self._write, name="disk-speed", daemon=True).start()
         if is_slow != self._is_slow:

@@ -21,7 +21,8 @@ logger = logging.getLogger(__name__)
 #: A thread removes the waiting files when there are this many files or bytes.
 _BATCH_FILES: Final = 16
 _BATCH_BYTES: Final = 4 << 20
-#: If the thread is still busy with the previous batch, `add` removes the files itself beyond these.
+#: If the thread is still busy with the previous batch and these limits are reached, `add` removes
+#: the files itself.
 _WAITING_FILES_MAX: Final = 64
 _WAITING_BYTES_MAX: Final = 32 << 20
 
@@ -73,8 +74,8 @@ class FileRemover:
             self.flush()
             return
         try:
-            # The descriptor names the present directory, even if its path is given to another
-            # sandbox before the thread runs.
+            # The descriptor keeps referring to this directory, even if another sandbox gets the
+            # same path before the thread runs.
             directory = _open(self._directory)
         except FileNotFoundError:
             self._names, self._bytes = [], 0
@@ -105,9 +106,9 @@ def remove_tree(path: Path, *, ignore_errors: bool = False) -> None:
     except RecursionError:
         # An image or a sandbox can have thousands of nested directories.
         command = ["rm", "-rf", "--", str(path)]
-        done = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
-        if done.returncode != 0 and not ignore_errors:
-            reason = done.stderr.decode(errors="replace").partition("\n")[0]
+        result = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
+        if result.returncode != 0 and not ignore_errors:
+            reason = result.stderr.decode(errors="replace").partition("\n")[0]
             raise OSError(errno.EIO, shorten(reason)) from None
 
 

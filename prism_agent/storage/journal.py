@@ -41,8 +41,8 @@ _SELECT_ONE: Final = "SELECT * FROM records WHERE sandbox_id = ?"
 _REPLACE: Final = "REPLACE INTO records VALUES (?, ?, ?)"
 _DELETE_DAMAGED: Final = "DELETE FROM records WHERE checksum = ? AND record = ?"
 _DELETE: Final = "DELETE FROM records WHERE sandbox_id = ?"
-#: After this many transactions, `sync` copies them from `journal-wal` into the database. They need
-#: 16 to 32 MiB, which the next agent process reads in less than 0.1 s.
+#: After this many transactions, `sync` runs a checkpoint, which copies them from `journal-wal` into
+#: the database. They need 16 to 32 MiB, which the next agent process reads in less than 0.1 s.
 _TRANSACTIONS_MAX: Final = 4096
 _SAFE_ID: Final = re.compile("[-_]*[A-Za-z0-9][A-Za-z0-9_-]*")
 
@@ -183,7 +183,7 @@ class Journal:
         return self._is_untrusted or self.position - self._copied >= _TRANSACTIONS_MAX
 
     def sync(self) -> None:
-        """Make everything that is written survive a crash of the machine. May block for long.
+        """Make all written transactions survive a crash of the machine. May block for a long time.
 
         Call this before a sandbox is reported as READY. Otherwise the leader could know a running
         sandbox that the node does not know after a crash. The node would then start the sandbox
@@ -214,8 +214,9 @@ class Journal:
     def _copy_transactions(self) -> None:
         """Checkpoint: copy the transactions from `journal-wal` into the database, and sync it.
 
-        The next transaction then overwrites the file from its beginning. If a write comes meanwhile
-        or the disk is full, this happens after a later call.
+        The next transaction then overwrites `journal-wal` from its beginning. If a write happens
+        during the checkpoint, or the disk is full, the file is reused only after a later
+        checkpoint.
 
         Raises:
             OSError: An earlier sync has failed, and not all transactions were copied.
@@ -254,7 +255,8 @@ class Journal:
                 self._report_damage(f"the record of sandbox {key} cannot be read: {error}")
                 if is_safe_id(key):
                     unknown.add(key)
-                else:  # the ID is damaged too, so nobody will ask for its removal
+                # The ID is damaged too, so nobody will ask to remove the record.
+                else:
                     with self._lock, self._open() as connection:
                         connection.execute(_DELETE_DAMAGED, (checksum, content))
                 continue

@@ -1,7 +1,8 @@
 """The ledger: the resource usage of each project's sandboxes on this node, for billing.
 
-It is in the file `usage` of the data directory. The kernel's counters of running sandboxes go on
-while the agent restarts. The ledger remembers how much of them is already counted.
+The ledger is in the file `usage` of the data directory. The kernel's counters of running sandboxes
+keep increasing while the agent restarts, so the ledger remembers how much of each counter it has
+already counted.
 """
 
 import logging
@@ -84,7 +85,8 @@ class UsageLedger:
 
     Args:
         path: The file. If it does not exist or is damaged, a new ledger begins.
-        boot_id: Id of the machine's current boot. Counters and times of an earlier one are void.
+        boot_id: Id of the machine's current boot. Counters and times of an earlier boot are
+            discarded.
     """
 
     def __init__(self, path: Path, boot_id: str) -> None:
@@ -93,15 +95,15 @@ class UsageLedger:
         self.has_changes = False
         self._save_lock = threading.Lock()
         try:
-            found = msgspec.msgpack.decode(path.read_bytes(), type=_Content)
+            content = msgspec.msgpack.decode(path.read_bytes(), type=_Content)
         except FileNotFoundError:
             return
         except (OSError, msgspec.MsgspecError) as error:
             logger.error("the usage ledger is damaged", extra={"error": str(error)})
             return
-        if found.boot_id != boot_id:
-            found.boot_id, found.sandboxes = boot_id, {}
-        self._content = found
+        if content.boot_id != boot_id:
+            content.boot_id, content.sandboxes = boot_id, {}
+        self._content = content
 
     @property
     def id(self) -> str:
@@ -130,23 +132,23 @@ class UsageLedger:
             reading: What it uses now; None: it is stopped.
         """
         now_s = _now_s()
-        known = self._content.sandboxes.get(sandbox_id)
-        if known is None:
-            known = self._content.sandboxes[sandbox_id] = CountedUsage(project, now_s)
-        sums, elapsed_s = self._sums(known.project), max(0.0, now_s - known.at_s)
-        known.at_s = now_s
+        counted = self._content.sandboxes.get(sandbox_id)
+        if counted is None:
+            counted = self._content.sandboxes[sandbox_id] = CountedUsage(project, now_s)
+        sums, elapsed_s = self._sums(counted.project), max(0.0, now_s - counted.at_s)
+        counted.at_s = now_s
         if reading is not None:
             # The counter begins again with each start.
-            is_same = reading.cpu_s >= known.cpu_s
-            sums.cpu_s += reading.cpu_s - (known.cpu_s if is_same else 0.0)
-            before = reading.memory_mib if known.memory_mib < 0 else known.memory_mib
+            is_same_start = reading.cpu_s >= counted.cpu_s
+            sums.cpu_s += reading.cpu_s - (counted.cpu_s if is_same_start else 0.0)
+            before = reading.memory_mib if counted.memory_mib < 0 else counted.memory_mib
             sums.memory_mib_s += (before + reading.memory_mib) / 2 * elapsed_s
             sums.run_s += elapsed_s
             sums.cpu_limit_s += reading.cpu_cores * elapsed_s
             sums.memory_limit_mib_s += reading.memory_limit_mib * elapsed_s
-            known.cpu_s, known.memory_mib = reading.cpu_s, reading.memory_mib
-            known.disk_mib = reading.disk_mib
-        sums.disk_mib_s += known.disk_mib * elapsed_s
+            counted.cpu_s, counted.memory_mib = reading.cpu_s, reading.memory_mib
+            counted.disk_mib = reading.disk_mib
+        sums.disk_mib_s += counted.disk_mib * elapsed_s
         self.has_changes = True
 
     def runs(self, sandbox_id: str) -> bool:
@@ -185,5 +187,5 @@ class UsageLedger:
 
 
 def _now_s() -> float:
-    """Return the seconds since the boot. Unlike the wall clock, nobody can set this one."""
+    """Return the seconds since the boot. Unlike the wall clock, this clock cannot be set."""
     return time.clock_gettime(time.CLOCK_BOOTTIME)

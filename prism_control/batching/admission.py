@@ -1,10 +1,10 @@
 """Admission control: lets new work into the event loop only as fast as the loop can handle it.
 
 Each iteration of the loop runs everything that is ready. Heartbeats, reports, deletes and the steps
-of Raft need one or several iterations each, so they are quick as long as iterations are short.
-Creates and registrations of agents make them long: any number can arrive at once, and each causes
-more work later. So only a few of them may begin in each iteration. They get the time that is left,
-on a machine of any speed (docs/adr/0136).
+of Raft need one or several iterations each, so they are fast as long as iterations are short.
+Creates and agent registrations make iterations long: any number can arrive at once, and each causes
+more work later. So only a few of them may begin in each iteration. They get the remaining CPU time,
+whatever the speed of the machine (docs/adr/0136).
 """
 
 import asyncio
@@ -29,8 +29,8 @@ _DELETES_PER_CREATE: Final = 10
 _LISTED_COST: Final = 10
 #: Maximum refusals in one iteration. At the end of a burst, thousands can be due at once.
 _REFUSALS_MAX: Final = 500
-#: A control node is overloaded if creates have waited without a break for this long. A burst of
-#: 10,000 calls is over sooner.
+#: A control node is overloaded if its queue of creates has not been empty for this long. A burst of
+#: 10,000 calls takes less time.
 _BURST_S: Final = 5.0
 #: An overloaded control node refuses the creates that have waited longer than this.
 _WAIT_MAX_S: Final = 0.5
@@ -69,7 +69,7 @@ class AdmissionControl:
         self._spent = 0
         #: Loop time at which the queue of creates was last empty.
         self._empty_s = 0.0
-        #: Loop time at which the last refused call is to come back.
+        #: The loop time at which the last refused call should be retried.
         self._retry_s = 0.0
 
     def has_waiting_creates(self) -> bool:

@@ -69,21 +69,21 @@ _LINGER_MIN_S: Final = 0.005
 #: In such a burst requests wait much longer for each other anyway.
 _LINGER_MAX_S: Final = 0.03
 _LINGER_MAX_RATE: Final = 2500.0
-#: Wait of placements and reports. Each stands for many sandboxes, and one commit serves them all.
+#: How long placements and reports wait. Each covers many sandboxes, and they can share one commit.
 _LINGER_OTHER_S: Final = 0.01
-#: Admission control admits a burst only a few creates at a time. An entry for each few creates
-#: would multiply the messages to followers and agents. So while more creates are coming, all queues
-#: wait until this number has arrived, but at most for this time.
+#: During a burst, admission control admits only a few creates at a time. An entry for each such
+#: group would multiply the messages to followers and agents. So while more creates are coming, all
+#: queues wait until `_BURST_ITEMS` creates have arrived, but at most for `_LINGER_BURST_S`.
 _BURST_ITEMS: Final = 128
 _LINGER_BURST_S: Final = 0.1
 #: After a request of a quiet project, or a request such as a stop, the wait for bursts is disabled
 #: for this time, because the caller also waits for the report of an agent.
-_BYSTANDER_S: Final = 0.5
+_INTERACTIVE_WINDOW_S: Final = 0.5
 #: Interval at which the batcher checks whether waiting requests are due.
 _TICK_S: Final = 0.0025
-#: Requests of one queue that may be proposed without a result yet: one batch that is replicated and
-#: one that is written. The rest waits in the fair queue, where a new client's request gets its turn
-#: before most of them. In the log it would be behind them all.
+#: The maximum number of requests of one queue that are proposed and have no result yet: one batch
+#: that is being replicated and one that is being written. Other requests wait in the fair queue,
+#: where a new client's request can overtake most of them. In the log it could overtake none.
 _IN_FLIGHT_MAX: Final = 2 * _BATCH_ITEMS_MAX
 #: The same limit in a cluster with several projects, where a burst must delay the others less. With
 #: 500, the leader needed 14 to 30 % more CPU time for each create of a batch.
@@ -224,7 +224,7 @@ class Batcher:
         #: Set while this member leads.
         self.placements: PlacementProposer | None = None
         self._closed: PrismError | None = None
-        #: Its time is a part of each entry.
+        #: Provides the timestamp of each entry.
         self.clock = ClusterClock()
         self._last_ms = 0
         #: Rate of creates and deletes.
@@ -234,8 +234,8 @@ class Batcher:
         #: Whether a waiting create or delete should be proposed promptly, without waiting for
         #: others.
         self._is_prompt = False
-        #: When the last request of a user arrived that was no part of a burst.
-        self._bystander_s = -math.inf
+        #: The arrival time of the last user request that was not part of a burst.
+        self._last_interactive_s = -math.inf
         for queue in self._queues:
             metrics.rejected.labels(queue.op)
             metrics.batch_size.labels(queue.op)
@@ -312,9 +312,9 @@ class Batcher:
             is_internal = kind in commands.INTERNAL
             project = _INTERNAL if is_internal else getattr(requests[0].command, "project", "")
             if queue is not self._others and self._projects.record(project, now):
-                self._is_prompt, self._bystander_s = True, now
+                self._is_prompt, self._last_interactive_s = True, now
             elif queue is self._others and not is_internal:
-                self._bystander_s = now
+                self._last_interactive_s = now
             for rejected in queue.put(requests, now, node_id or client, project):
                 self._metrics.rejected.labels(queue.op).inc()
                 rejected.set_exception(queue.full_error())
@@ -373,7 +373,7 @@ class Batcher:
     def _make_entry(
         self, items: Sequence[PendingRequest], on_done: Callable[[bool], None]
     ) -> EntryBatch:
-        """Return an entry with the requests. One that cannot be encoded fails alone."""
+        """Return an entry with the requests. A request that cannot be encoded is failed alone."""
         try:
             return EntryBatch(items, self._now_ms(), on_done)
         except (OverflowError, ValueError):
@@ -407,7 +407,7 @@ class Batcher:
         busy_rate = _BUSY_RATE_OTHER if queue is self._others else _BUSY_RATE
         if rate <= busy_rate or len(queue.items) >= _BATCH_ITEMS_MAX:
             return True
-        if self._are_more_coming() and now > self._bystander_s + _BYSTANDER_S:
+        if self._are_more_coming() and now > self._last_interactive_s + _INTERACTIVE_WINDOW_S:
             linger_s = _LINGER_BURST_S if len(self._creates.items) < _BURST_ITEMS else 0.0
         elif queue is self._others:
             linger_s = _LINGER_OTHER_S
@@ -460,11 +460,12 @@ class Batcher:
         items: list[PendingRequest] = []
         size, size_max = 0, _OTHER_BYTES_MAX if queue is self._others else _BATCH_BYTES_MAX
         while len(items) < count_max and size < size_max:
-            taken = queue.pop(count_max - len(items), self._filter_for(queue))
-            if not taken:
+            popped = queue.pop(count_max - len(items), self._filter_for(queue))
+            if not popped:
                 break
-            for item in taken:
-                # A create whose caller has gone would make a sandbox that nobody knows of.
+            for item in popped:
+                # Skip cancelled requests. Such a create would make a sandbox that nobody knows
+                # about.
                 if not item.done():
                     items.append(item)
                     size += item.size

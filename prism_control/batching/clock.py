@@ -4,22 +4,22 @@ import time
 from collections.abc import Collection
 from typing import Final
 
-#: Clocks of members that have been silent for this time do not count. A member that was cut off
-#: while its clock was wrong would otherwise count with it forever.
+#: The clock of a member is ignored after the member has been silent for this time. Otherwise the
+#: wrong clock of a disconnected member would affect the median forever.
 _SILENCE_MAX_MS: Final = 10_000
 
 
 class ClusterClock:
     """The median of the clocks of the control nodes.
 
-    The replicated state never goes back in time. So a leader that used only its own clock would do
-    lasting damage if this clock jumps ahead: sandboxes with a time to live would be deleted at
-    once, and later ones never.
+    Time in the replicated state never goes back. So a leader that used only its own clock would do
+    lasting damage if that clock jumped ahead: existing sandboxes with a time to live would be
+    deleted at once, and later sandboxes would never expire.
     """
 
     def __init__(self) -> None:
-        #: Member id → its wall clock minus the monotonic clock of this process, and when that clock
-        #: recorded it; both in milliseconds.
+        #: For each member id: the member's wall clock minus the monotonic clock of this process,
+        #: and the monotonic time of that measurement. Both are in milliseconds.
         self._offsets: dict[int, tuple[int, int]] = {}
 
     def record(self, member_id: int, time_ms: int) -> None:
@@ -27,8 +27,8 @@ class ClusterClock:
 
         Args:
             member_id: The member.
-            time_ms: What its clock said when it sent a message that has just arrived; 0: the
-                message does not say it.
+            time_ms: The member's wall clock time in a message that has just arrived, or 0 if the
+                message has no time.
         """
         if time_ms:
             now_ms = monotonic_ms()
@@ -41,7 +41,8 @@ class ClusterClock:
     def now_ms(self) -> int:
         """Return the time in milliseconds since 1970.
 
-        Of two clocks, the slower one counts: it deletes nothing too early.
+        With an even number of clocks, the slower of the middle two is used, so that nothing is
+        deleted too early.
         """
         now_ms = monotonic_ms()
         others = (

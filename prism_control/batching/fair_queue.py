@@ -54,8 +54,8 @@ class FairQueue(Generic[T]):
 
     def first(self, flow: str) -> T | None:
         """Return the oldest item of a flow, or None if the flow has no items."""
-        known = self._flows.get(flow)
-        return None if known is None else known.items[0][0]
+        existing = self._flows.get(flow)
+        return None if existing is None else existing.items[0][0]
 
     def can_pop(self, allowed: PopFilter[T] | None = None) -> bool:
         """Return whether `pop` with the same filter would return an item."""
@@ -72,12 +72,12 @@ class FairQueue(Generic[T]):
         """
         if not items:
             return
-        known = self._flows.get(flow)
-        if known is None:
-            known = self._flows[flow] = _Flow(flow)
-            self._rotation.append(known)
-        known.items.extend(items)
-        self._update_length(known, len(items))
+        state = self._flows.get(flow)
+        if state is None:
+            state = self._flows[flow] = _Flow(flow)
+            self._rotation.append(state)
+        state.items.extend(items)
+        self._update_length(state, len(items))
 
     def pop(self, count_max: int, allowed: PopFilter[T] | None = None) -> list[T]:
         """Remove and return the next items. All of them belong to one flow.
@@ -100,18 +100,18 @@ class FairQueue(Generic[T]):
                 skipped += 1
                 continue
             if flow.credit > 0:
-                taken: list[T] = []
+                popped: list[T] = []
                 before = flow.credit
-                while flow.items and flow.credit > 0 and len(taken) < count_max:
+                while flow.items and flow.credit > 0 and len(popped) < count_max:
                     item, cost = flow.items[0]
                     if allowed is not None and not allowed(flow.name, item):
                         break
                     flow.items.popleft()
                     flow.credit -= cost
-                    taken.append(item)
+                    popped.append(item)
                 self.cost_served += before - flow.credit
-                self._update_length(flow, -len(taken))
-                return taken
+                self._update_length(flow, -len(popped))
+                return popped
             # One quantum per round: a flow with a debt of many quanta waits for as many rounds.
             flow.credit += _QUANTUM
             rotation.rotate(-1)

@@ -1,4 +1,4 @@
-"""Asks the scheduler for the nodes of sandboxes, and gets its answers into the log.
+"""Asks the scheduler on which nodes sandboxes should run, and proposes these placements.
 
 A sandbox gets its node in one of two ways:
 
@@ -49,7 +49,7 @@ class PlacementProposer:
         self._changed = Notifier()
 
     def place_new(self, requests: Sequence[PendingRequest]) -> Sequence[PendingRequest]:
-        """Return the additional requests with which the entry of these creates places them too."""
+        """Return the extra requests that place these creates in the same log entry."""
         creates = [each.command for each in requests if isinstance(each.command, CreateSandbox)]
         command, unplaced = self.scheduler.decide_creates(creates)
         if not command.placements and not unplaced:
@@ -58,10 +58,14 @@ class PlacementProposer:
 
     def protect_kept_room(self, requests: Sequence[PendingRequest]) -> None:
         """Add the scheduler's reservations to the commands that take room without a placement."""
-        asking = {each: each.command for each in requests if isinstance(each.command, TakesRoom)}
-        if asking:
-            told = self.scheduler.with_kept_room(list(asking.values()), monotonic_ms())
-            for request, command in zip(asking, told, strict=True):
+        commands_by_request = {
+            each: each.command for each in requests if isinstance(each.command, TakesRoom)
+        }
+        if commands_by_request:
+            updated = self.scheduler.with_kept_room(
+                list(commands_by_request.values()), monotonic_ms()
+            )
+            for request, command in zip(commands_by_request, updated, strict=True):
                 request.command = command
             self.wake()  # a turn may have ended, or a private network may have freed room
 
@@ -116,7 +120,7 @@ class _Outcome:
     The batcher uses this object like the future of a caller.
 
     Args:
-        placements: Has proposed the command.
+        placements: The proposer of the command.
         command: The placements.
         unplaced: Number of creates in the entry for which there was no node.
     """

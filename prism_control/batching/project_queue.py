@@ -1,9 +1,9 @@
 """A queue that serves projects by their weights, and within a project its clients in turn.
 
-So a project gets no more by opening more connections. The algorithm is start-time fair queuing
-(Goyal, Vin and Cheng 1996): a project's time advances by the cost of its removed items, divided by
-its weight, and the project with the earliest time is next. A project whose first item arrives
-begins at the current time, so it is served before the rest of a long queue.
+So a project cannot get a larger share by opening more connections. The algorithm is start-time fair
+queuing (Goyal, Vin and Cheng 1996): a project's virtual time advances by the cost of its removed
+items, divided by its weight, and the project with the earliest time is next. A project whose first
+item arrives begins at the current virtual time, so it is served before the rest of a long queue.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ class ProjectQueue(Generic[T]):
 
     def first(self, project: str, client: str) -> T | None:
         """Return a client's oldest item in a project, or None if it has none."""
-        known = self._projects.get(project)
-        return None if known is None else known.items.first(client)
+        existing = self._projects.get(project)
+        return None if existing is None else existing.items.first(client)
 
     def can_pop(self, allowed: PopFilter[T] | None = None) -> bool:
         """Return whether `pop` with the same filter would return an item."""
@@ -65,11 +65,11 @@ class ProjectQueue(Generic[T]):
         """Append items of a client, as `FairQueue.push` does."""
         if not items:
             return
-        known = self._projects.get(project)
-        if known is None:
-            known = self._projects[project] = _Project(project, self._time)
-            heapq.heappush(self._turns, known)
-        known.items.push(client, items)
+        state = self._projects.get(project)
+        if state is None:
+            state = self._projects[project] = _Project(project, self._time)
+            heapq.heappush(self._turns, state)
+        state.items.push(client, items)
         self._length += len(items)
 
     def pop(self, count_max: int, allowed: PopFilter[T] | None = None) -> list[T]:
@@ -83,18 +83,18 @@ class ProjectQueue(Generic[T]):
             The items, oldest first; empty if the queue is empty or the filter allows no item.
         """
         held_back: list[_Project[T]] = []
-        taken: list[T] = []
-        while self._turns and not taken:
+        popped: list[T] = []
+        while self._turns and not popped:
             project = self._turns[0]
             cost = project.items.cost_served
-            taken = project.items.pop(count_max, allowed)
-            if not taken:
+            popped = project.items.pop(count_max, allowed)
+            if not popped:
                 held_back.append(heapq.heappop(self._turns))
                 continue
             self._time = project.time
             cost = project.items.cost_served - cost
             project.time += cost / self._weight_of(project.name)
-            self._length -= len(taken)
+            self._length -= len(popped)
             if project.items:
                 heapq.heapreplace(self._turns, project)
             else:
@@ -102,7 +102,7 @@ class ProjectQueue(Generic[T]):
                 del self._projects[project.name]
         for project in held_back:
             heapq.heappush(self._turns, project)
-        return taken
+        return popped
 
     def evict(self, project: str, client: str) -> T:
         """Remove and return the newest item of the project with the most items for its weight.

@@ -27,7 +27,7 @@ class _Project:
     """The waiting creates of one project."""
 
     def __init__(self) -> None:
-        #: In order. Each is set when its create may have become the first one.
+        #: One event for each waiting create, in order. It is set when the create may be first.
         self.waiting: deque[asyncio.Event] = deque()
         #: Specs of creates that had room and are not committed yet.
         self.proposed: list[Spec] = []
@@ -44,7 +44,7 @@ class QuotaQueue:
 
     Args:
         machine: Returns the replicated state.
-        changed: Notified after each change of the state, and when this member leads no more.
+        changed: Notified after each change of the state, and when this member loses leadership.
         leads: Returns whether this member leads.
     """
 
@@ -57,7 +57,7 @@ class QuotaQueue:
         self._machine = machine
         self._changed = changed
         self._leads = leads
-        #: Has only projects with creates.
+        #: Contains only projects that have waiting or proposed creates.
         self._projects: dict[str, _Project] = {}
 
     def __len__(self) -> int:
@@ -118,8 +118,8 @@ class QuotaQueue:
                 finally:
                     project.proposed.remove(spec)
                     if project.waiting:
-                        # The first waiting create has counted this sandbox, perhaps twice or
-                        # although it was refused.
+                        # Wake the first waiting create. Its quota check has included this sandbox,
+                        # which may have been counted twice, or may have been refused.
                         self._changed.notify()
                 project.waiting.appendleft(turn)
         finally:

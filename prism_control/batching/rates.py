@@ -16,11 +16,11 @@ from prism_control.state.machine import Machine
 #: Maximum retry hint. If more requests are refused than fit into this time, the last ones retry too
 #: early.
 _RETRY_MAX_S: Final = 30.0
-#: CPU time to send a message, and to check for messages.
+#: The estimated CPU time to send one message, and to check once for new messages.
 _MESSAGE_S: Final = 0.0001
 _CHECK_S: Final = 0.00002
 #: The fraction of a core that the watches of one project may use continuously.
-_SHARE: Final = 0.2
+_CPU_SHARE: Final = 0.2
 #: CPU time that a project can use at once: for a burst of some 5,000 messages.
 _BURST_S: Final = 0.5
 
@@ -65,7 +65,7 @@ class CreateRates:
     ) -> None:
         self._machine = machine
         self._now_s = now_s
-        #: By project. Those without a limit have none.
+        #: The allowance of each project that has a rate limit.
         self._allowances: dict[str, _Allowance] = {}
 
     def __len__(self) -> int:
@@ -111,7 +111,7 @@ class WatchRates:
     """The CPU time that the watches of projects use on a control node.
 
     Args:
-        is_shared: Returns whether there are other projects than the default one.
+        is_shared: Returns whether the cluster has projects besides the default project.
         now_s: Returns the monotonic time in seconds.
         sleep: Waits for some seconds.
     """
@@ -125,7 +125,7 @@ class WatchRates:
         self._now_s = now_s
         self._sleep = sleep
         self._is_shared = is_shared
-        #: By project: the time at which its used CPU time is paid off, at the allowed share.
+        #: For each project: the time until which it has used up its share of CPU time.
         self._free_s: dict[str, float] = {}
 
     async def spend(self, project: str | None, messages: int) -> None:
@@ -138,8 +138,8 @@ class WatchRates:
         """
         if project is None or not (project or self._is_shared()):
             return
-        now_s, burst_s = self._now_s(), _BURST_S / _SHARE
-        used_s = (_CHECK_S + messages * _MESSAGE_S) / _SHARE
+        now_s, burst_s = self._now_s(), _BURST_S / _CPU_SHARE
+        used_s = (_CHECK_S + messages * _MESSAGE_S) / _CPU_SHARE
         free_s = self._free_s[project] = max(self._free_s.get(project, 0), now_s - burst_s) + used_s
         if free_s > now_s:
             await self._sleep(free_s - now_s)

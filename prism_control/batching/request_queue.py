@@ -18,7 +18,7 @@ _WAIT_FOR_ALL_MAX: Final = 8
 #: With more concurrent requests, a batch waits for this share of them. The others are in the entry
 #: before it.
 _BATCH_TARGET_SHARE: Final = 1 / 3
-#: Least cost of a request in the fair queue, in bytes.
+#: The minimum cost of a request in the fair queue, in bytes.
 _COST_MIN: Final = 256
 #: Factor for the measured concurrency after each completed entry, so that old peaks fade.
 _CONCURRENCY_DECAY: Final = 0.98

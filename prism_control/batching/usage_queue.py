@@ -1,4 +1,4 @@
-"""Queues the usage that nodes report, until the leader records it: one log entry a minute."""
+"""Queues the usage that nodes report, until the leader records it in one log entry a minute."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -9,10 +9,11 @@ from prism_control.state.usage import USED_MAX, NodeTotals, UsedAmounts
 
 #: How often the leader records the usage. Each time costs one log entry, if anything was used.
 USAGE_INTERVAL_S: Final = 60.0
-#: Totals in one command, which then has about 50 KB. The others follow with the next command.
+#: The maximum number of totals in one command (about 50 KB). The rest go into the next command.
 _TOTALS_MAX: Final = 1000
 _TEXT_LENGTH_MAX: Final = 64
-#: Totals that wait, about 40 MB. Further ones are ignored: a later total includes them.
+#: The maximum number of waiting totals (about 40 MB). Further totals are ignored, which loses
+#: nothing, because a later total includes them.
 _WAITING_MAX: Final = 100_000
 
 

@@ -33,10 +33,10 @@ from prism_control.dispatch.session import (
     Write,
 )
 from prism_control.encoding.rows import (
-    agent_text,
     amounts_of,
     node_labels,
     runtime_of,
+    sanitize_agent_text,
 )
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import LeaderMetrics
@@ -59,11 +59,11 @@ logger = logging.getLogger(__name__)
 #: Report batches of one agent that may wait for their commit. At the limit the leader stops reading
 #: the agent's stream.
 _REPORT_BATCHES_IN_FLIGHT_MAX: Final = 16
-#: Reports in one batch.
+#: The maximum number of reports in one batch.
 _REPORTS_MAX: Final = 1000
-#: If one commit has assignments for more agents than this, the others get them at a limited rate.
-#: Later commits of the burst have something for most of them too, and share the messages
-#: (docs/adr/0030).
+#: If one commit has assignments for more agents than this, the remaining agents get theirs at a
+#: limited rate. Later commits of the burst usually have assignments for the same agents, which can
+#: then share one message (docs/adr/0030).
 _AGENTS_AT_ONCE: Final = 64
 _AGENTS_PER_S: Final = 1000.0
 #: Limit for the commit of a registration. After a change of leader all agents register together.
@@ -201,8 +201,8 @@ class Dispatcher:
         context = self._context
         if context is None:
             raise NotLeaderError("this control node does not serve agents now", retry_after_s=0.1)
-        # Refuse it here: the agent would leave after the welcome, but its node would be READY and
-        # get sandboxes.
+        # Refuse a node of another cluster here. Otherwise its agent would disconnect after the
+        # welcome, but the node would be READY and get sandboxes.
         if register.cluster_id not in ("", context.cluster_id):
             raise WrongStateError(
                 f"the node belongs to another cluster than {context.cluster_id}; to join this one, "
@@ -287,7 +287,7 @@ class Dispatcher:
         reported = {report.sandbox_id for report in register.sandboxes}
         agent = AgentDispatch(node_id, rows, reported, weight_of=context.machine.weight)
         logins = context.machine.logins_by_project()
-        total = _measured(register.total)
+        total = _sanitize_amounts(register.total)
         session = Session(agent, register.name, register.incarnation, total, logins)
         session.architecture = register.architecture
         self._sessions[node_id] = session
@@ -373,8 +373,8 @@ class Dispatcher:
                 WrongStateError("this node is LOST or has registered again: register again")
             )
             return
-        session.shortage = agent_text(heartbeat.shortage, _SHORTAGE_LENGTH_MAX)
-        session.used = _measured(heartbeat.used)
+        session.shortage = sanitize_agent_text(heartbeat.shortage, _SHORTAGE_LENGTH_MAX)
+        session.used = _sanitize_amounts(heartbeat.used)
         # A negative load would attract all sandboxes. NaN is not >= 0 either.
         load = heartbeat.load_per_core if heartbeat.load_per_core >= 0 else 1.0
         context.record_load(node_id, load, session.shortage)
@@ -448,8 +448,8 @@ class Dispatcher:
             slots.release()
 
 
-def _measured(amounts: node_pb2.ResourceAmounts) -> node_pb2.ResourceAmounts:
-    """Return only CPU, memory and disk. With other fields, an agent could make lists too large."""
+def _sanitize_amounts(amounts: node_pb2.ResourceAmounts) -> node_pb2.ResourceAmounts:
+    """Return only CPU, memory and disk, so that an agent cannot inflate the list of nodes."""
     return node_pb2.ResourceAmounts(
         cpu_millicores=max(0, amounts.cpu_millicores),
         memory_bytes=max(0, amounts.memory_bytes),

@@ -9,7 +9,7 @@ from prism_control.state.nodes import Inventory, ReportedObject
 
 
 class InventoryTracker:
-    """The objects that an agent has reported in its session. Any beyond the limits are counted."""
+    """The objects that an agent has reported. Objects beyond the limits are only counted."""
 
     def __init__(self) -> None:
         self._objects: dict[str, ReportedObject] = {}

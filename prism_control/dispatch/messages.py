@@ -9,7 +9,7 @@ from prism.agent.v1 import agent_pb2
 
 from prism_contract import limits
 from prism_control.dispatch.session import LeaderContext
-from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, agent_text, duration
+from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, duration, sanitize_agent_text
 from prism_control.state.commands import Report
 from prism_control.state.model import ObservedState
 
@@ -42,7 +42,7 @@ _DIGEST: Final = re.compile("sha256:[0-9a-f]{64}")
 
 
 def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
-    """Return the images of a node, cut to the limits."""
+    """Return the images of a node, truncated to the limits."""
     images = message.images[: limits.NODE_IMAGES_MAX]
     ends = itertools.accumulate(map(len, images))
     return tuple(
@@ -53,7 +53,7 @@ def parse_images(message: agent_pb2.NodeImages) -> tuple[str, ...]:
 
 
 def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ...]:
-    """Convert reports, cut to the limits. Those with an unknown state or no id are left out."""
+    """Convert reports and truncate their texts. Skip those with an invalid state or id."""
     reports: list[Report] = []
     for proto in protos:
         state = _OBSERVED_STATES.get(proto.state)
@@ -64,15 +64,15 @@ def parse_reports(protos: Iterable[agent_pb2.SandboxReport]) -> tuple[Report, ..
                     proto.sandbox_id,
                     proto.generation,
                     state,
-                    agent_text(proto.reason, _REASON_LENGTH_MAX),
-                    agent_text(proto.message, _MESSAGE_LENGTH_MAX),
-                    agent_text(proto.runtime, _REASON_LENGTH_MAX),
+                    sanitize_agent_text(proto.reason, _REASON_LENGTH_MAX),
+                    sanitize_agent_text(proto.message, _MESSAGE_LENGTH_MAX),
+                    sanitize_agent_text(proto.runtime, _REASON_LENGTH_MAX),
                     proto.start_count,
                     min(max(time_.seconds, 0), _TIME_S_MAX) * 1000 + time_.nanos // 1_000_000,
-                    agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
+                    sanitize_agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
                     digest if (digest := proto.image_digest) and _DIGEST.fullmatch(digest) else "",
                     proto.restored_start,
-                    agent_text(proto.restore_failure, _MESSAGE_LENGTH_MAX),
+                    sanitize_agent_text(proto.restore_failure, _MESSAGE_LENGTH_MAX),
                 )
             )
     return tuple(reports)

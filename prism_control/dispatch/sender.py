@@ -1,4 +1,4 @@
-"""Sends to agents their assignments, and the logins, volumes and secrets that these need."""
+"""Sends assignments to agents, with the logins, volumes and secrets that the assignments need."""
 
 import asyncio
 import contextlib
@@ -53,8 +53,8 @@ class Sender:
     async def run(self, context: LeaderContext, session: Session, write: Write) -> None:
         """Send the complete list of assignments first, and then each change.
 
-        Credentials come before the assignments that may need them. The list of volumes does too: so
-        the agent has no files yet of volumes that are newer than the list.
+        Credentials are sent before the assignments that may need them. The list of volumes is also
+        sent first, so that the agent cannot have files of a volume that is newer than the list.
         """
         await self._admission.admit_assignments(session.agent.reported_count)
         await self._send_logins(context, session, write)
@@ -101,25 +101,25 @@ class Sender:
     async def _send_logins(self, context: LeaderContext, session: Session, write: Write) -> None:
         """Send the credentials for image registries that have changed.
 
-        Those of the cluster are always sent, with the list of the projects that have others. So the
-        agent removes those of all other projects.
+        The cluster's credentials are always sent, together with the list of the projects that have
+        their own credentials. The agent removes the credentials of all other projects.
         """
         machine = context.machine
         while session.new_logins:
             projects, session.new_logins = session.new_logins, set()
             # Read once: there can be thousands, and they can change during a write.
             logins = machine.logins_by_project()
-            of_cluster = logins.pop("", [])
+            cluster_logins = logins.pop("", [])
             owners = {project: machine.image_owner(project) for project in logins}
             credentials = agent_pb2.RegistryCredentialsList(
-                credentials=self._decrypted(of_cluster), owners=owners.values()
+                credentials=self._decrypted(cluster_logins), owners=owners.values()
             )
             await write(agent_pb2.SessionResponse(registry_credentials=credentials))
             for project in projects & logins.keys():
-                of_project = agent_pb2.ProjectCredentials(
+                project_credentials = agent_pb2.ProjectCredentials(
                     owner=owners[project], credentials=self._decrypted(logins[project])
                 )
-                await write(agent_pb2.SessionResponse(project_credentials=of_project))
+                await write(agent_pb2.SessionResponse(project_credentials=project_credentials))
 
     def _decrypted(self, logins: list[RegistryLogin]) -> list[agent_pb2.RegistryCredentials]:
         """Return credentials for an agent, without those that this member cannot decrypt."""
@@ -151,7 +151,7 @@ class Sender:
                 it for it in context.machine.moves() if node_id in (it.source_id, it.target_id)
             ]
             moving = {name for move in moves for name in move.volumes}
-            found = agent_pb2.VolumeList(
+            volume_list = agent_pb2.VolumeList(
                 volume_ids=(it.id for it in volumes if it.node_id == node_id or it.name in moving),
                 move_ids=(move.id for move in moves if with_moves),
                 cancelled_move_ids=cancelled,
@@ -159,7 +159,7 @@ class Sender:
                 removed_network_volume_ids=removed,
                 index=context.machine.applied_index,
             )
-            await write(agent_pb2.SessionResponse(volumes=found))
+            await write(agent_pb2.SessionResponse(volumes=volume_list))
 
     async def _send_assignments(
         self,
@@ -171,14 +171,14 @@ class Sender:
         complete: bool = False,
     ) -> None:
         """Send assignments, after the secrets that they need and the agent does not know."""
-        for one in assignments:
-            session.projects.add(one.project)
-            for use in one.spec.secrets if needs_spec(one) else ():
+        for row in assignments:
+            session.projects.add(row.project)
+            for use in row.spec.secrets if needs_spec(row) else ():
                 if use.name not in session.secrets:
                     session.secrets.add(use.name)
                     await self._send_secret(context, use.name, write)
         self._metrics.dispatch_size.observe(len(assignments))
-        ids = (one.id for one in assignments)
+        ids = (row.id for row in assignments)
         traces = {each: span for each in ids if (span := tracing.forget(each))}
         batch = agent_pb2.AssignmentBatch(
             term=context.term,
@@ -187,9 +187,9 @@ class Sender:
             complete=complete,
             index=context.machine.applied_index,
         )
-        for number, one in enumerate(assignments):
-            if one.spec.history_ms:
-                batch.assignments[number].next_step = context.machine.catalogue.next_step(one.id)
+        for number, row in enumerate(assignments):
+            if row.spec.history_ms:
+                batch.assignments[number].next_step = context.machine.catalogue.next_step(row.id)
         await write(agent_pb2.SessionResponse(assignments=batch))
 
     async def _send_secret(self, context: LeaderContext, name: str, write: Write) -> None:

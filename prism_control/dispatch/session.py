@@ -19,17 +19,17 @@ from prism_control.state.machine import Machine
 from prism_control.state.results import Result
 from prism_daemon_base.notifier import Notifier
 
-#: There is no pause while the leader sends few messages to all agents together: up to this rate per
-#: second, and up to this many in a burst.
+#: The sender does not pause between messages while the total for all agents stays below this rate
+#: per second and this burst size.
 _UNPACED_MESSAGES_PER_S: Final = 200.0
 _UNPACED_MESSAGES_BURST: Final = 64.0
-#: Rate limit for one node, as the seconds that each message, item and byte counts. It is far above
-#: what an agent needs, and takes the leader a small part of its time.
+#: The rate limit for one node: each message, item and byte is charged this many seconds. The limit
+#: is far above the needs of an agent, and still costs the leader only a small part of its time.
 _MESSAGE_S: Final = {"register": 0.2, "heartbeat": 0.02, "reports": 0.0005}
 _ITEM_S: Final = 0.00005
 _BYTE_S: Final = 1 / (4 * MIB)
 #: The burst allowance of a node, in these seconds. It is enough to register with 100,000 sandboxes.
-_AHEAD_MAX_S: Final = 10.0
+_BURST_MAX_S: Final = 10.0
 
 #: Writes a response to a session's stream.
 Write = Callable[[agent_pb2.SessionResponse], Awaitable[None]]
@@ -77,7 +77,7 @@ class Session:
         self.agent = agent
         self.name = name
         self.incarnation = incarnation
-        #: The projects whose sandboxes the agent has got. Some may be deleted by now.
+        #: The projects whose sandboxes were assigned to the agent. Some may be deleted by now.
         self.projects: set[str] = set()
         #: Wakes the sender.
         self.wake = Notifier()
@@ -87,8 +87,8 @@ class Session:
         self.error: PrismError | None = None
         #: Loop time before which no assignments are sent; 0 if none are scheduled.
         self.send_at_s = 0.0
-        #: Projects whose credentials for registries were not sent since they have changed. The
-        #: empty name stands for those of the cluster.
+        #: The projects whose registry credentials have changed and were not sent yet. The empty
+        #: name stands for the cluster's credentials.
         self.new_logins = {"", *projects_with_logins}
         #: Names of the secrets that the agent knows, and of those whose value has changed since.
         self.secrets: set[str] = set()
@@ -174,7 +174,7 @@ class NodePace:
     def wait_s(self, name: str) -> float:
         """Return for how long a node must wait before its next message; 0: it need not."""
         now_s = asyncio.get_running_loop().time()
-        return max(0.0, self._due_s.get(name, now_s) - now_s - _AHEAD_MAX_S)
+        return max(0.0, self._due_s.get(name, now_s) - now_s - _BURST_MAX_S)
 
     def count(self, name: str, kind: str, items: int, size: int) -> None:
         """Count a message, with the number of its reports or totals, and its size in bytes."""
@@ -182,7 +182,8 @@ class NodePace:
         begin_s = max(self._due_s.pop(name, now_s), now_s)
         self._due_s[name] = begin_s + _MESSAGE_S[kind] + items * _ITEM_S + size * _BYTE_S
         oldest = next(iter(self._due_s))
-        if self._due_s[oldest] < now_s:  # so nodes that are gone are forgotten
+        # Forget idle nodes, so that the table does not grow forever.
+        if self._due_s[oldest] < now_s:
             del self._due_s[oldest]
 
 

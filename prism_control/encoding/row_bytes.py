@@ -119,13 +119,13 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
     spec_text = ""
     for row in rows:
         key, name, revision = row.id, row.name, row.revision
-        both = key + name
+        id_and_name = key + name
         if (
-            # Rows that have failed or wait for a node have texts of their own. They are few.
+            # Rows that have failed or wait for a node have individual texts. Such rows are rare.
             row.last_seen_ms or row.reason or row.message or row.placement or row.preemption
             or row.saved is not None or row.recovery is not None
             # Never true for ids and names of the current release.
-            or len(both) > _LENGTH_MAX or not both.isascii()
+            or len(id_and_name) > _LENGTH_MAX or not id_and_name.isascii()
         ):  # fmt: skip
             text = _encoded(sandbox_proto(row))
         else:
@@ -133,7 +133,7 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
                 # Neighbouring rows usually share their spec object.
                 spec = row.spec
                 spec_text = _spec(spec)
-            place = _placement(
+            placement_text = _placement(
                 row.node_id, row.node_name, row.runtime, row.generation, row.memory_format != ""
             )
             # The revision always has at least two bytes. Protobuf allows the unneeded byte.
@@ -141,7 +141,7 @@ def _encoded_rows(rows: Iterable[SandboxRow], bytes_max: int) -> list[str]:
                 f"{_ID}{chr(len(key))}{key}{_NAME}{chr(len(name))}{name}{spec_text}"
                 f"{_REVISION}{chr(revision & 0x7F | 0x80)}{_varint(revision >> 7)}"
                 f"{_STATES[row.state]}"
-                f"{place}"
+                f"{placement_text}"
                 f"{_times(row.create_ms, row.schedule_ms, row.ready_ms, row.end_ms, row.expire_ms)}"
             )
             if row.image_digest:
@@ -216,7 +216,7 @@ class WatchEventCache:
     def encode(self, rows: Iterable[SandboxRow]) -> Iterator[bytes]:
         """Yield encoded WatchSandboxesResponses that contain as many rows as fit, in order.
 
-        A response is a concatenation of responses with one row. So it has the last revision.
+        A response is a concatenation of one-row responses, so its revision is that of its last row.
         """
         parts: list[bytes] = []
         size = 0

@@ -38,7 +38,8 @@ from prism_control.state.specs import (
     plain_name,
 )
 
-#: Size of the cache for specs. Most sandboxes share a few, and a message is slow to build.
+#: The size of the cache for specs. Most sandboxes use one of a few specs, and building the protobuf
+#: message is slow.
 _SPECS_MAX: Final = 256
 #: Labels of a node's row that users do not see as labels.
 _INTERNAL_LABELS: Final = frozenset(
@@ -54,18 +55,18 @@ _INTERNAL_LABELS: Final = frozenset(
 )
 #: Length limit for the reason why a node supports no egress rules.
 _EGRESS_MESSAGE_LENGTH_MAX: Final = 200
-#: The same for the name of an object store.
+#: Length limit for the name of an object store.
 _STORE_LENGTH_MAX: Final = 400
-#: The same for the message and the version of a runtime.
+#: Length limit for the message and the version of a runtime.
 _RUNTIME_TEXT_LENGTH_MAX: Final = 2000
-#: The same for the memory format of a runtime.
+#: Length limit for the memory format of a runtime.
 MEMORY_FORMAT_LENGTH_MAX: Final = 200
 #: Characters with which a text could control the terminal that shows it.
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
-def agent_text(text: str, length_max: int) -> str:
-    """Return a text of an agent as users may see it: short, and without control characters."""
+def sanitize_agent_text(text: str, length_max: int) -> str:
+    """Make a text from an agent safe to show: truncate it, and replace control characters."""
     return text and _CONTROL.sub(" ", text[:length_max])
 
 
@@ -229,7 +230,10 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
 
 
 def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.Assignment:
-    """Return what the agent must know of a sandbox; `with_spec`: even if it must not run."""
+    """Return the assignment of a sandbox for its agent.
+
+    With `with_spec`, the spec is included even if the sandbox should not run.
+    """
     spec = row.spec if with_spec or needs_spec(row) else None
     proto = agent_pb2.Assignment(
         sandbox_id=row.id,
@@ -255,10 +259,10 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
             proto.mounted.extend(each.pin or each.image for each in spec.image_mounts)
         if row.restored_revision:  # a restore takes only the files of its snapshot
             sent.without_memory = True
-        if (back := row.recovery) is not None:
-            proto.recovery.step, proto.recovery.cause = back.step, back.cause
-            proto.recovery.message, proto.recovery.count = back.message, back.count
-            proto.recovery.earlier_steps.extend(back.earlier_steps)
+        if (recovery := row.recovery) is not None:
+            proto.recovery.step, proto.recovery.cause = recovery.step, recovery.cause
+            proto.recovery.message, proto.recovery.count = recovery.message, recovery.count
+            proto.recovery.earlier_steps.extend(recovery.earlier_steps)
         if row.restore is not None:
             proto.restore.pin, proto.restore.image = row.restore.pin, row.restore.image
         if spec.private is not None:
@@ -295,10 +299,10 @@ def runtime_of(proto: node_pb2.RuntimeStatus) -> RuntimeRow:
     return RuntimeRow(
         name=proto.name,
         ready=proto.ready,
-        message=agent_text(proto.message, _RUNTIME_TEXT_LENGTH_MAX),
-        version=agent_text(proto.version, _RUNTIME_TEXT_LENGTH_MAX),
+        message=sanitize_agent_text(proto.message, _RUNTIME_TEXT_LENGTH_MAX),
+        version=sanitize_agent_text(proto.version, _RUNTIME_TEXT_LENGTH_MAX),
         capabilities=tuple(proto.capabilities),
-        memory_format=agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
+        memory_format=sanitize_agent_text(proto.memory_format, MEMORY_FORMAT_LENGTH_MAX),
     )
 
 
@@ -308,8 +312,8 @@ def node_labels(register: agent_pb2.Register) -> Pairs:
     The internal labels hold the images of the node, and whether it can pull others, use snapshots,
     and support egress rules and private networks.
     """
-    egress, store = register.egress, agent_text(register.object_store, _STORE_LENGTH_MAX)
-    status = agent_text(egress.message, _EGRESS_MESSAGE_LENGTH_MAX)
+    egress, store = register.egress, sanitize_agent_text(register.object_store, _STORE_LENGTH_MAX)
+    status = sanitize_agent_text(egress.message, _EGRESS_MESSAGE_LENGTH_MAX)
     return pairs(
         dict(register.labels)
         | {EGRESS_LABEL: EGRESS_READY if egress.ready else status}
@@ -342,7 +346,7 @@ def node_proto(
         allocated: Resources that its sandboxes have reserved.
         last_seen_ms: When the leader last heard from the node, in milliseconds since 1970. It is
             newer than the time in the row.
-        owner: Whose images to list, besides those that all projects share.
+        owner: The owner whose images are listed, in addition to the shared images.
         name_of: See `Catalogue.name_of`.
     """
     images = (

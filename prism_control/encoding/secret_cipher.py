@@ -1,4 +1,4 @@
-"""Encrypts secrets and passwords before they are in the log, and decrypts them for agents.
+"""Encrypts secrets and passwords before they enter the log, and decrypts them for agents.
 
 See docs/adr/0073.
 """
@@ -20,11 +20,11 @@ from prism_control.raft.types import Member, MemberId
 from prism_control.state.secrets import ENCRYPTED, RegistryLogin
 
 _KEY_BYTES: Final = 32
-#: Keys in one file. Two are enough to replace one.
+#: The maximum number of keys in one file. Two keys are enough for a key rotation.
 _KEYS_MAX: Final = 16
 _FILE_BYTES_MAX: Final = 4096
 _NONCE_BYTES: Final = 12
-#: Characters of a key's id: a part of its SHA-256.
+#: The length of a key's id, which is a prefix of the key's SHA-256 in hexadecimal.
 _ID_LENGTH: Final = 8
 
 
@@ -76,8 +76,8 @@ class SecretCipher:
         self.members: Callable[[], Iterable[Member]] = tuple
         #: The ids of the keys that other members have reported since this process has started.
         self._reported: dict[MemberId, frozenset[str]] = {}
-        #: How many secrets and passwords of the state have a key that this member does not have, as
-        #: far as it knows. Only leaders count them.
+        #: How many secrets and passwords in the state are known to be encrypted with a key that
+        #: this member lacks. Only leaders count them.
         self.unreadable = 0
         #: The ids of these keys.
         self._missing_keys: tuple[str, ...] = ()
@@ -166,8 +166,8 @@ class SecretCipher:
     def _find_key(self) -> str:
         """Return the key for new texts; empty if no control node has one.
 
-        A member that was not reachable since the start of this process counts as one with all keys:
-        otherwise nobody could store a secret while a control node is down.
+        A member that has been unreachable since this process started is assumed to have all keys.
+        Otherwise nobody could store a secret while a control node is down.
         """
         reported = [self._reported.get(member.id) for member in self.members()]
         known = [keys for keys in reported if keys is not None]
@@ -184,7 +184,7 @@ class SecretCipher:
         return next((key for key in self._ciphers if all(key in keys for keys in reported)), "")
 
     def disagreement(self) -> str:
-        """Return which members have other keys than this one, and what to do; empty if none has."""
+        """Return a message that names the members with different keys, or an empty string."""
         others = [
             member.name
             for member in self.members()
@@ -199,7 +199,7 @@ class SecretCipher:
 
 
 def login_name(login: RegistryLogin) -> str:
-    """Return the name for the encryption of a password. No secret has such a name."""
+    """Return the associated data for encrypting a password. It differs from any secret's name."""
     return f"{login.project}\0{login.registry}"
 
 

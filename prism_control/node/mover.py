@@ -20,7 +20,7 @@ from prism_control.api.agent_answers import WrongAnswerError
 from prism_control.api.agent_calls import call_agent, call_options
 from prism_control.api.context import ApiContext, commit
 from prism_control.batching.clock import monotonic_ms
-from prism_control.encoding.rows import agent_text, assignment_proto
+from prism_control.encoding.rows import assignment_proto, sanitize_agent_text
 from prism_control.metrics import LeaderMetrics
 from prism_control.state.machine import Machine
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow
@@ -97,7 +97,7 @@ class Mover:
             logger.info("moved %s", _describe(api.machine(), move))
         except PrismError as error:
             target = api.machine().node(move.target_id)
-            text = agent_text(error.message, _PROBLEM_LENGTH_MAX)
+            text = sanitize_agent_text(error.message, _PROBLEM_LENGTH_MAX)
             problem = f"the move to {move.target_id if target is None else target.name} has failed"
             problem += f": {text}"
             logger.warning("cannot move %s: %s", _describe(api.machine(), move), text)

@@ -1,4 +1,4 @@
-"""What a region sends to the others: its tokens and projects, all regions, and a summary.
+"""The data that a region sends to other regions: tokens, projects, regions, and a summary.
 
 Each part has a version, and is only sent to a region that has a different version. Add new fields
 at the end, with a default: a region that runs the previous release ignores them.
@@ -44,7 +44,7 @@ class Directory(Struct, frozen=True, array_like=True):
     """The tokens and projects that were created in the region with this id.
 
     Attributes:
-        revoked: Ids of the tokens of other regions that it refuses.
+        revoked: The ids of other regions' tokens that this region refuses.
     """
 
     cluster_id: str
@@ -55,12 +55,12 @@ class Directory(Struct, frozen=True, array_like=True):
 
 
 class Summary(Struct, frozen=True, array_like=True):
-    """How large a region is, and what is free there.
+    """The size and the free capacity of a region.
 
     Attributes:
         offers: The free capacity. A region that sends a sandbox there subtracts its resources from
             its own copy of the offers.
-        used: What the projects use there, by their ids.
+        used: The resources that each project uses in the region, by project id.
     """
 
     nodes: int = 0
@@ -91,7 +91,8 @@ class OwnRegion:
         self._machine = machine
         self._cluster_id = cluster_id
         self._directory: tuple[object, VersionedPart] | None = None
-        #: With the monotonic time and the state at which it was made.
+        #: The cached summary: the monotonic time and the state at which it was computed, the
+        #: summary, and its encoding.
         self._summary: tuple[float, object, Summary, VersionedPart] | None = None
 
     def directory(self) -> VersionedPart:
@@ -122,10 +123,10 @@ class OwnRegion:
         return self._directory[1]
 
     def summary(self) -> tuple[Summary, VersionedPart]:
-        """Return the summary, also encoded."""
+        """Return the summary and its encoding."""
         machine, now_s = self._machine(), time.monotonic()
-        known, state = self._summary, (machine, machine.applied_index)
-        if known is None or (known[1] != state and now_s - known[0] > _SUMMARY_AGE_MAX_S):
+        cached, state = self._summary, (machine, machine.applied_index)
+        if cached is None or (cached[1] != state and now_s - cached[0] > _SUMMARY_AGE_MAX_S):
             used = {
                 # Sandboxes that wait can ask for more than any cluster has.
                 row.id: ProjectAmounts(*(min(each, AMOUNT_MAX) for each in astuple(amounts)))
@@ -133,11 +134,12 @@ class OwnRegion:
                 if row.name and (amounts := machine.used_by_project(row.name)) != ProjectAmounts()
             }
             offers = summarize(machine)
-            for offer in offers:  # the sum of what many agents say can exceed 64 bits
+            # Clamp the amounts, because a sum over many agents can exceed 64 bits.
+            for offer in offers:
                 offer.free = {key: min(amount, AMOUNT_MAX) for key, amount in offer.free.items()}
             summary = Summary(len(machine.nodes()), machine.sandbox_count, offers, used)
-            known = self._summary = now_s, state, summary, _part(summary)
-        return known[2:]
+            cached = self._summary = now_s, state, summary, _part(summary)
+        return cached[2:]
 
 
 def _part(value: object) -> VersionedPart:
@@ -155,7 +157,7 @@ def encode_regions(rows: Iterable[RegionRow]) -> bytes:
     return _encoder.encode(tuple(rows))
 
 
-# ── Reading. All control nodes will use what another region has sent, so it is checked. ──────────
+# ── Decoding. Data from another region reaches all control nodes, so it is validated. ────────────
 # Each function raises InvalidArgumentError if the content is damaged.
 
 
@@ -219,7 +221,7 @@ def _check_numbers(numbers: Iterable[Any], maximum: int = AMOUNT_MAX) -> None:
         raise InvalidArgumentError("the region has sent a number that is out of range")
 
 
-# ── How a region proves who it is ────────────────────────────────────────────────────────────────
+# ── Authentication between regions ───────────────────────────────────────────────────────────────
 
 
 def own_authority() -> bytes:

@@ -48,13 +48,13 @@ _INTERVAL_S: Final = 2.0
 #: With many regions, the delay is longer, so that each region sends at most this number of
 #: responses per second.
 _CALLS_PER_S_MAX: Final = 5
-#: Pause after an answer with a change: at least this, and longer after a large one, because each
-#: becomes an entry of the log.
-_PAUSE_S: Final = 0.2
+#: The minimum pause after a response. The pause is longer after a large response, because each
+#: change becomes a log entry.
+_PAUSE_MIN_S: Final = 0.2
 _BYTES_PER_S_MAX: Final = 250_000
 _TIMEOUT_S: Final = 5.0
 #: How often the leader looks for regions that have joined or left.
-_POLL_S: Final = 1.0
+_MEMBERSHIP_POLL_S: Final = 1.0
 #: How often the leader commits that a region has confirmed its unchanged tokens.
 _CONFIRM_MS: Final = 600_000
 #: How long the tokens of a region are still accepted after it has stopped responding.
@@ -66,10 +66,11 @@ class RegionContact:
     """The leader's in-memory state about another region. A new leader begins with none.
 
     Attributes:
-        seen_ms: When it has answered last, in milliseconds since 1970; 0: it has not.
-        round_trip_s: How long that took; 0: it is not known yet.
-        problem: Why it does not answer; empty: it does.
-        summary: Its latest summary, minus the room of the sandboxes that were sent there since.
+        seen_ms: The time of its last response, in milliseconds since 1970, or 0 if there was none.
+        round_trip_s: The estimated round-trip time, or 0 if it is not known yet.
+        problem: Why the region does not respond, or empty if it responds.
+        summary: Its latest summary, minus the resources of the sandboxes that were sent there
+            since.
         request: The next request, with the versions that this region has.
         regions_version: The version of the rows of regions that it has sent last.
     """
@@ -84,7 +85,7 @@ class RegionContact:
 
 
 class RegionExchange:
-    """Keeps what this cluster knows about other regions up to date.
+    """Keeps this cluster's data about other regions up to date.
 
     Args:
         cluster_id: Id of this cluster.
@@ -113,34 +114,35 @@ class RegionExchange:
         self._cipher = cipher
         self._peers = peers
         self.addresses = addresses
-        #: By the id of the cluster.
+        #: The state of each other region, by its cluster id.
         self.contacts: dict[str, RegionContact] = {}
 
     async def run(self) -> None:
-        """Ask the regions until cancelled. One that does not answer delays no other one."""
+        """Poll the regions until cancelled. A region that hangs does not delay the others."""
         async with asyncio.TaskGroup() as tasks:
-            keepers: dict[str, asyncio.Task[None]] = {}
+            pollers: dict[str, asyncio.Task[None]] = {}
             while True:
                 own = self._machine().region_of(self._cluster_id)
                 if own is None and self._machine().all_regions():
-                    # It was removed, or the state comes from a backup, which makes a new cluster.
+                    # This region was removed, or it is a new cluster that was restored from a
+                    # backup.
                     await self._propose(LeaveRegions())
                 others = {row.cluster_id for row in self._machine().regions()} if own else set()
                 others.discard(self._cluster_id)
-                for key in others - keepers.keys():
+                for key in others - pollers.keys():
                     self.contacts.setdefault(key, RegionContact())
-                    keepers[key] = tasks.create_task(self._keep(key))
-                for key in keepers.keys() - others:
-                    keepers.pop(key).cancel()
+                    pollers[key] = tasks.create_task(self._poll_region(key))
+                for key in pollers.keys() - others:
+                    pollers.pop(key).cancel()
                     del self.contacts[key]
                 api, authority = tuple(self.addresses()), own_authority()
                 if own is not None and (own.api, own.authority) != (api, authority):
                     now_ms = max(self._now_ms(), own.change_ms + 1)
                     new = replace(own, api=api, authority=authority, change_ms=now_ms)
                     await self._propose(PutRegions((new,)))
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_MEMBERSHIP_POLL_S)
 
-    async def _keep(self, cluster_id: str) -> None:
+    async def _poll_region(self, cluster_id: str) -> None:
         contact, turn = self.contacts[cluster_id], 0
         while True:
             interval_s = max(_INTERVAL_S, len(self.contacts) / _CALLS_PER_S_MAX)
@@ -162,11 +164,11 @@ class RegionExchange:
                     )  # fmt: skip
                 contact.problem = str(error) or type(error).__name__
                 await self._end_lease(cluster_id)
-                pause_s = interval_s / 2 if turn % len(row.api) == 0 else _PAUSE_S
+                pause_s = interval_s / 2 if turn % len(row.api) == 0 else _PAUSE_MIN_S
             await asyncio.sleep(pause_s)
 
     async def _ask(self, row: RegionRow, contact: RegionContact, address: str) -> float:
-        """Ask a region once, and return the pause before the next time."""
+        """Poll a region once, and return the pause before the next poll."""
         began_s = time.monotonic()
         metadata = proof(self._machine(), self._cipher)
         answer = await exchange(self._peers.get(address), contact.request, metadata)
@@ -177,14 +179,15 @@ class RegionExchange:
         access = self._machine().region_access(row.cluster_id)
         if access is not None and self._now_ms() - access.confirm_ms > _CONFIRM_MS:
             await self._propose(replace(access, confirm_ms=self._now_ms()))
-        return _PAUSE_S + answer.ByteSize() / _BYTES_PER_S_MAX
+        return _PAUSE_MIN_S + answer.ByteSize() / _BYTES_PER_S_MAX
 
     async def accept(self, answer: pb.ExchangeRegionResponse, cluster_id: str = "") -> None:
-        """Store what another region has sent.
+        """Store the data that another region has sent.
 
         Args:
             answer: Its answer.
-            cluster_id: The region; empty: it joins, and its answer says who it is.
+            cluster_id: The id of the region. Empty for a joining region, whose response contains
+                the id.
 
         Raises:
             PrismError: The answer is wrong, or was not committed.
@@ -226,13 +229,15 @@ class RegionExchange:
         )  # fmt: skip
         await self._submit(access, size_bytes)
         if contact := self.contacts.get(directory.cluster_id):
-            contact.request.directory_version = b""  # the copy before may have been newer
+            # Request the directory again, because the replaced copy may have been newer.
+            contact.request.directory_version = b""
 
     async def _accept_summary(
         self, cluster_id: str, contact: RegionContact, answer: pb.ExchangeRegionResponse
     ) -> None:
         if not (answer.summary or contact.encoded_summary):
-            return  # the region could not make one
+            # The region could not compute a summary.
+            return
         # Without a new summary, decode the old one again. This restores the room that was
         # subtracted for sandboxes which never arrived.
         contact.summary = read_summary(answer.summary or contact.encoded_summary)

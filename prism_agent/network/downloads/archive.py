@@ -19,12 +19,13 @@ from prism_contract.errors import WrongStateError
 #: Maximum total size of the `answers.json` lists of a recording, which stay in memory: about 50,000
 #: responses.
 LISTS_BYTES_MAX: Final = 32 * 1024 * 1024
-#: More than the JSON of any head that is stored. Decoded, it takes up to 14 times as much memory.
+#: An upper bound for the JSON size of a stored head. A decoded head takes up to 14 times as much
+#: memory.
 _HEAD_BYTES_MAX: Final = 128 * 1024
 _Key = Annotated[str, msgspec.Meta(min_length=64, max_length=64)]
 _LIST: Final = "answers.json"
 _BLOCK: Final = tarfile.BLOCKSIZE
-#: Missing chunks that are fetched with one request.
+#: The maximum number of missing chunks that one request fetches.
 _AHEAD_CHUNKS: Final = 32
 
 
@@ -33,7 +34,7 @@ class NoRecordingError(WrongStateError):
 
 
 class Item(NamedTuple):
-    """A response for a new layer. `size` is that of its body."""
+    """A response for a new layer. `size` is the size of its body."""
 
     key: str
     head_json: bytes
@@ -68,7 +69,7 @@ def encode_list(items: Sequence[Item]) -> bytes:
 
 
 def write_layer(items: Sequence[Item]) -> Generator[bytes, None, None]:
-    """Yield the archive with some responses."""
+    """Yield the bytes of a tar archive that contains the given responses."""
     listed = encode_list(items)
     yield from _file(_LIST, len(listed), [listed])
     for number, each in enumerate(items):
@@ -131,8 +132,8 @@ def read_part(fetcher: Fetcher, blob: Blob, start: int, size: int) -> Iterator[b
     Raises:
         DataUnavailableError: No node has one of the missing chunks.
     """
-    places = list(blob.index.in_stream(start, size))
-    for i, (number, offset, taken) in enumerate(places):
+    ranges = list(blob.index.in_stream(start, size))
+    for i, (number, offset, length) in enumerate(ranges):
         while (data := blob.read(number)) is None:
-            fetcher.fetch(blob, [each[0] for each in places[i : i + _AHEAD_CHUNKS]])
-        yield data[offset : offset + taken]
+            fetcher.fetch(blob, [each[0] for each in ranges[i : i + _AHEAD_CHUNKS]])
+        yield data[offset : offset + length]

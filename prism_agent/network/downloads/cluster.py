@@ -1,4 +1,4 @@
-"""The calls to the leader and to other nodes, for downloads."""
+"""The calls that the download cache makes to the leader and to other nodes."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -16,11 +16,11 @@ from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import PeerRole
 
 #: Timeout of FindAnswer, for which a program waits. After it, the node downloads the file itself.
-_FIND_S: Final = 3.0
+_FIND_TIMEOUT_S: Final = 3.0
 #: Timeout of FindAnswer with `settle`: longer than the leader's own timeout.
-_SETTLE_S: Final = 25.0
+_SETTLE_TIMEOUT_S: Final = 25.0
 #: Timeout of SaveRecording. Other nodes may be saving the same recording first.
-_SAVE_S: Final = 900.0
+_SAVE_TIMEOUT_S: Final = 900.0
 #: Maximum cached channels. A call on an evicted channel fails, and is retried.
 _CHANNELS_MAX: Final = 256
 
@@ -48,7 +48,7 @@ class Cluster:
             failed_ticket=failed_ticket,
         )  # fmt: skip
         try:
-            return await (await self._leader()).FindAnswer(request, timeout=_FIND_S)
+            return await (await self._leader()).FindAnswer(request, timeout=_FIND_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error) from None
 
@@ -56,7 +56,7 @@ class Cluster:
         """Call FindAnswer, with `settle`. Raises a PrismError."""
         request = pb.FindAnswerRequest(node_id=self._node_id, sandbox_id=sandbox_id, settle=True)
         try:
-            return await (await self._leader()).FindAnswer(request, timeout=_SETTLE_S)
+            return await (await self._leader()).FindAnswer(request, timeout=_SETTLE_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error) from None
 
@@ -64,7 +64,9 @@ class Cluster:
         """Call SaveRecording. Raises a PrismError."""
         request = pb.SaveRecordingRequest(node_id=self._node_id, sandbox_id=sandbox_id)
         try:
-            return (await (await self._leader()).SaveRecording(request, timeout=_SAVE_S)).versions
+            return (
+                await (await self._leader()).SaveRecording(request, timeout=_SAVE_TIMEOUT_S)
+            ).versions
         except grpc.aio.AioRpcError as error:
             raise from_rpc_error(error) from None
 
@@ -96,10 +98,10 @@ class Cluster:
 
     async def _channel(self, address: str, role: PeerRole, node: str) -> grpc.aio.Channel:
         key = (address, role, node, id(tls.current_certificate()))
-        known = self._channels.pop(key, None)
+        cached = self._channels.pop(key, None)
         # A failed channel would back off before it reconnects, although the peer may be back.
-        is_broken = known and known.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
-        channel = known if known and not is_broken else open_channel(address, role, node=node)
+        is_broken = cached and cached.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        channel = cached if cached and not is_broken else open_channel(address, role, node=node)
         self._channels[key] = channel
         if len(self._channels) > _CHANNELS_MAX:
             await self._channels.pop(next(iter(self._channels))).close()

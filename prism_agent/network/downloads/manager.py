@@ -43,10 +43,10 @@ logger = logging.getLogger(__name__)
 _SAVE_EVERY_S: Final = 30.0
 _RETRY_S: Final = 1.0
 #: The end of a sandbox waits this long for the save of its recording.
-_END_S: Final = 120.0
+_FINAL_SAVE_TIMEOUT_S: Final = 120.0
 #: After these errors, retrying a save is useless until somebody frees space.
-_NO_ROOM: Final = frozenset({"QUOTA_EXCEEDED", "IMAGE_DISK_FULL"})
-_DISTRUST: Final = (
+_NO_SPACE_REASONS: Final = frozenset({"QUOTA_EXCEEDED", "IMAGE_DISK_FULL"})
+_UNTRUSTED_PROXY_HINT: Final = (
     "a program has ended TLS without a request: if it does not trust the node's proxy, let "
     f"it use the authorities in {CERTIFICATES}, which SSL_CERT_FILE names"
 )
@@ -60,7 +60,7 @@ class _Saving:
     sandbox_id: str
     #: Set while a sandbox waits for a save.
     is_urgent: asyncio.Event = field(default_factory=asyncio.Event)
-    #: Set after the next attempt, and then replaced.
+    #: Set after the next attempt to save, and then replaced by a new event.
     has_tried: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -89,7 +89,7 @@ class DownloadManager:
         self._cluster = cluster
         self._new_recording = partial(Recording, images, answers, fetch)
         self._shared = RequestContext(
-            answers, cluster, secrets, logs, self._start, self._keep, self._add_gap
+            answers, cluster, secrets, logs, self._start, self._add_to_recording, self._add_gap
         )
         self._users: dict[str, DownloadingSandbox] = {}
         #: The recordings that sandboxes use, or that have unsaved responses, by scope.
@@ -108,10 +108,10 @@ class DownloadManager:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._answers.remove_garbage())
                 for answer in await self._answers.recover():
-                    self._keep(answer)
+                    self._add_to_recording(answer)
                 self._is_recovered.set()
                 while True:
-                    group.create_task(_guarded(await self._work.get()))
+                    group.create_task(_run_ignoring_errors(await self._work.get()))
         finally:
             self._is_running = False
             await self._cluster.close()
@@ -128,7 +128,7 @@ class DownloadManager:
         return [
             f"the last answers of recording {scope.rpartition(':')[2]}"
             for scope, each in self._recordings.items()
-            if each.unsaved and self._recorder(each) is None
+            if each.unsaved and self._find_recording_sandbox(each) is None
         ]
 
     # ── sandboxes ──
@@ -147,11 +147,12 @@ class DownloadManager:
             return
         scope, recording = user.downloads.scope, user.recording
         if user.downloads.mode is Mode.RECORD and recording is not None and self._is_running:
-            # The proxy is another process, and may close their links only after the save.
+            # Log unfinished requests now. The proxy is another process, and may close their links
+            # only after the save.
             for request in list(user.unfinished):
                 request.log_interruption()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_END_S):
+                async with asyncio.timeout(_FINAL_SAVE_TIMEOUT_S):
                     await self._is_recovered.wait()
                     await self._add_other_ports(user)
                     await self._wait_until_saved(scope, recording)
@@ -162,7 +163,7 @@ class DownloadManager:
         self._users.pop(sandbox_id, None)
         if recording is not None and recording.unsaved:
             self.on_unsaved()
-        self._tidy(scope)
+        self._forget_if_unused(scope)
 
     async def _add_other_ports(self, user: DownloadingSandbox) -> None:
         """Add gaps for the connections of a sandbox that have not passed the proxy."""
@@ -196,7 +197,9 @@ class DownloadManager:
                 return
             async with user.slots:
                 with await Link.open(socket.socket(fileno=end.detach())) as proxy:
-                    await _guarded(Request(self._shared, user, policy, host, port, proxy).serve)
+                    await _run_ignoring_errors(
+                        Request(self._shared, user, policy, host, port, proxy).serve
+                    )
 
     def note(self, note: Note) -> None:
         """Log a note of the proxy: a request was not recorded, or a program rejected TLS."""
@@ -207,7 +210,7 @@ class DownloadManager:
             self._add_gap(user, Gap(f"{note.host}: {note.why}"))
         else:
             entry = user.entry(note.host, note.port)
-            entry.detail = _DISTRUST
+            entry.detail = _UNTRUSTED_PROXY_HINT
             if note.is_refused:
                 entry.result, entry.rule = sandbox_pb2.CONNECTION_RESULT_REFUSED, ""
                 entry.allow_option = "--downloads direct"
@@ -246,14 +249,16 @@ class DownloadManager:
 
     def _recording(self, scope: str) -> Recording:
         if scope not in self._recordings:
-            self._recordings[scope] = self._new_recording(partial(self._of_project, scope))
+            self._recordings[scope] = self._new_recording(
+                partial(self._recordings_of_project, scope)
+            )
         return self._recordings[scope]
 
-    def _of_project(self, scope: str) -> list[Recording]:
+    def _recordings_of_project(self, scope: str) -> list[Recording]:
         owner = split_owner(scope)[0]
         return [each for it, each in self._recordings.items() if split_owner(it)[0] == owner]
 
-    def _keep(self, answer: Answer) -> None:
+    def _add_to_recording(self, answer: Answer) -> None:
         """Add a complete response to its recording, if it is for one."""
         scope = answer.label.scope
         if scope != Downloads(Mode.CACHE, owner=answer.owner).scope:
@@ -261,7 +266,7 @@ class DownloadManager:
             self._save_soon(scope, answer.label.sandbox_id)
 
     def _add_gap(self, user: DownloadingSandbox, gap: Gap) -> None:
-        """Add a gap to the recording of a sandbox: a note about a request that it lacks."""
+        """Add a gap, which describes a request that was not recorded, to a sandbox's recording."""
         if user.recording is None or user.downloads.mode is not Mode.RECORD:
             return
         if self._users.get(user.sandbox_id) is not user:  # a request has outlived its sandbox
@@ -297,22 +302,22 @@ class DownloadManager:
         finally:
             del self._saving[scope]
             saving.has_tried.set()
-            self._tidy(scope)
+            self._forget_if_unused(scope)
 
     async def _try_to_save(self, scope: str, recording: Recording, saving: _Saving) -> bool:
         """Try to save a recording once. Return False if a retry would be useless."""
-        user = self._recorder(recording)
+        user = self._find_recording_sandbox(recording)
         saving.sandbox_id = user.sandbox_id if user else saving.sandbox_id
         try:
             await recording.load(await self._cluster.save(saving.sandbox_id))
             self._shared.problems.pop(scope, None)
         except PrismError as error:
             logger.warning("cannot save a recording", extra={"scope": scope, "why": error.message})
-            if error.reason in _NO_ROOM:
+            if error.reason in _NO_SPACE_REASONS:
                 self._shared.problems[scope] = error.message
             # A sandbox may have begun to record during the call.
-            is_left = user is None and self._recorder(recording) is None
-            if is_left and error.reason in (*_NO_ROOM, PermissionDeniedError.reason):
+            is_abandoned = user is None and self._find_recording_sandbox(recording) is None
+            if is_abandoned and error.reason in (*_NO_SPACE_REASONS, PermissionDeniedError.reason):
                 logger.error("a recording loses %d answers", len(recording.unsaved))
                 recording.give_up(list(recording.unsaved))
                 return False
@@ -322,11 +327,11 @@ class DownloadManager:
             await asyncio.sleep(_RETRY_S)
         return True
 
-    def _recorder(self, recording: Recording) -> DownloadingSandbox | None:
+    def _find_recording_sandbox(self, recording: Recording) -> DownloadingSandbox | None:
         users = (it for it in self._users.values() if it.recording is recording)
         return next((it for it in users if it.downloads.mode is Mode.RECORD), None)
 
-    def _tidy(self, scope: str) -> None:
+    def _forget_if_unused(self, scope: str) -> None:
         """Forget a recording that nobody uses, because its name may be reused for another one."""
         recording = self._recordings.get(scope)
         if scope not in self._saving and all(
@@ -336,11 +341,11 @@ class DownloadManager:
             self._shared.problems.pop(scope, None)
 
 
-async def _guarded(work: Callable[[], Coroutine[None, None, None]]) -> None:
+async def _run_ignoring_errors(work: Callable[[], Coroutine[None, None, None]]) -> None:
     try:
         await work()
     except (OSError, EOFError, AnswerFailedError):
         pass  # the proxy tries again
     except Exception as error:  # noqa: BLE001  # sandboxes and hosts control the input
-        # Without the text, which could contain a secret.
+        # Log only the type, because the message could contain a secret.
         logger.error("a download has failed: %s", type(error))

@@ -21,7 +21,7 @@ from prism_contract.errors import QuotaExceededError, WrongStateError
 from prism_contract.image_names import split_owner
 from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
 
-#: Gets the image of a version from other nodes. Its data may come later.
+#: Fetches the image of a version from other nodes. The image's data may be fetched later.
 FetchVersion: TypeAlias = Callable[[pb.RecordingVersion], Awaitable[Image]]
 
 #: From this number of layers on, a new layer also merges the small layers below it.
@@ -30,13 +30,13 @@ _LAYERS_MAX: Final = 16
 #: is loaded.
 _OTHERS_BYTES_MAX: Final = 4 * archive.LISTS_BYTES_MAX
 #: Data that a thread reads at a time.
-_STEP_BYTES: Final = 1024 * 1024
+_READ_BYTES: Final = 1024 * 1024
 
 
 class Recording:
     """The responses of one recording.
 
-    Of two with the same key, the one that was saved first counts.
+    If two responses have the same key, the response that was saved first is used.
 
     Args:
         images: Stores the versions.
@@ -76,12 +76,12 @@ class Recording:
         self._lock = asyncio.Lock()
 
     def find(self, key: str) -> Recorded | None:
-        """Return a response that a version has."""
-        found = (listing.answers.get(key) for listing in self._listings.values())
-        return next(filter(None, found), None)
+        """Return the saved response with this key, or None."""
+        matches = (listing.answers.get(key) for listing in self._listings.values())
+        return next(filter(None, matches), None)
 
     def add(self, answer: Answer) -> None:
-        """Keep a complete response until a version has it."""
+        """Keep a complete response until it is saved in a version."""
         if answer.label.key in self.unsaved or self.find(answer.label.key):
             self._answers.drop(answer)
         else:
@@ -89,7 +89,10 @@ class Recording:
             self.unsaved[answer.label.key] = answer
 
     def add_gap(self, gap: Gap) -> Gap | None:
-        """Keep a gap until a version lists it. Return it as it is kept; None if it is not new."""
+        """Keep a gap until it is saved in a version.
+
+        Return the stored form of the gap, or None if it is a duplicate or there are too many.
+        """
         gap, count = gap.cleaned(), len(self._gaps) + len(self.unsaved_gaps)
         if count >= GAPS_MAX // 2:  # one host that fails must not hide the others
             gap = Gap(gap.text)
@@ -98,10 +101,10 @@ class Recording:
         self.unsaved_gaps.add(gap)
         return gap
 
-    def _still_open(self, gaps: set[Gap]) -> set[Gap]:
+    def _unfilled_gaps(self, gaps: set[Gap]) -> set[Gap]:
         """Return the gaps for which no response has arrived, as many as a version can list."""
-        found = (it for it in gaps if it.key not in self.unsaved and not self.find(it.key))
-        return set(sorted(found, key=lambda it: (it.key, it.text))[:GAPS_MAX])
+        unfilled = (it for it in gaps if it.key not in self.unsaved and not self.find(it.key))
+        return set(sorted(unfilled, key=lambda it: (it.key, it.text))[:GAPS_MAX])
 
     def give_up(self, keys: Sequence[str]) -> None:
         """Remove some unsaved responses."""
@@ -114,8 +117,8 @@ class Recording:
         end = recorded.size if end < 0 else min(end, recorded.size)
         with self._images.cache.holding() as hold:
             hold(recorded.blob_id)
-            for position in range(start, end, _STEP_BYTES):
-                step = self._read(recorded, position, min(position + _STEP_BYTES, end))
+            for position in range(start, end, _READ_BYTES):
+                step = self._read(recorded, position, min(position + _READ_BYTES, end))
                 parts: list[bytes] = await self._images.loader.run(list, step)
                 for data in parts:
                     yield data
@@ -131,16 +134,16 @@ class Recording:
         Raises:
             PrismError: A version cannot be fetched or read.
         """
-        if not self._has(versions):
+        if not self._is_loaded(versions):
             async with self._lock:
                 await self._load(versions)
 
-    def _has(self, versions: Sequence[pb.RecordingVersion]) -> bool:
+    def _is_loaded(self, versions: Sequence[pb.RecordingVersion]) -> bool:
         wanted = [each.digest for each in versions]
         return self.versions is not None and [each.digest for each in self.versions] == wanted
 
     async def _load(self, versions: Sequence[pb.RecordingVersion]) -> None:
-        if self._has(versions):
+        if self._is_loaded(versions):
             return
         digests = [each.digest for each in versions]
         if self._damaged is not None and self._damaged[0] == digests:
@@ -168,16 +171,18 @@ class Recording:
             with self._images.keep(image):
                 gaps.update(read_gaps(self._images.read_config(image)))
                 for layer in self._images.record(image).layers:
-                    left = archive.LISTS_BYTES_MAX - _size_of(listings)
+                    remaining_bytes = archive.LISTS_BYTES_MAX - _size_of(listings)
                     if (listing := self._listings.get(layer.blob)) is None:
-                        self._check_room()
-                        listing = await self._images.loader.run(self._list, layer.blob, left)
-                        self._check_room()  # others may have been read meanwhile
+                        self._check_memory_limit()
+                        listing = await self._images.loader.run(
+                            self._list, layer.blob, remaining_bytes
+                        )
+                        self._check_memory_limit()  # others may have been read meanwhile
                     listings[layer.blob] = listing
                     self.listed_bytes = max(self.listed_bytes, _size_of(listings))
         return images, listings, gaps
 
-    def _check_room(self) -> None:
+    def _check_memory_limit(self) -> None:
         if sum(it.listed_bytes for it in self._of_project() if it is not self) >= _OTHERS_BYTES_MAX:
             raise QuotaExceededError(
                 "the project uses too many large recordings on this node: use fewer at a time"
@@ -203,7 +208,7 @@ class Recording:
         async with self._lock:
             await self._load(request.bases)
             self.give_up([key for key, each in self.unsaved.items() if each.has_failed])
-            gaps = self._still_open(self._gaps | self.unsaved_gaps)
+            gaps = self._unfilled_gaps(self._gaps | self.unsaved_gaps)
             self.unsaved_gaps &= gaps
             if len(request.bases) == 1 and not self.unsaved and not self.unsaved_gaps:
                 return None
@@ -251,17 +256,17 @@ class Recording:
             size_bytes = layers.pop().size_bytes
             while layers and (len(layers) >= _LAYERS_MAX or layers[-1].size_bytes < 2 * size_bytes):
                 size_bytes += layers.pop().size_bytes
-        kept = {each.blob for each in layers}
+        unmerged_blobs = {each.blob for each in layers}
         for blob_id, listing in self._listings.items():
-            for key, each in () if blob_id in kept else listing.answers.items():
+            for key, each in () if blob_id in unmerged_blobs else listing.answers.items():
                 if self.find(key) is each:
                     read = partial(self._read, each, 0, each.size)
                     items[key] = Item(key, each.head_json, each.size, read)
-        found = list(items.values())
-        listed_bytes = sum(self._listings[each].size_bytes for each in kept)
-        if listed_bytes + len(archive.encode_list(found)) > archive.LISTS_BYTES_MAX:
+        item_list = list(items.values())
+        listed_bytes = sum(self._listings[each].size_bytes for each in unmerged_blobs)
+        if listed_bytes + len(archive.encode_list(item_list)) > archive.LISTS_BYTES_MAX:
             raise QuotaExceededError("it has too many answers: use several recordings")
-        return found
+        return item_list
 
 
 def _size_of(listings: dict[str, Listing]) -> int:

@@ -18,16 +18,16 @@ from prism_agent.network.proxy.store_link import Head, Lookup
 _OPTIONS: Final[hishel.CacheOptions] = {"shared": True}
 #: The store has found the response by its key, so hishel need not compare URLs.
 _URL: Final = "/"
-#: Size of the headers of a response, at most. They stay in memory.
+#: The maximum size of the headers of a response, which stay in memory.
 _HEAD_BYTES_MAX: Final = 16 * 1024
-#: Length of an IP address as a text, at most.
+#: The maximum length of an IP address in text form.
 _ADDRESS_MAX: Final = 45
 #: A response without any of these headers could never be reused.
 _CACHE_HEADERS: Final = ("cache-control", "expires", "etag", "last-modified")
 #: These statuses, like all from 500 on, are temporary or specific to one client. A recording must
 #: not keep them.
-_PASSING: Final = frozenset({206, 304, 401, 403, 407, 408, 425, 429})
-#: Shorter secrets are in most large files by chance.
+_TRANSIENT_STATUSES: Final = frozenset({206, 304, 401, 403, 407, 408, 425, 429})
+#: Shorter secrets are ignored, because they would cause false matches in large files.
 _SECRET_BYTES_MIN: Final = 8
 _ESCAPE: Final = re.compile("%..")
 #: The exceptions that hishel raises for malformed dates and numbers.
@@ -62,34 +62,34 @@ def for_cache(head: Head) -> Head | None:
 
 def for_recording(head: Head) -> Head | None:
     """Return a head as a recording keeps it; None if the request should be tried again."""
-    if head.status in _PASSING or head.status >= 500 or not _is_small(head):
+    if head.status in _TRANSIENT_STATUSES or head.status >= 500 or not _is_small(head):
         return None
     if head.get("content-type").startswith("text/event-stream"):  # it may have no end
         return None
     return _with_headers(head, _response(head).headers)
 
 
-def is_possible(head: Head) -> bool:
+def is_plausible(head: Head) -> bool:
     """Return whether a head from another node is plausible."""
     return 200 <= head.status < 500 and len(head.address) <= _ADDRESS_MAX and _is_small(head)
 
 
 def is_fresh(head: Head, age_s_max: int | None) -> bool:
     """Return whether a response in the cache may be used without a request to its host."""
-    # From this header hishel would guess a lifetime of up to a week, for each file on its own. A
-    # program would then get an index and packages that do not belong together.
+    # Ignore Last-Modified, from which hishel would guess a lifetime of up to a week for each file
+    # separately. A program could then get an index and packages that do not match.
     stated = replace(head, headers=[each for each in head.headers if each[0] != "last-modified"])
-    return isinstance(_look_at(stated, age_s_max), hishel.FromCache)
+    return isinstance(_cache_state(stated, age_s_max), hishel.FromCache)
 
 
 def conditions(head: Head) -> Headers:
     """Return the headers of a conditional request that revalidates a cached response."""
     validators = {b"if-none-match": "etag", b"if-modified-since": "last-modified"}
-    found = ((name, head.get(source)) for name, source in validators.items())
-    return [(name, value.encode("latin-1")) for name, value in found if value]
+    values = ((name, head.get(source)) for name, source in validators.items())
+    return [(name, value.encode("latin-1")) for name, value in values if value]
 
 
-def confirmed(head: Head, confirmation: Head) -> Head | None:
+def apply_304(head: Head, confirmation: Head) -> Head | None:
     """Update a cached head with the headers of a 304.
 
     Return None if the 304 is about another response.
@@ -105,7 +105,7 @@ def confirmed(head: Head, confirmation: Head) -> Head | None:
     return for_cache(_with_headers(head, result.updating_entries[0].response.headers))
 
 
-def _look_at(head: Head, age_s_max: int | None) -> Any:
+def _cache_state(head: Head, age_s_max: int | None) -> Any:
     try:
         return hishel.IdleClient(_OPTIONS).next(_request(age_s_max), [_entry(head)])
     except _MALFORMED:
@@ -152,7 +152,7 @@ class SecretFinder:
             for text in (quote(value), quote(value, safe=""), quote_plus(value)):
                 self._texts |= {text.encode(), _ESCAPE.sub(lambda it: it[0].lower(), text).encode()}
             self._texts.add(value)
-            # The characters that do not depend on what is before and after the secret.
+            # For each Base64 alignment, keep only the characters that depend on the secret alone.
             for before, first in enumerate((0, 2, 3)):
                 encoded = base64.b64encode(bytes(before) + value)
                 self._texts.add(encoded[first : (before + len(value)) * 4 // 3])

@@ -1,4 +1,4 @@
-"""Finds the response for one request of the proxy: on this node, on another one, or at its host."""
+"""Finds the response for a request of the proxy: on this node, on another node, or at its host."""
 
 import asyncio
 import contextlib
@@ -40,18 +40,19 @@ from prism_daemon_base.recording_gaps import Gap
 #: If the download of another sandbox makes no progress for this time, a sandbox starts its own
 #: download: the first sandbox may be paused. pip gives up after 15 seconds.
 SILENCE_S: Final = 8.0
-#: For this time, requests whose response could not be stored go straight to their host.
-_PASS_S, _PASSED_MAX = 60.0, 10_000
-#: Time to wait for the leader, which names the versions of a recording, and between attempts.
-_LEADER_S, _RETRY_S = 30.0, 0.5
-#: Attempts to read from other nodes before this one downloads a response itself.
-_NEIGHBOURS_MAX: Final = 2
+#: If a response could not be stored, its request goes directly to the host for this time. The
+#: second value is the maximum number of such requests that are remembered.
+_BYPASS_S, _BYPASSED_MAX = 60.0, 10_000
+#: How long to wait for the leader to list the versions of a recording, and the retry interval.
+_LEADER_TIMEOUT_S, _RETRY_S = 30.0, 0.5
+#: The number of attempts to read a response from other nodes before this node downloads it.
+_PEER_ATTEMPTS_MAX: Final = 2
 #: Maximum retries of one request. Each follows a download on this node that failed before its
 #: headers arrived.
 _ROUNDS_MAX: Final = 16
 #: For this time after a check for new versions, a request that was not recorded fails without
 #: another call to the leader.
-_LOOK_S: Final = 1.0
+_VERSION_CHECK_INTERVAL_S: Final = 1.0
 #: Maximum concurrent links of one sandbox. Each takes up to 2 MB of the agent's memory.
 _LINKS_MAX: Final = 64
 
@@ -67,7 +68,7 @@ class DownloadingSandbox:
     spec: pb.SandboxSpec
     recording: Recording | None
     #: When the replaying sandbox last checked for new versions of its recording; None: never.
-    looked_s: float | None = None
+    versions_checked_s: float | None = None
     slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LINKS_MAX))
     #: The requests whose bodies the proxy is still downloading for the recording.
     unfinished: set["Request"] = field(default_factory=set)
@@ -91,7 +92,7 @@ class DownloadingSandbox:
     def missing(self, secrets: SecretStore, note: Note) -> pb.Connection:
         """Return the log entry for a request that the recording does not have."""
         entry, (path, has_query, _) = self.entry(note.host, note.port), note.target.partition(b"?")
-        # A query often has a token.
+        # Omit the query, because it often contains a token.
         shown = "/..." if self.finder(secrets).is_in(path) else path.decode("latin-1")
         scheme = "https" if note.port == HTTPS_PORT else "http"
         entry.url = f"{scheme}://{note.host}{shown}{'?...' if has_query else ''}"
@@ -109,8 +110,8 @@ class RequestContext:
         start: Runs a background task that outlives its request.
         on_complete: Called with each response that was stored.
         on_gap: Called with each request whose response was not stored.
-        problems: By scope: why a recording cannot be saved.
-        passed: By scope and key: until when a request bypasses the store, and why.
+        problems: Why a recording cannot be saved, by scope.
+        passed: Until when a request bypasses the store, and why, by scope and key.
     """
 
     answers: AnswerStore
@@ -153,7 +154,7 @@ class Request:
         self._mode, self._scope = user.downloads.mode, user.downloads.scope
         self._lookup = Lookup(b"", b"", [])
         self._key = ""
-        self._known: _StaleResponse | None = None
+        self._stale: _StaleResponse | None = None
         self._finder = rules.SecretFinder(())
 
     async def serve(self) -> None:
@@ -203,7 +204,7 @@ class Request:
 
     async def _load(self, found: downloads_pb2.FindAnswerResponse | None = None) -> None:
         """Use the versions that the leader has named. If that fails, ask it again for a while."""
-        recording, deadline_s = self._user.recording, time.monotonic() + _LEADER_S
+        recording, deadline_s = self._user.recording, time.monotonic() + _LEADER_TIMEOUT_S
         while recording is not None:
             try:
                 found = found or await self._shared.cluster.find(self._user.sandbox_id)
@@ -211,13 +212,13 @@ class Request:
                 recording.is_incomplete = found.is_incomplete
             except PrismError as error:
                 if isinstance(error, NoRecordingError) or time.monotonic() > deadline_s:
-                    raise self._unreadable(error) from None
+                    raise self._unreadable_error(error) from None
                 found = None
                 await asyncio.sleep(_RETRY_S)
             else:
                 return
 
-    def _unreadable(self, error: PrismError) -> RefusedError:
+    def _unreadable_error(self, error: PrismError) -> RefusedError:
         why = f"the node cannot read the recording {self._user.downloads.recording}"
         self._log_missing(f"{why}: {error.message}", is_refused=True)
         return RefusedError(503, f"{why}: {error.message}")
@@ -225,20 +226,20 @@ class Request:
     # ── cache hits on this node ──
 
     async def _find_here(self) -> bool:
-        """Send a response that this node has, or is getting. Return whether it has one."""
+        """Send a response that this node has or is downloading. Return whether there is one."""
         recording = self._user.recording
         if recording is not None and (recorded := recording.find(self._key)):
             try:
                 await self._send(recorded.head, partial(recording.read, recorded))
             except PrismError as error:
                 recording.versions = None  # newer versions may have replaced them
-                raise self._unreadable(error) from None
+                raise self._unreadable_error(error) from None
             return True
         unsaved = None if recording is None else recording.unsaved.get(self._key)
         if unsaved is not None and await self._follow(unsaved):
             return True
         while (answer := self._answers.find(self._scope, self._key)) is not None:
-            # A response that is still arriving is as new as one can get.
+            # A response that is still being downloaded is always fresh.
             if answer.is_complete and answer.head and not self._is_fresh(answer.head):
                 return False
             if await self._follow(answer):
@@ -248,11 +249,11 @@ class Request:
     def _is_fresh(self, head: Head) -> bool:
         return self._mode is not Mode.CACHE or rules.is_fresh(head, self._lookup.age_s_max)
 
-    def _may_have(self, head: Head) -> bool:
+    def _may_receive(self, head: Head) -> bool:
         return not head.address or self._policy.may_reach(head.address, self._port)
 
     async def _follow(self, answer: Answer, *, is_own: bool = False) -> bool:
-        """Send a response while it arrives. Return False if it has failed before its head."""
+        """Send a response as it arrives. Return False if it failed before its head arrived."""
         is_patient = self._lookup.is_patient or answer.label.sandbox_id == self._user.sandbox_id
         silence_s, head = None if is_patient else SILENCE_S, None
         with self._answers.holding(answer):
@@ -270,7 +271,7 @@ class Request:
     async def _find_head_of_get(self) -> bool:
         """Answer HEAD from a recorded GET. Return whether there is one.
 
-        uv sends HEAD only for the first file that it needs, and chance decides which that is.
+        uv sends HEAD only for the first file that it needs, and the order of its files is random.
         """
         recording = self._user.recording
         if recording is None or self._lookup.method != b"HEAD":
@@ -286,7 +287,7 @@ class Request:
     async def _send(
         self, head: Head, read: Callable[[int, int], _Body], *, is_own: bool = False
     ) -> None:
-        if not self._may_have(head):
+        if not self._may_receive(head):
             raise _BypassError(f"the sandbox may not reach {head.address}, which has answered")
         await self._proxy.send(store_link.Found(head))
         wanted, sent_bytes = await self._proxy.receive(), 0
@@ -305,9 +306,9 @@ class Request:
     # ── cache misses ──
 
     async def _get(self) -> bool:
-        """Get the response from another node or from its host. Return whether the proxy has it."""
+        """Get the response from another node or the host. Return whether the request is done."""
         if self._mode is Mode.REPLAY:
-            await self._look_for_later_versions()
+            await self._check_for_new_versions()
             if not (await self._find_here() or await self._find_head_of_get()):
                 if self._user.recording is not None and self._user.recording.is_incomplete:
                     raise _BypassError(
@@ -319,12 +320,12 @@ class Request:
         if time.monotonic() < until_s or (self._mode is Mode.CACHE and self._lookup.is_partial):
             raise _BypassError(why)
         if problem := self._shared.problems.get(self._scope):
-            raise self._not_saved(problem)
+            raise self._not_saved_error(problem)
         stale = self._answers.find(self._scope, self._key)
         async with contextlib.AsyncExitStack() as stack:
             if stale is not None:
                 stack.enter_context(self._answers.holding(stale))
-                self._known = (
+                self._stale = (
                     _StaleResponse(stale.head, stale.read(0, -1, None)) if stale.head else None
                 )
             answer = self._answers.begin(Label(self._scope, self._key, self._user.sandbox_id))
@@ -345,25 +346,28 @@ class Request:
                         self._answers.restore(stale, answer)
             return await self._follow(answer)
 
-    async def _look_for_later_versions(self) -> None:
+    async def _check_for_new_versions(self) -> None:
         user, cluster = self._user, self._shared.cluster
-        if user.looked_s is None or time.monotonic() > user.looked_s + _LOOK_S:
+        if (
+            user.versions_checked_s is None
+            or time.monotonic() > user.versions_checked_s + _VERSION_CHECK_INTERVAL_S
+        ):
             with contextlib.suppress(PrismError):
-                ask = cluster.settle if user.looked_s is None else cluster.find
+                ask = cluster.settle if user.versions_checked_s is None else cluster.find
                 await self._load(await ask(user.sandbox_id))
-                user.looked_s = time.monotonic()
+                user.versions_checked_s = time.monotonic()
 
     async def _copy(self, answer: Answer, failed: str, stack: contextlib.AsyncExitStack) -> bool:
         """Begin to read a response from another node. Return False if none has a fresh one.
 
         Args:
             answer: Receives the head and the body.
-            failed: The ticket of the stale response that this node has; empty: it has none.
-            stack: Closes the body of a stale response, which the host may confirm.
+            failed: The ticket of this node's stale response, or empty if there is none.
+            stack: Later closes the body of a stale response, which the host may still revalidate.
         """
         cluster, recording = self._shared.cluster, self._user.recording
         ticket = answer.label.ticket
-        for attempt in range(_NEIGHBOURS_MAX):
+        for attempt in range(_PEER_ATTEMPTS_MAX):
             try:
                 found = await cluster.find(self._user.sandbox_id, self._key, ticket, failed)
             except PrismError:
@@ -371,11 +375,11 @@ class Request:
             await self._load(found)
             if not found.ticket or (recording is not None and recording.find(self._key)):
                 return False
-            # The other node waits for the head half as long, and then reports the failure.
+            # The other node waits only `SILENCE_S` for the head, so it reports a failure first.
             body, failed = cluster.read(found, 2 * SILENCE_S), found.ticket
             with contextlib.suppress(AnswerFailedError, msgspec.MsgspecError, NoRoomError):
                 head = msgspec.json.decode(await anext(body, b""), type=Head)
-                if not rules.is_possible(head):
+                if not rules.is_plausible(head):
                     raise AnswerFailedError
                 # After the first attempt, the response is newer than this request, so it is fresh.
                 if attempt or self._is_fresh(head):
@@ -383,10 +387,10 @@ class Request:
                     self._answers.take(answer)
                     self._shared.start(partial(self._copy_body, answer, body))
                     return True
-                if self._known is None or rules.conditions(self._known.head) != rules.conditions(
+                if self._stale is None or rules.conditions(self._stale.head) != rules.conditions(
                     head
                 ):
-                    self._known = _StaleResponse(head, body)
+                    self._stale = _StaleResponse(head, body)
             stack.push_async_callback(body.aclose)
         return False
 
@@ -409,7 +413,7 @@ class Request:
 
     async def _download(self, answer: Answer) -> None:
         """Let the proxy download a response, and store it."""
-        known = self._known if self._known and self._may_have(self._known.head) else None
+        known = self._stale if self._stale and self._may_receive(self._stale.head) else None
         await self._proxy.send(
             store_link.Download([] if known is None else rules.conditions(known.head))
         )
@@ -429,12 +433,14 @@ class Request:
         except (_BypassError, NoRoomError) as error:
             answer.is_declined, is_full = True, isinstance(error, NoRoomError)
             if is_full and self._mode is Mode.RECORD:
-                raise self._not_saved("the node has no room: raise its --download-disk") from None
+                raise self._not_saved_error(
+                    "the node has no room: raise its --download-disk"
+                ) from None
             # Do not remember other errors of the host: they may be temporary.
             if head.status == 200 or answer.head is not None:
                 passed = self._shared.passed
-                passed[self._scope, self._key] = time.monotonic() + _PASS_S, str(error)
-                if len(passed) > _PASSED_MAX:
+                passed[self._scope, self._key] = time.monotonic() + _BYPASS_S, str(error)
+                if len(passed) > _BYPASSED_MAX:
                     del passed[next(iter(passed))]
             raise _BypassError(str(error)) from None
         except (OSError, EOFError):
@@ -446,7 +452,8 @@ class Request:
     def log_interruption(self) -> None:
         """Add a gap to the recording if the download is unfinished. A second call does nothing.
 
-        A program that needs only the beginning succeeds now, and would fail in a replay.
+        A program that reads only the beginning of a response succeeds now, but would fail in a
+        replay.
         """
         if self in self._user.unfinished:
             self._user.unfinished.remove(self)
@@ -464,7 +471,7 @@ class Request:
         if self._mode is Mode.RECORD:
             stored = rules.for_recording(head)
         elif head.status == 304 and known is not None:
-            stored = rules.confirmed(known, head)
+            stored = rules.apply_304(known, head)
         else:
             stored = rules.for_cache(head)
         if stored is None and head.status == 200:
@@ -487,7 +494,7 @@ class Request:
             if self._finder.is_in(data):
                 raise _BypassError("the answer has a secret")
 
-    def _not_saved(self, problem: str) -> RefusedError:
+    def _not_saved_error(self, problem: str) -> RefusedError:
         text = f"the recording {self._user.downloads.recording} cannot grow: {problem}"
         self._log_missing(text, is_refused=True)
         return RefusedError(507, text)

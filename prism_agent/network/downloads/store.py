@@ -1,4 +1,4 @@
-"""The cached responses on this node's disk. Each is a blob whose last chunk has its metadata."""
+"""The cached responses on this node's disk. Each is a blob, with metadata in its last chunk."""
 
 import asyncio
 import contextlib
@@ -26,9 +26,9 @@ logger = logging.getLogger(__name__)
 _ANSWERS_MAX: Final = 50_000
 #: Disk space that the store leaves free, as the image store does: the smaller of a size and a
 #: fraction of the disk.
-_RESERVE_BYTES, _RESERVE_PART = 2 << 30, 0.05
-#: Chunks that a thread reads or writes at a time.
-_STEP_BYTES: Final = 4 * CHUNK_BYTES
+_RESERVE_BYTES, _RESERVE_FRACTION = 2 << 30, 0.05
+#: The number of bytes that a thread reads or writes at a time.
+_IO_BATCH_BYTES: Final = 4 * CHUNK_BYTES
 
 
 class NoRoomError(Exception):
@@ -59,13 +59,13 @@ class Answer:
     def __init__(self, label: Label, chunks: ChunkStore) -> None:
         self.label = label
         self.owner = split_owner(label.scope)[0]
-        #: None: the host has not answered yet.
+        #: The status and headers. None until the host has responded.
         self.head: Head | None = None
         self.is_complete = False
         self.has_failed = False
-        #: Whether it has failed because it must not be stored.
+        #: Whether the response has failed because it must not be stored.
         self.is_declined = False
-        #: The part of the body that can be read.
+        #: The number of body bytes that can be read so far.
         self.size_bytes = 0
         #: The size that counts against the store's limit, and the reference count. The store's
         #: table holds one reference.
@@ -80,12 +80,12 @@ class Answer:
         self._changed = asyncio.Event()
 
     def notify(self) -> None:
-        """Wake those who wait for a change."""
+        """Wake all tasks that wait for a change."""
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def _wait(self, is_there: Callable[[], bool], silence_s: float | None) -> None:
-        while not is_there():
+    async def _wait(self, is_ready: Callable[[], bool], silence_s: float | None) -> None:
+        while not is_ready():
             if self.has_failed:
                 raise AnswerFailedError
             try:
@@ -95,7 +95,7 @@ class Answer:
                 raise AnswerFailedError from None
 
     async def wait_for_head(self, silence_s: float | None) -> Head:
-        """Return the head. Raises an AnswerFailedError if it does not come within a time."""
+        """Return the head. Raises AnswerFailedError after `silence_s` without progress."""
         await self._wait(lambda: self.head is not None and not self.has_failed, silence_s)
         return self.head or Head(0, [])
 
@@ -119,7 +119,7 @@ class Answer:
 
         while True:
             await self._wait(lambda: self.is_complete or start < limit(), silence_s)  # noqa: B023
-            if start >= (stop := min(limit(), start + _STEP_BYTES)):
+            if start >= (stop := min(limit(), start + _IO_BATCH_BYTES)):
                 return
             in_chunks = self.size_bytes - len(self.tail)
             if start >= in_chunks:
@@ -131,7 +131,7 @@ class Answer:
                 yield data
 
     def read_stored(self, start: int, end: int) -> Iterator[bytes]:
-        """Yield a part of the body that is in chunks. Blocking; for any thread."""
+        """Yield a part of the body from the stored chunks. Blocking and thread-safe."""
         for number in range(start // CHUNK_BYTES, -(-end // CHUNK_BYTES)):
             position = number * CHUNK_BYTES
             try:
@@ -170,7 +170,8 @@ class AnswerStore:
         self._chunks = ChunkStore(directory)
         disk = os.statvfs(directory)
         self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 10
-        #: By the owner, and then by the scope and the key; the most recently used last.
+        #: The responses by owner, and then by scope and key. The most recently used response is
+        #: last.
         self._tables: dict[str, OrderedDict[tuple[str, str], Answer]] = {}
         self._by_ticket: dict[str, Answer] = {}
         self._used = Counter[str]()
@@ -181,12 +182,12 @@ class AnswerStore:
         answers = await asyncio.to_thread(self._load)
         for answer in answers:
             self._count(answer, self._size_of(answer.size_bytes))
-            self._enter(answer)
+            self._insert(answer)
         return [answer for answer in answers if answer.holds]
 
     def _load(self) -> list[Answer]:
         self._chunks.recover()
-        found = []
+        loaded = []
         for blob_id in self._chunks.ids():
             try:
                 blob = self._chunks.open(blob_id)
@@ -199,8 +200,8 @@ class AnswerStore:
             answer = Answer(label, self._chunks)
             answer.head, answer.blob_id, answer.size_bytes = head, blob_id, head.size
             answer.is_complete = True
-            found.append((written_s, answer))
-        return [answer for _, answer in sorted(found, key=lambda each: each[0])]
+            loaded.append((written_s, answer))
+        return [answer for _, answer in sorted(loaded, key=lambda each: each[0])]
 
     async def remove_garbage(self) -> None:
         """Remove the data of responses that nobody needs, until cancelled."""
@@ -234,17 +235,17 @@ class AnswerStore:
         return self._by_ticket.get(ticket)
 
     def begin(self, label: Label) -> Answer:
-        """Return a new response, which replaces the one with its key."""
+        """Return a new response, which replaces any response with the same key."""
         answer = Answer(label, self._chunks)
-        self._enter(answer)
+        self._insert(answer)
         return answer
 
     def restore(self, answer: Answer, instead_of: Answer) -> None:
         """Put a held response back into the table, if its replacement has failed."""
         if instead_of.has_failed and self.find(answer.label.scope, answer.label.key) is None:
-            self._enter(answer)
+            self._insert(answer)
 
-    def _enter(self, answer: Answer) -> None:
+    def _insert(self, answer: Answer) -> None:
         label = answer.label
         self.take(answer)
         if (older := self.find(label.scope, label.key)) is not None:
@@ -253,9 +254,9 @@ class AnswerStore:
 
     def drop(self, answer: Answer) -> None:
         """Remove a response from the table. Readers that hold a reference can continue."""
-        table, place = self._tables.get(answer.owner), (answer.label.scope, answer.label.key)
-        if table is not None and table.get(place) is answer:
-            del table[place]
+        table, key = self._tables.get(answer.owner), (answer.label.scope, answer.label.key)
+        if table is not None and table.get(key) is answer:
+            del table[key]
             if not table:
                 del self._tables[answer.owner]
             self.release(answer)
@@ -286,7 +287,7 @@ class AnswerStore:
     # ── writing ──
 
     def start(self, answer: Answer, head: Head) -> None:
-        """Give a response its head. Raises a NoRoomError."""
+        """Set the head of a response. Raises NoRoomError."""
         if head.size > self.limit_bytes // 2:
             raise NoRoomError
         self._make_room(answer, 0)
@@ -303,13 +304,13 @@ class AnswerStore:
         answer.tail += data
         answer.size_bytes += len(data)
         answer.notify()
-        if len(answer.tail) >= _STEP_BYTES:
+        if len(answer.tail) >= _IO_BATCH_BYTES:
             size = len(answer.tail) - len(answer.tail) % CHUNK_BYTES
             await self._in_thread(self._add_chunks, answer, bytes(answer.tail[:size]))
             del answer.tail[:size]
 
     async def finish(self, answer: Answer) -> None:
-        """Store a response whose body is complete. The errors are those of `write`."""
+        """Store a response whose body is complete. Raises the same errors as `write`."""
         head = replace(answer.head or Head(0, []), size=answer.size_bytes)
         description = msgspec.json.encode((answer.label, head))
 
@@ -366,10 +367,10 @@ class AnswerStore:
             if not self._evict(owner):
                 raise NoRoomError
         disk = os.statvfs(self._chunks.directory)
-        reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_PART))
-        is_short = disk.f_bavail * disk.f_frsize < reserve
+        reserve = min(_RESERVE_BYTES, int(disk.f_blocks * disk.f_frsize * _RESERVE_FRACTION))
+        is_disk_low = disk.f_bavail * disk.f_frsize < reserve
         # On a disk that is almost full, the store does not grow.
-        limit_bytes = min(self.limit_bytes, self._used.total()) if is_short else self.limit_bytes
+        limit_bytes = min(self.limit_bytes, self._used.total()) if is_disk_low else self.limit_bytes
         while self._used.total() + more_bytes > limit_bytes:
             larger = (it for it, size in self._used.most_common() if size >= self._used[owner])
             if not any(map(self._evict, larger)):

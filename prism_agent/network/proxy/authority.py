@@ -27,9 +27,10 @@ _END: Final = b"-----END PRIVATE KEY-----\n"
 
 
 def open_authority(directory: Path, hosts: Sequence[str]) -> bytes:
-    """Return key and certificate of a sandbox's authority; create it if there is none. Blocking.
+    """Return the key and certificate of a sandbox's authority, and create them if needed.
 
-    Programs that run keep trusting the authority when the agent restarts.
+    The authority is stored, so that running programs still trust it after the agent restarts.
+    Blocking.
 
     Args:
         directory: The directory of the sandbox on this node.
@@ -41,7 +42,7 @@ def open_authority(directory: Path, hosts: Sequence[str]) -> bytes:
     path = directory / _FILE
     with contextlib.suppress(FileNotFoundError):
         content = path.read_bytes()
-        # A loss of power can damage it, and so can the node from which the sandbox has moved here.
+        # Check the file. A power failure can damage it, and so can the sandbox's previous node.
         with contextlib.suppress(Exception):
             issue(content, ["prism.invalid"])
             return content

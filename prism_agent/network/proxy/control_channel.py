@@ -11,7 +11,7 @@ from msgspec import Struct
 from prism_agent.network.proxy.headers import HTTPS_PORT
 from prism_contract.downloads import Mode
 
-#: More than the certificate and the host names of a sandbox with all secrets.
+#: Large enough for the certificate and host names of a sandbox with the maximum number of secrets.
 _MESSAGE_BYTES_MAX: Final = 192 * 1024
 
 
@@ -107,7 +107,7 @@ class Note(Struct, frozen=True, array_like=True, tag=8):
 
 
 class Connected(Struct, frozen=True, array_like=True, tag=5):
-    """To the proxy, with the socket or the certificate; or the reason why there is none."""
+    """To the proxy: the reply to a request, with a socket, a certificate or an error."""
 
     number: int
     error: str = ""
@@ -129,7 +129,7 @@ class Channel:
     """One end of the connection between the agent and the proxy.
 
     Args:
-        end: A Unix socket that keeps messages apart (SOCK_SEQPACKET).
+        end: A Unix socket that preserves message boundaries (SOCK_SEQPACKET).
     """
 
     def __init__(self, end: socket.socket) -> None:

@@ -21,11 +21,11 @@ from prism_contract.downloads import Mode
 #: Attempts to get a response. A download that another sandbox has started ends when that sandbox
 #: ends.
 _ATTEMPTS: Final = 5
-#: After this many attempts, the proxy waits for a slow download: probably its host is slow.
+#: After this many attempts, the proxy waits for a slow download, because the host is probably slow.
 _IMPATIENT_ATTEMPTS: Final = 2
 #: The agent inspects this much of a body, or as much as arrives in this time, before it accepts a
 #: response.
-_START_BYTES, _START_S = 256 * 1024, 0.2
+_PREVIEW_BYTES, _PREVIEW_TIMEOUT_S = 256 * 1024, 0.2
 _REASONS: Final = {each.value: each.phrase for each in http.HTTPStatus}
 
 _Body = AsyncGenerator[bytes, None]
@@ -57,7 +57,7 @@ class _Delivery:
     """How much of a response the program has received so far."""
 
     request_conditions: sharing.RequestConditions
-    #: The head that the program has received; None: none yet.
+    #: The head that was sent to the program. None until then.
     fitted: sharing.FittedResponse | None = None
     sent_bytes: int = 0
     digest: Any = field(default_factory=blake3)
@@ -148,10 +148,10 @@ class DownloadExchange(Exchange):
         self, store: Link, lookup: Lookup, conditions: Headers, delivery: _Delivery
     ) -> None:
         """Download a response into the store at the host's speed, and serve it from there."""
-        head, is_checked, body = await self._download(lookup, conditions)
-        start = await self._read_start() if is_checked else b""
+        head, has_known_length, body = await self._download(lookup, conditions)
+        start = await self._read_start() if has_known_length else b""
         verdict: store_link.Message = store_link.Bypass()
-        if is_checked:
+        if has_known_length:
             with contextlib.suppress(OSError):  # the next call fails too
                 await store.send(head)
             verdict = await _ask(store, start)
@@ -204,29 +204,33 @@ class DownloadExchange(Exchange):
                 pass
         except CONNECTION_ERRORS:
             raise _SourceFailedError from None
-        head, is_checked = sharing.make_head(
+        head, has_known_length = sharing.make_head(
             lookup.method, event.status_code, event.headers, server.address
         )
         # Reuse the connection only after GET. A host that has not read a request body would parse
         # it as the next request. If a host sends a body after HEAD, we would parse that as the next
         # response.
-        return head, is_checked, self._body(server, may_go_on=lookup.method == b"GET")
+        return head, has_known_length, self._body(server, is_reusable=lookup.method == b"GET")
 
     async def _read_start(self) -> bytes:
         """Return the beginning of the body that the host is sending."""
         server, start = self._shared, bytearray()
         try:
-            async with asyncio.timeout(_START_S):
-                while server and len(start) < _START_BYTES and (data := await _next(server)):
+            async with asyncio.timeout(_PREVIEW_TIMEOUT_S):
+                while (
+                    server
+                    and len(start) < _PREVIEW_BYTES
+                    and (data := await _next_body_part(server))
+                ):
                     start += data
         except TimeoutError:
             pass
         return bytes(start)
 
-    async def _body(self, server: HttpStream, *, may_go_on: bool) -> _Body:
-        while data := await _next(server):
+    async def _body(self, server: HttpStream, *, is_reusable: bool) -> _Body:
+        while data := await _next_body_part(server):
             yield data
-        if may_go_on and server.is_done and not server.protocol.trailing_data[0]:
+        if is_reusable and server.is_done and not server.protocol.trailing_data[0]:
             server.protocol.start_next_cycle()
 
     def _drop_shared(self) -> None:
@@ -263,26 +267,26 @@ class DownloadExchange(Exchange):
         Raises:
             EOFError: The beginning differs. The program must not get parts of two responses.
         """
-        known, again = delivery.fitted, blake3()
-        left_bytes = delivery.sent_bytes
-        if known is not None:
-            is_same_size = known.end == fitted.end or known.end < 0
-            if (known.status, known.start) != (fitted.status, fitted.start) or not is_same_size:
+        earlier, prefix_digest = delivery.fitted, blake3()
+        skip_bytes = delivery.sent_bytes
+        if earlier is not None:
+            is_same_size = earlier.end == fitted.end or earlier.end < 0
+            if (earlier.status, earlier.start) != (fitted.status, fitted.start) or not is_same_size:
                 raise EOFError
         async with contextlib.aclosing(parts):
             async for data in parts:
                 await self._begin(fitted, delivery)
-                rest = data[left_bytes:]
-                if left_bytes:
-                    again.update(data[:left_bytes])
-                    left_bytes -= len(data) - len(rest)
-                    if not left_bytes and again.digest() != delivery.digest.digest():
+                rest = data[skip_bytes:]
+                if skip_bytes:
+                    prefix_digest.update(data[:skip_bytes])
+                    skip_bytes -= len(data) - len(rest)
+                    if not skip_bytes and prefix_digest.digest() != delivery.digest.digest():
                         raise EOFError
                 if rest:
                     delivery.digest.update(rest)
                     delivery.sent_bytes += len(rest)
                     await self._program.send(h11.Data(data=rest))
-        if left_bytes:
+        if skip_bytes:
             raise EOFError
         await self._begin(fitted, delivery)
         await self._program.send(h11.EndOfMessage())
@@ -297,7 +301,7 @@ class DownloadExchange(Exchange):
 
 
 async def _ask(store: Link, message: store_link.Message | None) -> store_link.Message:
-    """Send a message, if there is one, and return the agent's next one.
+    """Send a message unless it is None, and return the agent's next message.
 
     Raises:
         RefusedError: The agent has refused the request.
@@ -313,7 +317,7 @@ async def _ask(store: Link, message: store_link.Message | None) -> store_link.Me
     return answer
 
 
-async def _next(server: HttpStream) -> bytes:
+async def _next_body_part(server: HttpStream) -> bytes:
     """Return the next part of the body that a host sends; empty at its end."""
     try:
         while server.protocol.their_state is h11.SEND_BODY:

@@ -25,12 +25,12 @@ _BLOCK_BYTES: Final = 64 * 1024
 #: Time without any data after which a connection is closed: between two requests, and during one.
 #: Language models can think for minutes before they answer.
 _KEEP_ALIVE_S: Final = 60.0
-_SILENCE_S: Final = 900.0
+_IDLE_TIMEOUT_S: Final = 900.0
 #: After this time without data, the program gets the bytes that `Redaction` holds back. The packets
 #: of one secret follow each other faster than that.
 _PAUSE_S: Final = 0.05
-#: Time for the end of a request whose response is already complete.
-_LATE_S: Final = 1.0
+#: How long to wait for the rest of the request body after the response is complete.
+_BODY_GRACE_S: Final = 1.0
 #: Errors with which a connection ends if the other side or the network does something unexpected.
 CONNECTION_ERRORS: Final = (OSError, EOFError, h11.ProtocolError)
 
@@ -38,7 +38,7 @@ Connect: TypeAlias = Callable[[], Awaitable["HttpStream"]]
 
 
 class Redaction:
-    """Replaces texts by asterisks, also if they are spread over several parts of the stream.
+    """Replaces texts with asterisks, even if they span several parts of the stream.
 
     The length does not change. The end of each part is held back, because it may be the beginning
     of a secret. The amount depends only on the length of the secrets. If it depended on their
@@ -52,7 +52,8 @@ class Redaction:
     def __init__(self, texts: Iterable[bytes]) -> None:
         unique = sorted(set(texts), key=len)
         self._held_max = len(unique[-1]) - 1 if unique else 0
-        #: Without those that contain another one, which is hidden anyway.
+        #: The texts to redact. A text that contains a shorter one is omitted, because redacting the
+        #: shorter text already breaks it.
         self._texts = [
             text for i, text in enumerate(unique) if not any(each in text for each in unique[:i])
         ]
@@ -64,7 +65,7 @@ class Redaction:
         return bool(self._texts)
 
     @property
-    def holds(self) -> bool:
+    def has_buffered_data(self) -> bool:
         """Whether a part of the stream is held back."""
         return bool(self._held)
 
@@ -81,7 +82,7 @@ class Redaction:
         self._held = data[end:]
         return data[:end]
 
-    def end(self) -> bytes:
+    def flush(self) -> bytes:
         """Return the data that is held back. Call this when the stream ends or pauses."""
         rest, self._held = self._held, b""
         return rest
@@ -91,7 +92,7 @@ class HttpStream:
     """One HTTP connection: a stream, and the state of the protocol on it.
 
     Args:
-        role: h11.SERVER or h11.CLIENT: what the proxy is on this connection.
+        role: The proxy's role on this connection: h11.SERVER or h11.CLIENT.
     """
 
     def __init__(
@@ -116,7 +117,7 @@ class HttpStream:
         """Whether another request can follow the last one."""
         return self.protocol.our_state is h11.DONE and self.protocol.their_state is h11.DONE
 
-    async def read(self, timeout_s: float | None = _SILENCE_S) -> bytes:
+    async def read(self, timeout_s: float | None = _IDLE_TIMEOUT_S) -> bytes:
         """Return the next data; empty: the other side has closed the connection."""
         await wait_for_turn()
         async with asyncio.timeout(timeout_s):
@@ -125,12 +126,13 @@ class HttpStream:
     async def write(self, data: bytes) -> None:
         """Write data, and wait while the send buffer is full."""
         self._writer.write(data)
-        async with asyncio.timeout(_SILENCE_S):
+        async with asyncio.timeout(_IDLE_TIMEOUT_S):
             await self._writer.drain()
 
-    async def receive(self, timeout_s: float = _SILENCE_S) -> Any:
+    async def receive(self, timeout_s: float = _IDLE_TIMEOUT_S) -> Any:
         """Return the next event."""
-        await wait_for_turn()  # data can have thousands of events
+        # Yield before each event, because one read can contain thousands of events.
+        await wait_for_turn()
         while (event := self.protocol.next_event()) is h11.NEED_DATA:
             self.protocol.receive_data(await self.read(timeout_s))
         return event
@@ -187,7 +189,7 @@ class Exchange:
             while await self._forward():
                 pass
         except* RefusedError as group:
-            await self._refuse(_first(group))
+            await self._refuse(_first_refusal(group))
         except* CONNECTION_ERRORS:
             # The program must not take an incomplete response for a complete one.
             self._program.abort()
@@ -220,12 +222,12 @@ class Exchange:
         redaction, is_sent = Redaction(hidden), asyncio.Event()
         async with asyncio.TaskGroup() as both:
             sender = both.create_task(self._send_rest(server, is_sent))
-            has_changed = await self._return_answer(server, redaction)
+            is_upgraded = await self._forward_response(server, redaction)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_LATE_S):
+                async with asyncio.timeout(_BODY_GRACE_S):
                     await is_sent.wait()
             sender.cancel()
-        if has_changed:
+        if is_upgraded:
             await self._tunnel(server, redaction)
             return False
         if not (program.is_done and server.is_done):
@@ -237,7 +239,7 @@ class Exchange:
     async def _send_rest(self, server: HttpStream, is_sent: asyncio.Event) -> None:
         """Send the body of the request, then wait until the program closes its connection.
 
-        The host must then not continue a response that nobody reads, and that may cost money.
+        If the program disconnects, the upstream response is aborted, because it may cost money.
         """
         await self._send_body(server)
         is_sent.set()
@@ -259,7 +261,7 @@ class Exchange:
             if isinstance(event, h11.EndOfMessage):
                 return
 
-    async def _return_answer(self, server: HttpStream, redaction: Redaction) -> bool:
+    async def _forward_response(self, server: HttpStream, redaction: Redaction) -> bool:
         """Pass the response of the host on to the program, without the secrets.
 
         Returns:
@@ -291,19 +293,19 @@ class Exchange:
             elif isinstance(event, h11.Data):
                 await program.send(h11.Data(data=redaction.feed(bytes(event.data))))
             elif isinstance(event, h11.EndOfMessage):
-                await program.send(h11.Data(data=redaction.end()))
+                await program.send(h11.Data(data=redaction.flush()))
                 await program.send(h11.EndOfMessage())
                 return False
             else:
                 raise EOFError
 
     async def _next_event(self, server: HttpStream, redaction: Redaction) -> Any:
-        """Return the next event of a response. If the host pauses, the program gets all data."""
-        if redaction.holds:
+        """Return the next event of a response. If the host pauses, flush the held-back data."""
+        if redaction.has_buffered_data:
             try:
                 return await server.receive(_PAUSE_S)
             except TimeoutError:
-                await self._program.send(h11.Data(data=redaction.end()))
+                await self._program.send(h11.Data(data=redaction.flush()))
         return await server.receive()
 
     async def _tunnel(self, server: HttpStream, redaction: Redaction) -> None:
@@ -323,9 +325,9 @@ class Exchange:
                 try:
                     data = await server.read(_PAUSE_S)
                 except TimeoutError:
-                    await program.write(redaction.end())
+                    await program.write(redaction.flush())
                     data = await server.read()
-            await program.write(redaction.end())
+            await program.write(redaction.flush())
 
         async with asyncio.TaskGroup() as both:
             tasks = both.create_task(send()), both.create_task(receive())
@@ -357,11 +359,11 @@ class Exchange:
 def _hide(
     headers: Sequence[tuple[bytes, bytes]], redaction: Redaction
 ) -> list[tuple[bytes, bytes]]:
-    kept = answer_headers(headers, has_secrets=redaction.has_texts)
-    return [(redaction.hide(name), redaction.hide(value)) for name, value in kept]
+    forwarded = answer_headers(headers, has_secrets=redaction.has_texts)
+    return [(redaction.hide(name), redaction.hide(value)) for name, value in forwarded]
 
 
-def _first(group: BaseExceptionGroup[RefusedError]) -> RefusedError:
+def _first_refusal(group: BaseExceptionGroup[RefusedError]) -> RefusedError:
     error: BaseException = group
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -1,7 +1,8 @@
 """Checks the requests of programs in sandboxes, and adds secrets to their headers. Pure.
 
-Programs only have a placeholder. The value goes to the hosts for which the secret was created, and
-only in headers that servers treat as credentials: others can appear in logs and web pages.
+Programs see only a placeholder. The real value goes to the hosts for which the secret was created,
+and only in headers that servers treat as credentials. Other headers can appear in logs and web
+pages.
 """
 
 import base64
@@ -24,7 +25,7 @@ _CREDENTIALS: Final = frozenset(
     }
 )
 #: Hop-by-hop headers. The proxy has two connections, and speaks HTTP/1.1 on both.
-OF_CONNECTION: Final = frozenset(
+HOP_BY_HOP_HEADERS: Final = frozenset(
     {
         b"connection",
         b"http2-settings",
@@ -43,7 +44,7 @@ _COMPRESSION: Final = frozenset({b"accept-encoding", b"sec-websocket-extensions"
 #: Also removed from responses: it names servers that do not get the secret.
 _ALTERNATIVES: Final = frozenset({b"alt-svc"})
 _BASIC: Final = b"basic "
-#: Maximum size of a header with secrets. Common servers refuse smaller ones.
+#: The maximum size of a header after secrets are inserted. Common servers have lower limits.
 _VALUE_BYTES_MAX: Final = 64 * 1024
 #: The status for a request that is not in the recording. Programs retry after a 5xx, and some would
 #: take a 404 for the host's real response.
@@ -117,7 +118,7 @@ def request_headers(
         each.placeholder.encode(): each.value.encode() for each in secrets if not each.header
     }
     removed = (
-        OF_CONNECTION
+        HOP_BY_HOP_HEADERS
         | (_COMPRESSION if secrets else frozenset())
         | {each.header.partition(":")[0].lower().encode() for each in added}
     )
@@ -136,7 +137,7 @@ def request_headers(
             credentials.add(name.lower())
             changed, encoded = _replace(value, replaced)
             hidden += encoded
-            # With a key of its own, code could upload files to an attacker's account at the host.
+            # Drop the program's own key, with which it could upload files to an attacker's account.
             if changed != value or not added:
                 sent.append((name, changed))
         else:
@@ -174,7 +175,7 @@ def _replace(value: bytes, replaced: dict[bytes, bytes]) -> tuple[bytes, list[by
 
 
 def _replace_all(text: bytes, replaced: dict[bytes, bytes]) -> bytes:
-    # The longest first: one name of a secret can be the beginning of another one.
+    # Replace the longest placeholder first, because one can be a prefix of another.
     for old in sorted(replaced, key=len, reverse=True):
         if len(text) + text.count(old) * len(replaced[old]) > _VALUE_BYTES_MAX:
             raise RefusedError(431, "a header is too long with the secrets in it")
@@ -188,17 +189,17 @@ def answer_headers(headers: Iterable[tuple[bytes, bytes]], *, has_secrets: bool 
     Raises:
         RefusedError: The response is compressed, so the proxy could not hide secrets in it.
     """
-    kept = [
+    forwarded = [
         (name, value)
         for name, value in headers
-        if name.lower() not in OF_CONNECTION | _ALTERNATIVES
+        if name.lower() not in HOP_BY_HOP_HEADERS | _ALTERNATIVES
     ]
-    for name, value in kept if has_secrets else ():
+    for name, value in forwarded if has_secrets else ():
         if name.lower() == b"content-encoding" and value.lower() not in (b"", b"identity"):
             raise RefusedError(
                 502, "the host has compressed its answer, although the request does not allow it"
             )
-    return kept
+    return forwarded
 
 
 def closes(headers: Collection[tuple[bytes, bytes]], version: bytes) -> bool:

@@ -35,7 +35,7 @@ def host_in_tls(data: bytes) -> str | None:
     end = 5 + int.from_bytes(data[3:5])
     if len(data) < max(5, end):
         return None
-    # After the headers of the record and the message, the version and the random number.
+    # Skip the record header, the message header, the version and the random number.
     rest = data[5 + 4 + 2 + 32 : end]
     for length_bytes in (1, 2, 1):  # the session, the ciphers, the compression
         _, rest = _take(rest, length_bytes)
@@ -58,8 +58,8 @@ def host_in_http(data: bytes) -> str | None:
     if not (_LINE if has_ended else _LINE_START).fullmatch(line):
         return ""
     head, has_ended, _ = data.replace(b"\r\n", b"\n").partition(b"\n\n")
-    if found := _HOST.search(head.lower() + has_ended):
-        return _name(found[1])
+    if match := _HOST.search(head.lower() + has_ended):
+        return _name(match[1])
     return "" if has_ended else None
 
 
@@ -86,5 +86,5 @@ async def peek_host(program: socket.socket, *, is_tls: bool) -> str:
             program.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
             return host or ""
         seen = len(data)
-        # The socket is not ready again before more has come, or the program has closed it.
+        # Wait until more data has arrived, or the program has closed the connection.
         program.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, seen + 1)

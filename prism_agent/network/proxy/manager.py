@@ -37,14 +37,14 @@ logger = logging.getLogger(__name__)
 #: Opens a connection from the network of a sandbox to a host and a port.
 Dial: TypeAlias = Callable[[str, int], Awaitable[socket.socket]]
 
-_RESTART_S: Final = 1.0
+_RESTART_DELAY_S: Final = 1.0
 #: The process of a project ends after this time without sandboxes.
-_IDLE_S: Final = 60.0
+_IDLE_TIMEOUT_S: Final = 60.0
 #: An estimate of the agent's memory for a request of a proxy, with the buffers of its link.
 _REQUEST_BYTES: Final = 1 * MIB
 #: Each request needs a file descriptor. All requests together may use this fraction of the agent's
 #: limit.
-_FILES_PART: Final = 0.25
+_FILES_FRACTION: Final = 0.25
 #: Environment variables that the proxy gets. Others could contain secrets of the node.
 _VARIABLES: Final = ("PATH", "SSL_CERT_FILE", "SSL_CERT_DIR")
 
@@ -53,7 +53,7 @@ class Downloads(Protocol):
     """The downloads of one sandbox. Each method takes a host and a port."""
 
     mode: Mode
-    #: A listening socket for HTTP in its network. It belongs to the proxy.
+    #: A listening socket for HTTP in the sandbox's network. The proxy owns it.
     listener: socket.socket
 
     async def admit(self, host: str, port: int) -> bytes | None:
@@ -77,7 +77,7 @@ class ProxiedSandbox:
         certificate: Key and certificate for all hosts with secrets.
         hosts: Names of secrets by the names of the hosts that get them.
         dial: Opens a connection from its network to a host, if its rules allow that.
-        downloads: None: its other requests do not pass the proxy.
+        downloads: Serves its downloads. If None, only requests to hosts with secrets use the proxy.
     """
 
     project: str
@@ -134,7 +134,7 @@ class SecretProxy:
 
     def _has_room(self, own: int) -> bool:
         """Return whether a proxy with `own` requests in progress may start another one."""
-        total = int(_FILES_PART * resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+        total = int(_FILES_FRACTION * resource.getrlimit(resource.RLIMIT_NOFILE)[0])
         used = sum(len(each.requests) for each in self._by_project.values())
         return own < project_limit(total, used - own)
 
@@ -156,7 +156,7 @@ class _IdleError(Exception):
 class _ProjectProxy:
     """The proxy of one project. `SecretProxy` describes the methods for sandboxes.
 
-    The listening sockets stay open if the process ends, so programs only wait for the next one.
+    The listening sockets stay open if the process ends, so programs just wait for its restart.
     """
 
     def __init__(self, project: str, store: SecretStore, has_room: Callable[[int], bool]) -> None:
@@ -217,7 +217,7 @@ class _ProjectProxy:
                 logger.exception("the connection with a proxy has failed")
             raise_if_cancelled()
             if not is_idle:
-                await asyncio.sleep(_RESTART_S)
+                await asyncio.sleep(_RESTART_DELAY_S)
 
     async def _run_process(self) -> None:
         """Run one process until it ends."""
@@ -230,7 +230,7 @@ class _ProjectProxy:
                     os.fdopen(os.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
                     charged("proxy", self._project, pidfd.fileno(), self._requests_bytes),
                 ):
-                    await self._talk(Channel(own))
+                    await self._serve_process(Channel(own))
             finally:
                 process.kill()
                 while self._answers:
@@ -241,7 +241,7 @@ class _ProjectProxy:
     def _requests_bytes(self) -> int:
         return len(self.requests) * _REQUEST_BYTES
 
-    async def _talk(self, channel: Channel) -> None:
+    async def _serve_process(self, channel: Channel) -> None:
         """Send the state of all sandboxes to a new process, and serve its requests."""
         for sandbox_id, served in self._served.items():
             self.add(sandbox_id, served)
@@ -264,13 +264,13 @@ class _ProjectProxy:
                 request.add_done_callback(self.requests.discard)
 
     async def _send(self, channel: Channel) -> None:
-        """Tell the process what has changed: secrets before the sandboxes that need them."""
+        """Send changes to the process. Secrets are sent before the sandboxes that need them."""
         while True:
             if self._new_secrets:
                 name = self._new_secrets.pop()
                 # The process only has the secrets that a sandbox uses now.
-                found = self._store.header_secret(name) if self._is_used(name) else ("", "")
-                await channel.send(PutSecret(name, *found))
+                secret = self._store.header_secret(name) if self._is_used(name) else ("", "")
+                await channel.send(PutSecret(name, *secret))
             elif self._new_limits:
                 sandbox_id = self._new_limits.pop()
                 await channel.send(Limit(sandbox_id, self._served[sandbox_id].memory_bytes))
@@ -288,7 +288,7 @@ class _ProjectProxy:
             else:
                 self._wake.clear()
                 try:
-                    async with asyncio.timeout(None if self._served else _IDLE_S):
+                    async with asyncio.timeout(None if self._served else _IDLE_TIMEOUT_S):
                         await self._wake.wait()
                 except TimeoutError:
                     raise _IdleError from None
@@ -339,7 +339,7 @@ async def _send_listeners(channel: Channel, sandbox_id: str, served: ProxiedSand
     if served.downloads is not None:
         mode, listeners[HTTP_PORT] = served.downloads.mode, served.downloads.listener
     with contextlib.ExitStack() as stack:
-        # Copies, because the sandbox can end before the process reads the messages.
+        # Duplicate the sockets, because the sandbox can end before the process reads the messages.
         copies = {port: stack.enter_context(each.dup()) for port, each in listeners.items()}
         for port, listener in copies.items():
             await channel.send(Serve(sandbox_id, served.certificate, hosts, mode, port), listener)

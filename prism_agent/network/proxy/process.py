@@ -58,25 +58,27 @@ logger = logging.getLogger(__name__)
 
 #: Maximum open connections of one sandbox. Further connections wait.
 _CONNECTIONS_MAX: Final = 64
-#: The maximum for each port if the proxy serves the sandbox's downloads. uv opens 50 for each host.
+#: The maximum connections for each port if the proxy serves the sandbox's downloads. uv opens 50
+#: connections to each host.
 _DOWNLOADS_MAX: Final = 128
-#: A sandbox may open one connection to a port for each such amount of its memory limit. So a
-#: project's quota also bounds the memory of its connections in the proxy, the agent and the kernel.
-_MEMORY_OF_CONNECTION_BYTES: Final = 4 * MIB
-#: Open files for one connection: itself, two connections to its host, and two links to the agent.
-_FILES_OF_CONNECTION: Final = 5
+#: A sandbox may open one connection to a port for each 4 MiB of its memory limit. So a project's
+#: quota also bounds the memory of its connections in the proxy, the agent and the kernel.
+_MEMORY_PER_CONNECTION_BYTES: Final = 4 * MIB
+#: The file descriptors that one connection needs: its own socket, two connections to its host, and
+#: two links to the agent.
+_FILES_PER_CONNECTION: Final = 5
 #: Guaranteed connections for each port. This is also the limit once all connections together could
 #: need half of the proxy's file descriptors.
-_CONNECTIONS_ASSURED: Final = 8
+_CONNECTIONS_GUARANTEED: Final = 8
 #: Hosts of one sandbox whose certificates are kept.
 _HOSTS_MAX: Final = 32
-#: The part of a URL that the log of connections gets.
+#: The maximum length of a URL's path in the connection log.
 _PATH_BYTES_MAX: Final = 4096
-#: Time for the first bytes of a program. Browsers connect before they have a request.
-_GREETING_S: Final = 60.0
-_HANDSHAKE_S: Final = 15.0
+#: How long to wait for the first bytes of a program. Browsers connect before they have a request.
+_FIRST_BYTES_TIMEOUT_S: Final = 60.0
+_HANDSHAKE_TIMEOUT_S: Final = 15.0
 #: Time for the agent to resolve the name of a host, and to connect to it.
-_CONNECT_S: Final = 30.0
+_CONNECT_TIMEOUT_S: Final = 30.0
 _BUFFER_BYTES: Final = 64 * 1024
 #: Wait after an error of the listening socket, or while the proxy has too many connections.
 _ACCEPT_PAUSE_S: Final = 0.5
@@ -154,7 +156,9 @@ class Proxy:
         #: By sandbox: how many connections to a port its memory limit allows.
         self._allowed: dict[str, int] = {}
         #: Requests that the agent has not answered yet.
-        self._awaited: dict[int, asyncio.Future[tuple[Connected, socket.socket | None]]] = {}
+        self._pending_requests: dict[
+            int, asyncio.Future[tuple[Connected, socket.socket | None]]
+        ] = {}
         self._last_number = 0
         #: The open connections of all sandboxes.
         self._connections: set[asyncio.Task[None]] = set()
@@ -181,7 +185,7 @@ class Proxy:
                         _close_after(listener, file)
                         self._listeners.setdefault(message.sandbox_id, []).append(listener)
                     case Limit(sandbox_id, memory_bytes):
-                        self._allowed[sandbox_id] = memory_bytes // _MEMORY_OF_CONNECTION_BYTES
+                        self._allowed[sandbox_id] = memory_bytes // _MEMORY_PER_CONNECTION_BYTES
                     case Forget(sandbox_id):
                         self._allowed.pop(sandbox_id, None)
                         self._forget(sandbox_id)
@@ -193,14 +197,14 @@ class Proxy:
             listener.cancel()
 
     def _resolve(self, message: Connected, file: socket.socket | None) -> None:
-        waiting = self._awaited.pop(message.number, None)
+        waiting = self._pending_requests.pop(message.number, None)
         if waiting is not None and not waiting.done():
             waiting.set_result((message, file))
         elif file is not None:
             file.close()
 
     async def _serve(self, sandbox: Serve, listener: socket.socket) -> None:
-        """Accept connections of one sandbox until cancelled. Then all of them end."""
+        """Accept connections of one sandbox until cancelled, and then close all of them."""
         listener.setblocking(False)
         has_secrets = sandbox.hosts and sandbox.port == HTTPS_PORT
         context = server_context(sandbox.certificate, sandbox.hosts) if has_secrets else None
@@ -230,19 +234,25 @@ class Proxy:
 
     def _connections_max(self, sandbox: Serve) -> int:
         """Return how many connections a sandbox may have to one port now."""
-        crowd = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (2 * _FILES_OF_CONNECTION)
-        allowed = self._allowed.get(sandbox.sandbox_id, 0) if len(self._connections) < crowd else 0
-        most = _CONNECTIONS_MAX if sandbox.mode is Mode.DIRECT else _DOWNLOADS_MAX
-        return min(most, max(allowed, _CONNECTIONS_ASSURED))
+        busy_threshold = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (
+            2 * _FILES_PER_CONNECTION
+        )
+        allowed = (
+            self._allowed.get(sandbox.sandbox_id, 0)
+            if len(self._connections) < busy_threshold
+            else 0
+        )
+        hard_limit = _CONNECTIONS_MAX if sandbox.mode is Mode.DIRECT else _DOWNLOADS_MAX
+        return min(hard_limit, max(allowed, _CONNECTIONS_GUARANTEED))
 
     async def _handle(self, port: _Listener, program: socket.socket) -> None:
-        """Serve one connection of a program. No error of it may end those of other sandboxes."""
+        """Serve one connection of a program. An error must not affect other connections."""
         sandbox = port.sandbox
         try:
             with program:
                 host = ""
                 if sandbox.mode is not Mode.DIRECT:
-                    async with asyncio.timeout(_GREETING_S):
+                    async with asyncio.timeout(_FIRST_BYTES_TIMEOUT_S):
                         host = await peek_host(program, is_tls=sandbox.port == HTTPS_PORT)
                 if port.context and (sandbox.mode is Mode.DIRECT or host in sandbox.hosts):
                     await self._exchange(sandbox, program, port.context, host)
@@ -253,7 +263,7 @@ class Proxy:
         except* (*CONNECTION_ERRORS, RefusedError):
             pass  # the program has gone, speaks no TLS, or cannot reach its host
         except* Exception as group:  # noqa: BLE001  # code in the sandbox controls the input
-            # Without the text, which could contain a secret.
+            # Log only the types, because a message could contain a secret.
             logger.error("a request of a sandbox failed: %s", [type(e) for e in group.exceptions])
 
     async def _admit(self, port: _Listener, host: str) -> bool:
@@ -287,7 +297,7 @@ class Proxy:
                     await writer.wait_closed()
             finally:
                 writer.transport.abort()
-        # Some programs look at the certificate only after the handshake.
+        # Some programs check the certificate only after the handshake, and then just disconnect.
         if host and context is not None and not is_used:
             await self._send(
                 Note(sandbox.sandbox_id, host, sandbox.port, is_refused=writer is None)
@@ -343,16 +353,16 @@ class Proxy:
         """Send a request to the agent, and return its answer."""
         self._last_number += 1
         number = self._last_number
-        self._awaited[number] = asyncio.get_running_loop().create_future()
-        waiting = self._awaited[number]
+        self._pending_requests[number] = asyncio.get_running_loop().create_future()
+        waiting = self._pending_requests[number]
         try:
-            async with asyncio.timeout(_CONNECT_S):
+            async with asyncio.timeout(_CONNECT_TIMEOUT_S):
                 await self._send(kind(number, sandbox.sandbox_id, host, sandbox.port))
                 return await waiting
         except TimeoutError:
             raise RefusedError(504, f"{host} does not answer") from None
         finally:
-            self._awaited.pop(number, None)
+            self._pending_requests.pop(number, None)
 
     async def _ask_for_socket(
         self, kind: type[Connect | OpenLink], sandbox: Serve, host: str
@@ -367,7 +377,7 @@ class Proxy:
         connection = await self._ask_for_socket(Connect, sandbox, host)
         tls: dict[str, Any] = {}
         if sandbox.port == HTTPS_PORT:
-            tls = {"ssl": self._context, "ssl_handshake_timeout": _HANDSHAKE_S}
+            tls = {"ssl": self._context, "ssl_handshake_timeout": _HANDSHAKE_TIMEOUT_S}
             tls["server_hostname"] = host
         try:
             reader, writer = await asyncio.open_connection(
@@ -401,7 +411,7 @@ async def _accept(
     program: socket.socket, context: ssl.SSLContext | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     loop = asyncio.get_running_loop()
-    # The head and the body of a response are two writes.
+    # Disable Nagle's algorithm, because the head and the body of a response are separate writes.
     program.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     reader = asyncio.StreamReader(limit=_BUFFER_BYTES)
     protocol = asyncio.StreamReaderProtocol(reader)
@@ -409,7 +419,7 @@ async def _accept(
         lambda: protocol,
         program,
         ssl=context,
-        ssl_handshake_timeout=_HANDSHAKE_S if context else None,
+        ssl_handshake_timeout=_HANDSHAKE_TIMEOUT_S if context else None,
     )
     return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 

@@ -8,11 +8,11 @@ import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from prism_agent.network.proxy.headers import OF_CONNECTION, Headers
+from prism_agent.network.proxy.headers import HOP_BY_HOP_HEADERS, Headers
 from prism_agent.network.proxy.store_link import Head, Lookup
 
 #: Headers that the host gets, and that are a part of the key.
-_KEYED: Final = frozenset(
+_KEY_HEADERS: Final = frozenset(
     {b"accept", b"cargo-protocol", b"git-protocol", b"content-type", b"content-encoding"}
 )
 #: Headers that the proxy handles itself, or that only describe the program. Any other header may
@@ -30,15 +30,15 @@ _DROPPED: Final = frozenset(
     """.split()
 )
 #: The POST requests that only read: `git fetch`, and `npm audit`, which `npm install` calls.
-_READING: Final = re.compile(rb"[^?]*(/git-upload-pack|/-/npm/v1/security/[a-z/]+)")
+_READ_ONLY_POST: Final = re.compile(rb"[^?]*(/git-upload-pack|/-/npm/v1/security/[a-z/]+)")
 _GIT: Final = re.compile(rb"[^?]*(/git-upload-pack|/info/refs\?service=git-upload-pack)")
 _RANGE: Final = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
 _MAX_AGE: Final = re.compile(r"max-age=([0-9]{1,9})")
-#: A program cannot ask for a response that is younger than this. pip and apt ask for age 0 with
-#: each index, and a thousand sandboxes must not cause a thousand requests.
+#: A lower `max-age` in a request is raised to this value. pip and apt request age 0 for each index,
+#: and a thousand sandboxes must not cause a thousand requests to the host.
 _AGE_S_MIN: Final = 30
 #: Headers of a response that are not passed on.
-_UNSHARED: Final = OF_CONNECTION | {b"alt-svc", b"transfer-encoding"}
+_UNSHARED: Final = HOP_BY_HOP_HEADERS | {b"alt-svc", b"transfer-encoding"}
 
 
 class RequestConditions(NamedTuple):
@@ -71,9 +71,9 @@ def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool
         headers: Its headers, with names in lower case.
         records: Whether the sandbox has a recording, which also keeps some POST requests.
     """
-    if unknown := sorted({name for name, _ in headers} - _KEYED - _DROPPED):
+    if unknown := sorted({name for name, _ in headers} - _KEY_HEADERS - _DROPPED):
         return f"its header {unknown[0].decode()[:40]} may be a credential"
-    if method == b"POST" and records and _READING.fullmatch(target):
+    if method == b"POST" and records and _READ_ONLY_POST.fullmatch(target):
         return ""
     if method not in (b"GET", b"HEAD"):
         return f"the method {method.decode()[:20]} may change something"
@@ -86,7 +86,7 @@ def make_lookup(
     method: bytes, target: bytes, headers: Headers, body: bytes
 ) -> tuple[Lookup, RequestConditions]:
     """Return the store lookup and the conditions of a request that `why_private` has allowed."""
-    keyed = {b"accept": b"*/*"} | {name: value for name, value in headers if name in _KEYED}
+    keyed = {b"accept": b"*/*"} | {name: value for name, value in headers if name in _KEY_HEADERS}
     values = {name.decode(): value.decode("latin-1") for name, value in headers}
     conditions = RequestConditions(
         *(values.get(name.replace("_", "-"), "") for name in RequestConditions._fields)
@@ -118,10 +118,10 @@ def make_head(
     if method == b"HEAD" or status in (204, 304):
         size = 0
     left_out = _UNSHARED if method == b"HEAD" else _UNSHARED | {b"content-length"}
-    kept = [
+    forwarded = [
         (name.decode(), value.decode("latin-1")) for name, value in headers if name not in left_out
     ]
-    return Head(status, kept, size, address), is_chunked or size >= 0
+    return Head(status, forwarded, size, address), is_chunked or size >= 0
 
 
 def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedResponse:
@@ -130,21 +130,21 @@ def fit(head: Head, method: bytes, conditions: RequestConditions) -> FittedRespo
     tag, modified = head.get("etag"), head.get("last-modified")
     if head.status == 200 and method != b"POST":
         if conditions.if_none_match:
-            is_known = conditions.if_none_match == tag
+            is_unmodified = conditions.if_none_match == tag
         else:
-            is_known = bool(modified) and conditions.if_modified_since == modified
-        if is_known:
+            is_unmodified = bool(modified) and conditions.if_modified_since == modified
+        if is_unmodified:
             return FittedResponse(304, headers, 0, 0)
     if method == b"HEAD" or head.status == 204:
         return FittedResponse(head.status, headers, 0, 0)
     if head.size < 0:
         return FittedResponse(head.status, headers, 0, -1)
     status, start, end = head.status, 0, head.size
-    asked = (
+    range_match = (
         _RANGE.fullmatch(conditions.range) if conditions.if_range in ("", tag, modified) else None
     )
-    if asked and any(asked.groups()) and status == 200 and method == b"GET":
-        first, last = asked.groups()
+    if range_match and any(range_match.groups()) and status == 200 and method == b"GET":
+        first, last = range_match.groups()
         start = int(first) if first else max(0, end - int(last))
         end = min(end, int(last) + 1) if first and last else end
         status, part = 206, f"{start}-{end - 1}"

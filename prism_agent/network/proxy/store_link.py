@@ -33,8 +33,8 @@ class Head(Struct, frozen=True, tag=1):
     Attributes:
         headers: The headers, with names in lower case, and without hop-by-hop headers.
         size: The size of the body; -1: not known yet.
-        address: The IP address of the host. The store keeps it only if it needs its own address
-            rule.
+        address: The IP address of the host. The store keeps the address only if a sandbox needs an
+            address rule to reach it.
     """
 
     status: int

@@ -37,7 +37,8 @@ _VARIABLES: Final = dict.fromkeys(
     ),
     CERTIFICATES,
 ) | {"APT_CONFIG": _APT_CONFIG, "SYSTEM_WGETRC": _WGETRC}
-#: Not JAVA_TOOL_OPTIONS: each JVM would print it, and tests read the output of `java -version`.
+#: JAVA_TOOL_OPTIONS is not used, because each JVM would print it, which breaks tests that read the
+#: output of `java -version`.
 #: Scripts often replace MAVEN_OPTS, and old Maven wrappers do not read MAVEN_DEBUG_OPTS.
 _OPTIONS: Final = dict.fromkeys(
     ("MAVEN_OPTS", "MAVEN_DEBUG_OPTS", "GRADLE_OPTS"), f"-Djavax.net.ssl.trustStore={_JAVA_STORE}"
@@ -45,8 +46,8 @@ _OPTIONS: Final = dict.fromkeys(
 #: Limit for the certificates of an image, which is untrusted. Real systems have about 150.
 _JAVA_CERTIFICATES_MAX: Final = 1000
 
-#: The indexes of a recording get old on purpose. Not APT::Key::GPGVCommand: with that setting, the
-#: apt of Debian 13 needs gpgv, which its images lack.
+#: The package indexes in a recording are meant to be used after they expire. APT::Key::GPGVCommand
+#: is not used, because the apt of Debian 13 would then need gpgv, which its images lack.
 _APT_FOR_RECORDINGS: Final = f"""\
 Acquire::Check-Valid-Until "false";
 Dir::Bin::apt-key "{_APT_KEY}";

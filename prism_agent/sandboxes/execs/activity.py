@@ -1,8 +1,8 @@
 """Records when a sandbox was last used, for its idle timeout.
 
-Times are kept by the monotonic clock, so that setting the wall clock neither ends a sandbox nor
-keeps it alive. Times from before this process, and times from a supervisor, come as wall clock
-times. They are converted by their distance from now.
+Times are measured with the monotonic clock, so that setting the wall clock neither ends a sandbox
+nor keeps it alive. Times from an earlier agent process or from a supervisor are wall clock times.
+They are converted to monotonic times of the same age.
 """
 
 import contextlib
@@ -16,7 +16,7 @@ class Activity:
     def __init__(self) -> None:
         #: Monotonic time of the last use. Invariant: it was not in the future when it was set.
         self.last_s = time.monotonic()
-        #: Calls in progress that run no exec, such as file calls. They count as use.
+        #: The number of calls in progress that run no exec, such as file calls. They count as use.
         self._calls = 0
 
     @property
@@ -35,7 +35,7 @@ class Activity:
     def record_use(self, at_s: float) -> None:
         """Set the last use to a wall clock time, if that is later than the current value.
 
-        A time in the future counts as now: a supervisor that was taken over can report any time.
+        A time in the future counts as now, because a compromised supervisor can report any time.
         """
         self.last_s = max(self.last_s, _monotonic(at_s))
 

@@ -28,7 +28,7 @@ class RunningSandbox:
 
     @property
     def working_directory(self) -> str:
-        """Where commands and relative paths begin."""
+        """The directory in which commands start, and to which paths are relative."""
         return self.config.working_directory or "/"
 
 
@@ -60,7 +60,7 @@ async def find_context(
 
     Args:
         running: The running sandbox, with the settings of its image.
-        user: The user that the request names; empty: that of the image.
+        user: The user that the request names. If empty, the image's user is used.
         environment: The sandbox's environment variables. They override those of its image.
         groups: Further groups that the request names.
         options: As in `ExecContext`.
@@ -72,10 +72,10 @@ async def find_context(
     if running is None:
         raise SandboxGoneError("the sandbox ended")
     # An image may ask for all devices of a machine, as images for GPUs do.
-    of_devices = device_environment(running.devices)
-    variables = {**running.config.environment, **of_devices, **environment}
+    device_variables = device_environment(running.devices)
+    variables = {**running.config.environment, **device_variables, **environment}
     try:
-        found = await running.guest.find_user(user or running.config.user)
+        account = await running.guest.find_user(user or running.config.user)
     except InvalidArgumentError as error:
         if user:
             raise
@@ -87,12 +87,12 @@ async def find_context(
             "or /etc/group: correct the image, or name another user",
             field="start.user",
         ) from None
-    named = [await _find_group(running.guest, each) for each in groups]
-    # As in Docker, the primary group is a supplementary one too. Otherwise a set-group-id program
-    # would leave it, and could read files that are closed to just this group.
-    ids = (found.gid, *named, *running.devices.additional_gids, *found.groups)
-    found = replace(found, groups=tuple(dict.fromkeys(ids)))
-    return ExecContext(found, running.working_directory, variables, options or {})
+    requested_gids = [await _find_group(running.guest, each) for each in groups]
+    # As in Docker, the primary group is also a supplementary group. Otherwise a setgid program
+    # would drop the primary group, and could read files that deny access to that group.
+    ids = (account.gid, *requested_gids, *running.devices.additional_gids, *account.groups)
+    account = replace(account, groups=tuple(dict.fromkeys(ids)))
+    return ExecContext(account, running.working_directory, variables, options or {})
 
 
 async def _find_group(guest: Guest, name: str) -> int:

@@ -1,8 +1,8 @@
 """Controls running execs for clients: signals, input, and back-pressure on the output.
 
-While clients follow an exec, it may write only as much as its ring holds beyond what the slowest of
-them has read. So no client misses output. An exec without clients never waits: new output
-overwrites the oldest. If its start asked for that, it is killed.
+While clients follow an exec, the exec can be at most one ring size ahead of the slowest client. So
+no client misses output. An exec without clients never waits: new output overwrites the oldest
+output. If its request has set `kill_on_disconnect`, an exec without clients is killed.
 
 A client that lost its connection has a grace period to attach again before either happens. With
 `skip_unread_output`, the exec also continues when its client has stopped reading.
@@ -26,7 +26,7 @@ from prism_contract.errors import SandboxGoneError, WrongStateError
 #: Ctrl-D, which ends the input of a terminal.
 _END_OF_INPUT = b"\x04"
 #: Offset of a client that has stopped reading. No exec reaches it.
-_FAR: Final = 1 << 60
+_IGNORED_OFFSET: Final = 1 << 60
 
 
 class ExecControl:
@@ -40,14 +40,14 @@ class ExecControl:
     def __init__(self, disconnect_grace_s: float) -> None:
         self._disconnect_grace_s = disconnect_grace_s
         self.link = SupervisorLink()
-        #: Brings the files of execs to the supervisor; None before the first connection.
+        #: Passes the files of execs to the supervisor. None before the first connection.
         self._channel: ExecChannel | None = None
         self._overdue = OverdueExecs(self.link.disconnected.set)
 
     # ── signals and input ──
 
     def signal(self, exec_: Exec, number: int, *, first_only: bool = False) -> None:
-        """Send a signal to all processes of an exec, or only to the one that was started.
+        """Send a signal to all processes of an exec, or only to its first process.
 
         Raises:
             WrongStateError: The exec has ended.
@@ -114,7 +114,7 @@ class ExecControl:
         exec_.readers[token] = offset
         self._cancel_timers(exec_)
         window = min(exec_.readers.values()) + exec_.ring_bytes
-        # Sent only after a quarter of the ring, to save messages.
+        # To save messages, send the window only when it has advanced by a quarter of the ring.
         if exec_.window < 0 or window - exec_.window >= exec_.ring_bytes // 4:
             self._set_window(exec_, window)
 
@@ -122,7 +122,7 @@ class ExecControl:
     def sending(self, exec_: Exec, token: object, is_reading: Callable[[], bool]) -> Iterator[None]:
         """Stop waiting for a client if it takes too long to accept the output sent in the block.
 
-        The timeout is short while the client reports that nobody reads.
+        The timeout is shorter while `is_reading` returns False.
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + limits.UNREAD_GRACE_S
@@ -133,7 +133,7 @@ class ExecControl:
             if is_reading() and loop.time() < end_s:
                 timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
             else:
-                self._pass_reader(exec_, token)
+                self._ignore_reader(exec_, token)
 
         timer = loop.call_later(limits.NOT_READING_GRACE_S, check)
         try:
@@ -141,14 +141,14 @@ class ExecControl:
         finally:
             timer.cancel()
 
-    def _pass_reader(self, exec_: Exec, token: object) -> None:
+    def _ignore_reader(self, exec_: Exec, token: object) -> None:
         """Do not wait for a client until it reads again."""
-        exec_.readers[token] = _FAR
-        if min(exec_.readers.values()) == _FAR and exec_.running:
+        exec_.readers[token] = _IGNORED_OFFSET
+        if min(exec_.readers.values()) == _IGNORED_OFFSET and exec_.running:
             self._set_window(exec_, protocol.OVERWRITE)
 
     def remove_reader(self, exec_: Exec, token: object) -> None:
-        """Remove a client. After the last one, the times of `_start_timers` begin."""
+        """Remove a client. If it was the last client, start the overwrite and kill timers."""
         exec_.readers.pop(token, None)
         self._start_timers(exec_)
 
@@ -165,7 +165,7 @@ class ExecControl:
     # ── execs without a client ──
 
     def _start_timers(self, exec_: Exec) -> None:
-        """If a running exec has no client, let it overwrite output and kill it when it is time."""
+        """Start the overwrite and kill timers of a running exec, if it has no client."""
         if exec_.readers or not exec_.running:
             return
         loop = asyncio.get_running_loop()

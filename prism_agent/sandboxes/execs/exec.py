@@ -29,9 +29,10 @@ from prism_daemon_base.files import write_all, write_atomically
 logger = logging.getLogger(__name__)
 
 VERSION = 1
-#: Reason of an exec that a stop of its sandbox has ended.
+#: The exit reason of an exec that ended because its sandbox was stopped.
 SANDBOX_ENDED: Final = "SANDBOX_ENDED"
-#: The record of a saved machine is hostile, and its numbers must fit into the fields of the API.
+#: Records from a saved virtual machine are untrusted, so their numbers are limited to the range of
+#: the API's fields.
 _Amount = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
 
 
@@ -58,11 +59,10 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     request_id: str
     #: Digest of the request, to refuse a different request with the same id.
     digest: str
-    #: At most `limits.ARGV_KEPT_MAX` characters.
+    #: The command, truncated to `limits.ARGV_KEPT_MAX` characters.
     argv: list[str]
     start_time_s: float
-    #: How often the kernel had killed a process of the sandbox for lack of memory when the exec
-    #: started.
+    #: The sandbox's count of OOM kills at the time when the exec started.
     oom_kills: int
     stdin: bool
     #: The exec has a terminal. Its output is then a single stream.
@@ -77,7 +77,7 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     kill_on_disconnect: bool = False
     #: The exec was sent a SIGKILL because it had no client.
     disconnected: bool = False
-    #: The stop of its sandbox has ended the exec.
+    #: The exec ended because its sandbox was stopped.
     interrupted: bool = False
     #: A tool runs the exec for its own purposes. People do not see it in lists and logs.
     helper: bool = False
@@ -87,7 +87,7 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     timeout_s: float = 0.0
     #: The number of its step in the history of the sandbox; 0: it has none.
     step: int = 0
-    #: None: the exec runs, or was not measured.
+    #: The resource usage. None if the exec still runs, or was not measured.
     usage: ExecUsage | None = None
 
 
@@ -218,12 +218,12 @@ class Exec:
             return self.header
         try:
             header = ring.header()
-            # An ended exec cannot run again, although a supervisor that was taken over may say so.
+            # An ended exec cannot run again, even if a compromised supervisor reports that it does.
             if self.header is None or header.state >= self.header.state:
                 self.header = header
         except ProtocolError as error:
-            # The disk fails, or the sandbox's kernel was taken over. Logged once, since the header
-            # is read after each message of the supervisor.
+            # The disk is failing, or the sandbox's kernel is compromised. Log this only once,
+            # because the header is read after each message of the supervisor.
             if not self._unreadable_logged:
                 self._unreadable_logged = True
                 logger.error(
@@ -323,12 +323,12 @@ class Exec:
 
 def truncate_argv(argv: list[str], length_max: int) -> list[str]:
     """Return the first `length_max` characters of a command, with "…" if more followed."""
-    left = length_max
+    remaining = length_max
     for number, argument in enumerate(argv):
         # Each argument counts one character more, to limit the number of empty arguments too.
-        if len(argument) + 1 > left:
-            return [*argv[:number], f"{argument[:left]}…"]
-        left -= len(argument) + 1
+        if len(argument) + 1 > remaining:
+            return [*argv[:number], f"{argument[:remaining]}…"]
+        remaining -= len(argument) + 1
     return argv
 
 
@@ -351,7 +351,10 @@ def _files(directory: Path, suffix: str) -> list[Path]:
 
 
 def _read_record(path: Path) -> ExecRecord | None:
-    """Return the last complete record of a file, or None. One of a saved machine is hostile."""
+    """Return the last complete record of a file, or None.
+
+    The file is untrusted if it comes from a saved virtual machine.
+    """
     try:
         lines = path.read_bytes().splitlines()
     except OSError:

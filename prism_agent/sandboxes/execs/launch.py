@@ -39,7 +39,7 @@ def launch(
         start: The request.
         context: User, default directory and environment.
         client: The connection to the supervisor.
-        channel: Brings the files to the supervisor.
+        channel: Passes the exec's files to the supervisor.
         prepared_ring: The ring that was prepared at the start of the sandbox; None: create one.
 
     Raises:
@@ -83,7 +83,8 @@ def _encode_spec(exec_: Exec, start: sandbox_pb2.ExecStart, context: ExecContext
     for name, option in context.options.items():
         env[name] = f"{option} {env.get(name, '')}".rstrip()
     directory = context.directory
-    if start.cwd == "~" or start.cwd.startswith("~/"):  # as in paths of files
+    # Expand the home directory, as file calls do.
+    if start.cwd == "~" or start.cwd.startswith("~/"):
         directory = context.user.home + start.cwd[1:]
     elif start.cwd:
         directory = posixpath.join(directory, start.cwd)

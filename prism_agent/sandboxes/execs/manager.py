@@ -40,8 +40,8 @@ from prism_contract.names import generate_id
 
 logger = logging.getLogger(__name__)
 
-#: Exit statuses from here on mean that a signal has ended the exec.
-_SIGNALED = 128
+#: An exit code of at least this value means that a signal has ended the exec.
+_SIGNAL_EXIT_CODE_MIN = 128
 
 
 class ExecManager(ExecControl):
@@ -56,7 +56,8 @@ class ExecManager(ExecControl):
         lease_left_s: Returns the seconds until the sandbox's lease ends; None: it has no lease.
         metrics: The agent's metrics.
         secrets: The secrets of all sandboxes; None: this one uses none.
-        failed_read: Takes a wall clock time; returns why a read of the image has failed since.
+        failed_read: Returns why a read of the image has failed after the given wall clock time, or
+            an empty string if no read has failed.
         disconnect_grace_s: See `ExecControl`.
     """
 
@@ -94,9 +95,9 @@ class ExecManager(ExecControl):
         self.ended_out_of_memory = False
         #: The processes have ended because they were saved, and will be resumed.
         self.is_saved = False
-        #: Why the sandbox is being stopped, or was stopped last; empty: it never was.
+        #: The reason of the current or last stop. Empty if the sandbox was never stopped.
         self.stop_reason = ""
-        #: Wall clock time since when it is being stopped.
+        #: The wall clock time at which the current stop began.
         self._stop_s = math.inf
         self.activity = Activity()
         self._meter = Meter()
@@ -106,7 +107,7 @@ class ExecManager(ExecControl):
         #: Called when an exec begins, and when it has ended or is lost, before its record is saved.
         self.on_begin: Callable[[Exec], None] = lambda _: None
         self.on_end: Callable[[Exec], None] = lambda _: None
-        #: Called instead of `on_end` if the exec turns out never to have run.
+        #: Called instead of `on_end` if the exec has never run.
         self.on_drop: Callable[[Exec], None] = lambda _: None
 
     # ── connecting, and the end of the sandbox ──
@@ -117,8 +118,8 @@ class ExecManager(ExecControl):
         Args:
             running: The running sandbox.
             since_s: Wall clock time of the last use, for the idle timeout. None for a reconnect,
-                which does not count as use: code that has taken over the sandbox's kernel can break
-                the connection at any time.
+                which does not count as use, because a compromised guest kernel can break the
+                connection at any time.
 
         Raises:
             SandboxGoneError: The supervisor does not answer.
@@ -372,8 +373,10 @@ class ExecManager(ExecControl):
             record.out_of_memory = oom_kills > record.oom_kills
             self._oom_kills_seen = max(self._oom_kills_seen, oom_kills)
         record.data_unavailable = bool(self._failed_read(record.start_time_s))
-        # A program that handles the signal of a stop has a result like any other.
-        record.interrupted = header.exit_s >= self._stop_s and header.exit_code >= _SIGNALED
+        # A program that handles the stop signal and exits normally does not count as interrupted.
+        record.interrupted = (
+            header.exit_s >= self._stop_s and header.exit_code >= _SIGNAL_EXIT_CODE_MIN
+        )
         self.activity.record_use(header.exit_s)
         exec_.input.close()
         self._metrics.execs.labels(exec_.result()).inc()
@@ -443,7 +446,8 @@ class ExecManager(ExecControl):
         if main is None or not main.running or self._running is None:
             return None
         number = stop_signal(self._running.config)
-        # Only the first process: a database could not end in order if its workers ended first.
+        # Signal only the first process. A database cannot shut down cleanly if its workers end
+        # before it.
         self.link.send(Message(Request.SIGNAL, main.record.number, number, 1))
         return main
 
@@ -460,9 +464,9 @@ class ExecManager(ExecControl):
         return exec_
 
     async def _find_earlier(self, start: sandbox_pb2.ExecStart) -> Exec | None:
-        """Return the exec of an earlier copy of a request; None: it has not run until now."""
+        """Return the exec of an earlier copy of a request, or None if no copy has run."""
         while self.link.client is None and not self.ended:
-            # The agent reconnects. Only after that it knows whether this request has already run.
+            # The agent is reconnecting. Until then it cannot know whether this request has run.
             await self.changed.wait()
         return self._table.find_request(start)
 
@@ -482,7 +486,7 @@ class ExecManager(ExecControl):
         """
         if self.link.client is None or self._channel is None:
             raise SandboxGoneError("the sandbox ended")
-        if (others := len(self._table.running())) >= limits.EXECS_RUNNING_MAX:
+        if (running_count := len(self._table.running())) >= limits.EXECS_RUNNING_MAX:
             raise QueueFullError(
                 f"{limits.EXECS_RUNNING_MAX} execs already run in this sandbox, the maximum",
                 retry_after_s=1.0,
@@ -507,11 +511,11 @@ class ExecManager(ExecControl):
         )
         exec_ = Exec(self._ring_store, record)
         exec_.ring_bytes = self._ring_store.ring_bytes(
-            its.ring_bytes for its in self._table.written()
+            each.ring_bytes for each in self._table.written()
         )
         self._table.add(exec_)
         try:
-            self._meter.begin(exec_, overlaps=others > 0)
+            self._meter.begin(exec_, overlaps=running_count > 0)
             self.on_begin(exec_)  # a short command can end before `launch` returns
             prepared_ring = self._ring_store.take_prepared()
             launch(exec_, start, context, self.link.client, self._channel, prepared_ring)
@@ -544,5 +548,5 @@ class ExecManager(ExecControl):
         return self._table.get(exec_id)
 
     def listed(self, *, with_helpers: bool) -> list[Exec]:
-        """Return the execs in the order of their start, with or without those of tools."""
+        """Return the execs in the order of their start, with or without helper execs."""
         return [each for each in self._table.all() if with_helpers or not each.record.helper]

@@ -1,4 +1,4 @@
-"""Measures what a sandbox uses while its execs run (docs/adr/0210)."""
+"""Measures the resource usage of a sandbox while its execs run (docs/adr/0210)."""
 
 import asyncio
 import contextlib
@@ -9,16 +9,17 @@ from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.execs.exec import Exec, ExecUsage
 
 #: The peak memory is sampled while execs run, so that new page cache does not accumulate in it.
-#: This is the time until the first sample. It doubles up to the second number.
+#: The sampling interval starts at the first value, and doubles up to the second value.
 _FIRST_INTERVAL_S, _INTERVAL_MAX_S = 0.1, 1.0
-#: After this many readings without a new exec, they become rare: a server can run for days.
+#: After this many samples without a new exec, `_RARE_INTERVAL_S` is used, because a server can run
+#: for days.
 _FREQUENT_READINGS: Final = 600
 _RARE_INTERVAL_S: Final = 30.0
 
 
 @dataclass(slots=True)
 class _Measurement:
-    """The counters of the sandbox at the start of an exec, and what was seen since."""
+    """The sandbox's counters at the start of an exec, and the values observed since then."""
 
     cpu_ns: int
     files_bytes: int
@@ -27,20 +28,20 @@ class _Measurement:
 
 
 class Meter:
-    """Measures the execs of one sandbox. All counters are those of the whole sandbox."""
+    """Measures the execs of one sandbox. All counters cover the whole sandbox."""
 
     def __init__(self) -> None:
         #: The counters of the running sandbox; None: it is not measured.
         self.footprint: Footprint | None = None
         self._running: dict[Exec, _Measurement] = {}
         self._timer: asyncio.TimerHandle | None = None
-        #: Readings of the timer since the last exec began.
+        #: The number of periodic samples since the last exec began.
         self._readings = 0
         #: The last known space of the sandbox's files.
         self._files_bytes = 0
 
     def begin(self, exec_: Exec, *, overlaps: bool) -> None:
-        """Begin to measure an exec that is about to start. `overlaps`: other execs run."""
+        """Start measuring an exec. `overlaps` says whether other execs are running."""
         if (footprint := self.footprint) is None:
             return
         if self._running:
@@ -62,17 +63,17 @@ class Meter:
             exec_: The exec.
             oom_kills: The OOM kills since its start.
         """
-        footprint, begun = self.footprint, self._running.get(exec_)
-        if footprint is None or begun is None:
+        footprint, measurement = self.footprint, self._running.get(exec_)
+        if footprint is None or measurement is None:
             return None
         self._read_peak(footprint)
         self.forget(exec_)
         return ExecUsage(
-            cpu_ns=max(0, (footprint.cpu_ns() or 0) - begun.cpu_ns),
-            peak_memory_bytes=begun.peak_memory_bytes,
-            written_bytes=max(0, self._read_files(footprint) - begun.files_bytes),
+            cpu_ns=max(0, (footprint.cpu_ns() or 0) - measurement.cpu_ns),
+            peak_memory_bytes=measurement.peak_memory_bytes,
+            written_bytes=max(0, self._read_files(footprint) - measurement.files_bytes),
             oom_kills=oom_kills,
-            overlaps=begun.overlaps,
+            overlaps=measurement.overlaps,
         )
 
     def forget(self, exec_: Exec) -> None:

@@ -11,8 +11,8 @@ from prism_agent.sandboxes.execs.exec import Exec
 class OverdueExecs:
     """Notices execs that still run after their time limit, or after a SIGKILL.
 
-    The supervisor of the sandbox ends them. But programs that have used up the sandbox's memory can
-    keep it waiting for the kernel.
+    Normally the supervisor ends such execs. But if programs have used up the sandbox's memory, the
+    supervisor can be blocked in the kernel.
 
     Args:
         on_overdue: Called when an exec is overdue, and regularly until it has ended.
@@ -20,7 +20,7 @@ class OverdueExecs:
 
     def __init__(self, on_overdue: Callable[[], None]) -> None:
         self._on_overdue = on_overdue
-        #: For each exec that must end, by its number.
+        #: A timer for each exec that must end, by the exec's number.
         self._timers: dict[int, asyncio.TimerHandle] = {}
 
     def expect_time_limit(self, exec_: Exec) -> None:

@@ -29,7 +29,7 @@ def stop_signal(config: ImageConfig) -> int:
 def with_image_command(
     start: sandbox_pb2.ExecStart, image: str, config: ImageConfig
 ) -> sandbox_pb2.ExecStart:
-    """Return a request with the command of the image, if it asks for this.
+    """Return the request, with the image's command filled in if it sets `image_command`.
 
     Raises:
         InvalidArgumentError: The image has no command.

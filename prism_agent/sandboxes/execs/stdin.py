@@ -1,7 +1,7 @@
 """Writes to the stdin of an exec.
 
 A client can number its input. If its connection breaks, it cannot know how much has arrived, so it
-sends the last part again, and the agent skips what the exec has got already.
+sends the last part again, and the agent skips the bytes that the exec has already received.
 """
 
 import asyncio
@@ -56,7 +56,7 @@ class ExecInput:
             InvalidArgumentError: Input before this data is missing.
         """
         async with self._lock:
-            view = self._without_known(data, sequence) if sequence else memoryview(data)
+            view = self._skip_received(data, sequence) if sequence else memoryview(data)
             if view and self._descriptor < 0:
                 self._descriptor = await reopen()
             while view and self._descriptor >= 0:
@@ -76,8 +76,8 @@ class ExecInput:
             if sequence:
                 self.sequence = max(sequence, self.sequence or 0)
 
-    def _without_known(self, data: bytes, sequence: int) -> memoryview:
-        """Return the part of numbered data that the exec has not got."""
+    def _skip_received(self, data: bytes, sequence: int) -> memoryview:
+        """Return the part of numbered data that the exec has not received yet."""
         begin = sequence - len(data)
         if self.sequence is None:
             self.sequence = begin

@@ -1,4 +1,4 @@
-"""Streams output to clients: that of one exec from any position on, or the logs of all execs."""
+"""Streams output to clients: the output of one exec from any position, or the logs of all execs."""
 
 import asyncio
 from collections import defaultdict
@@ -23,9 +23,9 @@ from prism_contract.errors import (
     SandboxSavedError,
 )
 
-#: Bytes that are read first, from the end. If they have too few lines, the next attempt reads four
-#: times as much.
-_FIRST_BYTES: Final = 64 * 1024
+#: The number of bytes that are first read from the end of a ring. If they contain too few lines,
+#: the next attempt reads four times as much.
+_FIRST_READ_BYTES: Final = 64 * 1024
 #: Protobuf tags of `ExecResponse.output`, and of sequence, stream and data in `ExecOutput`.
 _OUTPUT: Final = b"\x12"
 _SEQUENCE: Final = b"\x08"
@@ -46,7 +46,7 @@ class LogPosition:
     lines_before: int = 0
 
     def skip_lines(self, outputs: Iterable[Output]) -> Iterator[Output]:
-        """Yield what comes after the lines to skip."""
+        """Skip `lines_before` lines, and yield the remaining output."""
         for output in outputs:
             if not self.lines_before:
                 yield output
@@ -61,12 +61,12 @@ class LogPosition:
 async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
     """Return where the last `count` lines begin, and how many there are.
 
-    What comes after the last newline is a line too.
+    Text after the last newline also counts as a line.
     """
     end = ring.header().head
     if not count:
         return LogPosition(end), 0
-    length = _FIRST_BYTES
+    length = _FIRST_READ_BYTES
     while True:
         begin = ring.find_record(max(end - length, 0))
         newlines, is_complete = 0, True
@@ -77,7 +77,8 @@ async def find_last_lines(ring: Ring, count: int) -> tuple[LogPosition, int]:
                 data = bytes(output.data)
                 newlines += data.count(b"\n")
                 is_complete = data.endswith(b"\n")
-            await asyncio.sleep(0)  # a ring of single bytes takes a second
+            # Let other tasks run: reading a ring of one-byte records takes a second.
+            await asyncio.sleep(0)
         lines = newlines + (not is_complete)
         # The first line may have begun before this position, so one more is needed.
         if lines > count:
@@ -118,15 +119,14 @@ async def follow(
     try:
         if ring is not None:
             async for outputs in _follow_ring(execs, exec_, ring, token, check):
-                is_new = False
+                has_sent = False
                 with execs.sending(exec_, token, is_reading) if is_reading else nullcontext():
                     for response in encode_outputs(outputs, after_sequence):
-                        is_new = True
+                        has_sent = True
                         yield response
-                if not is_new:
-                    # Skipped output never waits for the client. Code that has taken over the
-                    # sandbox's own kernel can create endless such output, which would block the
-                    # event loop.
+                if not has_sent:
+                    # Skipped output never waits for the client. A compromised guest kernel can
+                    # produce such output endlessly, which would block the event loop.
                     await asyncio.sleep(0)
         status = exec_.exit()
         if status is None and execs.is_saved:
@@ -164,7 +164,8 @@ async def _follow_ring(
         if outputs:
             yield outputs
             execs.set_reader_offset(exec_, token, offset)
-        # Also after output: a process in the background may write faster than the client reads.
+        # Check for the end even if there was output, because a background process may write faster
+        # than the client reads.
         header = ring.header()
         if header.state is State.DRAINED and offset >= header.drained_head:
             # The supervisor's UPDATE may not have arrived yet.
@@ -208,18 +209,18 @@ async def stream_logs(
     since_s = request.since.ToNanoseconds() / 1e9
     positions: defaultdict[str, LogPosition] = defaultdict(LogPosition)
     if request.HasField("tail_lines"):
-        await _go_to_last_lines(_wanted(execs, request), request.tail_lines, positions)
+        await _seek_to_last_lines(_requested_execs(execs, request), request.tail_lines, positions)
     while True:
         changed = execs.changed
-        found = False
-        wanted = _wanted(execs, request)
+        has_output = False
+        wanted = _requested_execs(execs, request)
         for exec_ in wanted:
             async for response in _new_logs(exec_, since_s, positions[exec_.record.exec_id]):
-                found = True
+                has_output = True
                 yield response
         if not request.follow:
             return
-        if found:
+        if has_output:
             continue
         if execs.ended:
             raise SandboxGoneError("the sandbox ended")
@@ -228,14 +229,14 @@ async def stream_logs(
         await changed.wait()
 
 
-def _wanted(execs: ExecManager, request: sandbox_pb2.StreamLogsRequest) -> list[Exec]:
+def _requested_execs(execs: ExecManager, request: sandbox_pb2.StreamLogsRequest) -> list[Exec]:
     """Return the execs whose output a request asks for."""
     if request.exec_id:
         return [execs.get(request.exec_id)]
     return execs.listed(with_helpers=request.with_helpers)
 
 
-async def _go_to_last_lines(
+async def _seek_to_last_lines(
     wanted: list[Exec], count: int, positions: dict[str, LogPosition]
 ) -> None:
     """Set the positions so that the output of all execs together has `count` lines."""
@@ -244,8 +245,8 @@ async def _go_to_last_lines(
         if ring is None:
             continue
         try:
-            positions[exec_.record.exec_id], found = await find_last_lines(ring, count)
-            count -= found
+            positions[exec_.record.exec_id], line_count = await find_last_lines(ring, count)
+            count -= line_count
         finally:
             ring.close()
 

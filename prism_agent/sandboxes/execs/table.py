@@ -23,7 +23,7 @@ class ExecTable:
     The cost of an exec does not depend on how many there were before. An ended exec is examined
     once, or repeatedly while background processes can still write to its output.
 
-    Invariant: each exec is in exactly one of `_open`, `_kept` and `_without_output`.
+    Invariant: each exec is in exactly one of `_open`, `_with_output` and `_without_output`.
 
     Args:
         ring_store: Where the sandbox's rings and records are.
@@ -37,11 +37,11 @@ class ExecTable:
         #: following dictionaries is the exec's number.
         self._open: dict[int, Exec] = {}
         #: Ended execs whose output is kept, in the order in which they ended.
-        self._kept: dict[int, Exec] = {}
-        #: Disk space of the output of each exec in `_kept`, and its sum.
+        self._with_output: dict[int, Exec] = {}
+        #: Disk space of the output of each exec in `_with_output`, and its sum.
         self._sizes: dict[int, int] = {}
-        self._kept_bytes = 0
-        #: Execs in `_kept` whose output may still grow.
+        self._output_bytes = 0
+        #: Execs in `_with_output` whose output may still grow.
         self._growing: dict[int, Exec] = {}
         #: Execs whose ring may still be written to, by themselves or by background processes.
         self._written: dict[int, Exec] = {}
@@ -71,7 +71,7 @@ class ExecTable:
         exec_ = self._by_id.get(exec_id)
         if exec_ is not None:
             exec_.record.exec_id = new_id
-            # The order is that of the starts.
+            # Rebuild the dictionary, so that it stays in the order in which the execs started.
             self._by_id = {each.record.exec_id: each for each in self._by_id.values()}
             self.save(exec_)
 
@@ -83,11 +83,11 @@ class ExecTable:
         self._by_number.pop(number, None)
         self._by_request.pop(exec_.record.request_id, None)
         self._open.pop(number, None)
-        self._kept.pop(number, None)
+        self._with_output.pop(number, None)
         self._growing.pop(number, None)
         self._written.pop(number, None)
         self._without_output.pop(number, None)
-        self._kept_bytes -= self._sizes.pop(number, 0)
+        self._output_bytes -= self._sizes.pop(number, 0)
         exec_.remove()
 
     def all(self) -> list[Exec]:
@@ -172,19 +172,19 @@ class ExecTable:
         for exec_ in [exec_ for exec_ in self._open.values() if not exec_.running]:
             number = exec_.record.number
             del self._open[number]
-            self._kept[number] = self._growing[number] = exec_
+            self._with_output[number] = self._growing[number] = exec_
         for number, exec_ in list(self._growing.items()):
             self._measure(exec_)
             if exec_.forgotten or exec_.lost:
                 del self._growing[number]
         bytes_max = self._ring_store.kept_bytes_max()
-        while len(self._kept) > limits.EXECS_KEPT_MAX or self._kept_bytes > bytes_max:
-            oldest = _first_unread(self._kept)
+        while len(self._with_output) > limits.EXECS_KEPT_MAX or self._output_bytes > bytes_max:
+            oldest = _first_without_readers(self._with_output)
             if oldest is None:
                 break
             self._delete_output(oldest)
-        while len(self._kept) + len(self._without_output) > limits.REQUESTS_KEPT_MAX:
-            oldest = _first_unread(self._without_output)
+        while len(self._with_output) + len(self._without_output) > limits.REQUESTS_KEPT_MAX:
+            oldest = _first_without_readers(self._without_output)
             if oldest is None:
                 break
             self.drop(oldest)
@@ -192,15 +192,15 @@ class ExecTable:
     def _measure(self, exec_: Exec) -> None:
         number = exec_.record.number
         size = exec_.disk_bytes()
-        self._kept_bytes += size - self._sizes.get(number, 0)
+        self._output_bytes += size - self._sizes.get(number, 0)
         self._sizes[number] = size
 
     def _delete_output(self, exec_: Exec) -> None:
         number = exec_.record.number
-        del self._kept[number]
+        del self._with_output[number]
         self._growing.pop(number, None)
         size = self._sizes.pop(number, 0)
-        self._kept_bytes -= size
+        self._output_bytes -= size
         if self._ring_store.in_memory:
             exec_.ring_path.unlink(missing_ok=True)
         else:
@@ -209,6 +209,6 @@ class ExecTable:
         self._without_output[number] = exec_
 
 
-def _first_unread(execs: dict[int, Exec]) -> Exec | None:
+def _first_without_readers(execs: dict[int, Exec]) -> Exec | None:
     """Return the first exec that no client follows, or None."""
     return next((exec_ for exec_ in execs.values() if not exec_.readers), None)

@@ -24,7 +24,7 @@ class Head(msgspec.Struct, kw_only=True):
     Fields without a comment are described in prism.snapshot.v1.HistoryPart.
     """
 
-    #: A head is not synced before the catalogue gets it, so it is invalid after a reboot.
+    #: The file is not synced before the catalogue gets the head, so it is invalid after a reboot.
     boot_id: str = msgspec.field(default_factory=boot_id)
     first_step: int
     last_step: int
@@ -64,7 +64,7 @@ class Head(msgspec.Struct, kw_only=True):
 
 
 def read_head(directory: Path) -> Head | None:
-    """Return the head in the directory of a sandbox; None if it has none that is valid."""
+    """Return the head in a sandbox's directory, or None if it is missing or invalid."""
     with contextlib.suppress(OSError, msgspec.MsgspecError):
         head = msgspec.json.decode((directory / _FILE).read_bytes(), type=Head)
         return head if head.boot_id == boot_id() else None
@@ -72,7 +72,7 @@ def read_head(directory: Path) -> Head | None:
 
 
 def write_head(directory: Path, head: Head | None) -> None:
-    """Store a head, or remove it. Raises an OSError."""
+    """Store a head, or remove the stored head if `head` is None. Raises OSError."""
     if head is None:
         (directory / _FILE).unlink(missing_ok=True)
     else:

@@ -20,9 +20,9 @@ from prism_contract.limits import DUE_HISTORIES_MAX
 from prism_daemon_base.notifier import KeyedNotifier
 
 #: New steps of all sandboxes are committed to the catalogue together, at this interval.
-_TICK_S: Final = 2.0
+_COMMIT_INTERVAL_S: Final = 2.0
 #: The interval for a sandbox that is not restored after the loss of its node.
-_SELDOM_S: Final = 10.0
+_SLOW_COMMIT_INTERVAL_S: Final = 10.0
 
 
 class Histories:
@@ -44,7 +44,7 @@ class Histories:
         self.on_due: Callable[[], None] = lambda: None
         #: The remaining quotas as the leader last sent them.
         self._reported_quota_left: dict[str, int] = {}
-        #: By sandbox ID, like the following dictionaries.
+        #: The recorders. This dictionary and the following ones are keyed by sandbox ID.
         self._recorders: dict[str, Recorder] = {}
         #: The histories with uncommitted steps, and the monotonic time at which each is due.
         self._unsaved: dict[str, float] = {}
@@ -57,7 +57,7 @@ class Histories:
         self._has_leader = True
         self._group: asyncio.TaskGroup | None = None
         #: Recorders that got work before `run` began.
-        self._early: list[Recorder] = []
+        self._pending_recorders: list[Recorder] = []
 
     def add(self, handle: SandboxHandle) -> None:
         """Record the steps of a sandbox from now on, if its spec says so."""
@@ -76,16 +76,16 @@ class Histories:
         return self._recorders.get(sandbox_id)
 
     def blobs_in_use(self) -> dict[str, tuple[str, ...]]:
-        """Return the blobs of each history, under keys that no disk has. Thread-safe."""
+        """Return the blobs of each history, under keys that differ from disk keys. Thread-safe."""
         return {f"{key}/history": each.blobs for key, each in self._recorders.copy().items()}
 
     async def run(self) -> None:
         """Run the recorders' tasks, and find the histories that are due, until cancelled."""
         async with asyncio.TaskGroup() as self._group:
-            while self._early:
-                self.wake(self._early.pop())
+            while self._pending_recorders:
+                self.wake(self._pending_recorders.pop())
             while await self._has_unsaved.wait():
-                await asyncio.sleep(_TICK_S)
+                await asyncio.sleep(_COMMIT_INTERVAL_S)
                 now_s = time.monotonic()
                 due = {key: None for key, at_s in self._unsaved.items() if at_s <= now_s}
                 if due.keys() - self._due.keys():
@@ -99,14 +99,14 @@ class Histories:
     def wake(self, recorder: Recorder) -> None:
         """Start a task that runs `Recorder.work`."""
         if self._group is None:
-            self._early.append(recorder)
+            self._pending_recorders.append(recorder)
         else:
             self._group.create_task(recorder.work())
 
     def note_unsaved(self, recorder: Recorder) -> None:
         """Schedule a commit of a recorder's new steps to the catalogue."""
-        is_soon = recorder.is_restored or not recorder.saved_serial
-        at_s = time.monotonic() + (0 if is_soon else _SELDOM_S - _TICK_S)
+        is_soon = recorder.restores_on_node_loss or not recorder.saved_serial
+        at_s = time.monotonic() + (0 if is_soon else _SLOW_COMMIT_INTERVAL_S - _COMMIT_INTERVAL_S)
         self._unsaved.setdefault(recorder.handle.record.sandbox_id, at_s)
         self._has_unsaved.set()
 
@@ -128,13 +128,13 @@ class Histories:
             self.quota_left.pop(project, None)
             self._reported_quota_left.pop(project, None)
         for project, room_bytes in quota_left.items():
-            # If the leader repeats a value, keep the local one: this node may have used a part
-            # since.
+            # If the leader repeats a value, keep the local value, because this node may have used
+            # some of the quota in the meantime.
             if self._reported_quota_left.get(project) != room_bytes:
                 self.quota_left[project] = self._reported_quota_left[project] = room_bytes
 
     def confirm(self, refusals: Mapping[str, str]) -> None:
-        """Apply `ConfirmHistoriesRequest.refusals`. An empty text means that it was accepted."""
+        """Apply `ConfirmHistoriesRequest.refusals`. An empty text means an accepted history."""
         for key, refusal in refusals.items():
             if (recorder := self._recorders.get(key)) is not None:
                 # A refusal also covers the steps that were not offered yet.

@@ -44,12 +44,13 @@ from prism_daemon_base.notifier import Notifier
 
 logger = logging.getLogger(__name__)
 
-#: A command waits at most so long for the files of the step before it. Then the two overlap.
-_WAIT_S: Final = 10.0
-#: Maximum steps that wait in memory because the node's disk is full. The oldest are dropped.
-_WAITING_MAX: Final = 1000
+#: The longest time that a command waits for the files of the previous step to be read. After this
+#: time, the two steps overlap.
+_FILES_WAIT_S: Final = 10.0
+#: At most this many steps wait in memory while the node's disk is full. The oldest are dropped.
+_UNSTORED_STEPS_MAX: Final = 1000
 #: Polling interval for a sandbox whose processes are ending.
-_LOOK_S: Final = 0.01
+_POLL_INTERVAL_S: Final = 0.01
 _QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
 
 
@@ -95,14 +96,17 @@ class Recorder:
         self.head = read_head(self._directory)
         #: A version number, which rises with each change that the catalogue should get.
         self.serial = int(self.head is not None and bool(self.head.packs))
-        #: The last `serial` that the catalogue has accepted or refused, the reason of a refusal,
-        #: and the last `serial` that it was offered.
-        self.saved_serial, self.refusal, self.offered_serial = 0, "", 0
-        #: Why the last step has no files to restore, or was not stored; empty: no problem.
+        #: The last `serial` that the catalogue has accepted or refused.
+        self.saved_serial = 0
+        #: Why the catalogue has refused that version. Empty if it has accepted the version.
+        self.refusal = ""
+        #: The last `serial` that was offered to the catalogue.
+        self.offered_serial = 0
+        #: Why the last step has no files to restore, or was not stored. Empty if all is well.
         self.gap = ""
-        self._next = 0 if self.head is None else self.head.last_step + 1
+        self._next_number = 0 if self.head is None else self.head.last_step + 1
         #: The number of the last step that was processed, and a notifier for its changes.
-        self._done, self._progress = self._next - 1, Notifier()
+        self._processed_number, self._progress = self._next_number - 1, Notifier()
         self._packer: Packer | None = None
         self._running = RunningCalls()
         self._redactor = texts.Redactor()
@@ -127,8 +131,8 @@ class Recorder:
         return self.refusal or (self.gap if self._unstored else "")
 
     @property
-    def is_restored(self) -> bool:
-        """Whether the sandbox is restored from its history after the loss of this node."""
+    def restores_on_node_loss(self) -> bool:
+        """Whether the sandbox would be restored from its history if this node were lost."""
         return self.handle.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
 
     # ── before a call ──
@@ -142,32 +146,34 @@ class Recorder:
                 error too.
         """
         head, wanted = self.head, self.handle.record.wanted
-        if head is None or (back := wanted.recovery) is None:
+        if head is None or (recovery := wanted.recovery) is None:
             return
         is_repeated = request_id and request_id == self._notified_request
         if head.must_tell:
             head.must_tell, self._notified_request = False, request_id
-            if self.is_idle.is_set():  # otherwise `work` writes it
-                with contextlib.suppress(OSError):  # then the next agent process raises it again
+            # If the background task is active, `work` writes the head.
+            if self.is_idle.is_set():
+                # If the write fails, the next agent process raises the error again.
+                with contextlib.suppress(OSError):
                     write_head(self._directory, head)
-        elif not is_repeated and (known is None or known >= back.count):
+        elif not is_repeated and (known is None or known >= recovery.count):
             return
         raise restored(
-            wanted.sandbox_id, wanted.name, back.step, back.cause, back.message, back.count,
-            back.earlier_steps,
+            wanted.sandbox_id, wanted.name, recovery.step, recovery.cause, recovery.message,
+            recovery.count, recovery.earlier_steps,
         )  # fmt: skip
 
     async def wait_for_files(self) -> None:
         """Wait until the files of the steps so far are read."""
         if not self._is_read.is_set():
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_WAIT_S):
+                async with asyncio.timeout(_FILES_WAIT_S):
                     await self._is_read.wait()
 
     async def wait_until_stored(self) -> None:
         """Wait until the steps so far are stored, or have failed. Later ones do not count."""
-        number = self._next - 1
-        while self._done < number and not self.is_idle.is_set():
+        number = self._next_number - 1
+        while self._processed_number < number and not self.is_idle.is_set():
             await self._progress.wait()
 
     # ── steps ──
@@ -179,7 +185,7 @@ class Recorder:
             self._begin(exec_)
 
     def exec_ends(self, exec_: Exec) -> None:
-        """Make a step of an exec that has ended, or was lost, and note its number in the exec."""
+        """Record a finished or lost exec as a step, and store the step number in the exec."""
         if _is_in_background(exec_) and (exec_.record.interrupted or exec_.lost):
             return
         if not exec_.record.helper and not exec_.record.step:
@@ -193,23 +199,24 @@ class Recorder:
         """Record the steps that an earlier agent process has numbered, but not stored."""
         if (head := self.head) is None:
             return
-        if self._next == head.first_step:
+        if self._next_number == head.first_step:
             step = _new_step(pb.STEP_KIND_START)
             step.start_time.FromNanoseconds(int(head.began_s * 1e9))
             step.end_time.CopyFrom(step.start_time)
             step.message = "started, and then prism-agent has restarted"
             self._add(step)
-        own = (each for each in execs if each.record.start_time_s >= head.began_s)
-        for exec_ in sorted(own, key=lambda each: each.record.step):
-            if exec_.record.step >= max(1, self._next):
+        execs_of_part = (each for each in execs if each.record.start_time_s >= head.began_s)
+        for exec_ in sorted(execs_of_part, key=lambda each: each.record.step):
+            if exec_.record.step >= max(1, self._next_number):
                 exec_.refresh()
-                self._overlap_unread()
-                self._next = exec_.record.step
+                self._mark_unread_as_overlapping()
+                self._next_number = exec_.record.step
                 self._add(self._describe(exec_), exec_)
-        # Otherwise `sync` would succeed although no step has the files of that call.
-        if (number := last_file_call(self._directory)) >= self._next:
-            self._overlap_unread()
-            step, self._next = _new_step(pb.STEP_KIND_FILE_CALL), number
+        # Record an unstored file call. Otherwise `sync` would succeed, although no step has the
+        # files that the call wrote.
+        if (number := last_file_call(self._directory)) >= self._next_number:
+            self._mark_unread_as_overlapping()
+            step, self._next_number = _new_step(pb.STEP_KIND_FILE_CALL), number
             step.message = "prism-agent has restarted before the call was recorded"
             step.end_time.CopyFrom(step.start_time)
             self._add(step)
@@ -227,7 +234,8 @@ class Recorder:
         else:
             step.message = "the sandbox ended during the command"
         self._running.end(exec_, step)
-        step.overlaps |= exec_.record.detached  # earlier steps can have its changes
+        # Earlier steps can contain the changes of a detached exec.
+        step.overlaps |= exec_.record.detached
         return step
 
     @contextlib.contextmanager
@@ -240,7 +248,8 @@ class Recorder:
         try:
             yield
         except NotFoundError:
-            is_step = False  # nothing was written; the SDK then makes the directory
+            # Nothing was written. The SDK creates the directory and repeats the call.
+            is_step = False
             raise
         except BaseException as error:
             step.message = error.message if isinstance(error, PrismError) else "it was cancelled"
@@ -252,7 +261,8 @@ class Recorder:
 
     def started(self, *, has_new_disk: bool) -> None:
         """Record the start of the sandbox as a step, before any command runs."""
-        self.handle.execs.listed(with_helpers=False)  # earlier steps come first; see `adopt`
+        # This loads the execs, so that `adopt` records earlier steps first.
+        self.handle.execs.listed(with_helpers=False)
         record, step = self.handle.record, _new_step(pb.STEP_KIND_START)
         image, recovery = without_owner(self.handle.spec.image), record.wanted.recovery
         if recovery is not None and record.start_count == 1:
@@ -265,7 +275,8 @@ class Recorder:
             step.message = "started again"
         step.end_time.CopyFrom(step.start_time)
         if not (head := self._begin_part()).packs and self.is_idle.is_set():
-            # The step can take long. A restarted agent must know of the part, and of `must_tell`.
+            # Storing the step can be slow. Write the head now, so that a restarted agent finds the
+            # new part and `must_tell`.
             with contextlib.suppress(OSError):
                 write_head(self._directory, head)
         self._add(
@@ -294,16 +305,16 @@ class Recorder:
             write_head(self._directory, None)
 
     def _begin(self, key: object) -> None:
-        self._overlap_unread()
+        self._mark_unread_as_overlapping()
         self._running.begin(key)
 
-    def _overlap_unread(self) -> None:
+    def _mark_unread_as_overlapping(self) -> None:
         for each in self._unread:
             each.step.overlaps |= each.layers is None
 
     def _begin_part(self) -> Head:
         if self.head is None:
-            self._next = first = max(self._next, self.handle.record.wanted.next_step)
+            self._next_number = first = max(self._next_number, self.handle.record.wanted.next_step)
             self.head = Head(first_step=first, last_step=first - 1, began_s=time.time())
             note_file_call(self._directory, 0)
         return self.head
@@ -312,7 +323,7 @@ class Recorder:
         self, step: pb.Step, exec_: Exec | None = None, layers: tuple[str, ...] | None = None
     ) -> int:
         self._begin_part()
-        step.number, self._next = self._next, self._next + 1
+        step.number, self._next_number = self._next_number, self._next_number + 1
         self._unread.append(_PendingStep(step, self.handle.record.disk_key, exec_, layers))
         if layers is None:
             self._is_read.clear()
@@ -334,13 +345,13 @@ class Recorder:
                 with self._node.layers.holding() as hold:
                     ended, files = await self._read(hold)
                     await self._store(ended, files, hold)
-                self._done = ended[-1].step.number
+                self._processed_number = ended[-1].step.number
                 self._progress.notify()
         except Exception:  # the history must never end the agent
             logger.exception(
                 "cannot record steps", extra={"sandbox": self.handle.record.sandbox_id}
             )
-            self._unread, self.gap = [], "the log of prism-agent says why"
+            self._unread, self.gap = [], "internal error; see the log of prism-agent"
         finally:
             self._is_read.set()
             self.is_idle.set()
@@ -351,7 +362,7 @@ class Recorder:
         layers, project = self._node.layers, self.handle.record.wanted.project
         first, count, files, gap, added_bytes = self._unread[0], 1, None, "", 0
         try:
-            if not (self._node.quota_left.get(project, 1) > 0 or self.is_restored):
+            if not (self._node.quota_left.get(project, 1) > 0 or self.restores_on_node_loss):
                 count = len(self._unread)
                 raise SnapshotQuotaError(_QUOTA_IS_FULL)
             if first.layers is not None:
@@ -361,15 +372,15 @@ class Recorder:
                 saved = await layers.run(layers.describe, first.layers)
             else:
                 async with self._disk(first.disk_key) as source:
-                    count = self._count_like(first)
-                    saved = await layers.save(source, project, hold, self._check_room)
+                    count = self._count_steps_sharing_files(first)
+                    saved = await layers.save(source, project, hold, self._check_quota)
             files = Files(saved.layers, saved.needs_disk, saved.hole_bytes)
             added_bytes = saved.added_bytes
             if first.layers is None and (head := self.head) and head.files != head.packed:
                 # The last files were read, but not counted against the quota. So this step counts
                 # them too.
-                paid = (*self.handle.record.layers, *head.packed.blobs)
-                await layers.run(layers.new_bytes, paid, counted := set[str]())
+                counted_blobs = (*self.handle.record.layers, *head.packed.blobs)
+                await layers.run(layers.new_bytes, counted_blobs, counted := set[str]())
                 added_bytes = await layers.run(layers.new_bytes, files.blobs, counted)
         except SandboxGoneError:  # a stop interrupted the read; retry after the processes end
             return await self._read(hold)
@@ -377,19 +388,19 @@ class Recorder:
             gap = error.message
         except OSError as error:
             gap = f"its files cannot be saved: {error.strerror or error}"
-        taken, self._unread = self._unread[:count], self._unread[count:]
+        dequeued, self._unread = self._unread[:count], self._unread[count:]
         if all(each.layers is not None for each in self._unread):
             self._is_read.set()
-        taken[0].step.added_bytes, self.gap = added_bytes, gap
+        dequeued[0].step.added_bytes, self.gap = added_bytes, gap
         if files is not None and project in self._node.quota_left:
             room_bytes = self._node.quota_left[project]
             gap = _QUOTA_IS_FULL if not room_bytes or added_bytes > room_bytes else ""
             self._node.quota_left[project] -= 0 if gap else added_bytes
-        for each in taken:
+        for each in dequeued:
             each.step.gap = gap
-        return taken, files
+        return dequeued, files
 
-    def _count_like(self, first: _PendingStep) -> int:
+    def _count_steps_sharing_files(self, first: _PendingStep) -> int:
         """Return how many of the next steps share the files that are read now."""
         others = (
             number
@@ -398,11 +409,11 @@ class Recorder:
         )
         return next(others, len(self._unread))
 
-    def _check_room(self, size_bytes: int) -> None:
+    def _check_quota(self, size_bytes: int) -> None:
         # For a sandbox that is restored after the loss of its node, these files count against its
         # disk quota instead.
         room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
-        if size_bytes > room_bytes and not self.is_restored:
+        if size_bytes > room_bytes and not self.restores_on_node_loss:
             raise SnapshotQuotaError(_QUOTA_IS_FULL)
 
     @contextlib.asynccontextmanager
@@ -431,7 +442,7 @@ class Recorder:
                         guest = None if running is None else running.guest
                         yield SourceDisk(path, guest, stop, False, record.layers, key)
                     return
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def _store(
         self, ended: list[_PendingStep], files: Files | None, hold: Callable[[str], None]
@@ -443,33 +454,33 @@ class Recorder:
         self._redactor.learn(values := node.secrets.values(spec))
         # A restarted agent that lacks the value of a secret cannot redact it, so it stores no
         # texts.
-        is_blind = len(values) < sum(not use.hosts for use in spec.secrets)
+        cannot_redact = len(values) < sum(not use.hosts for use in spec.secrets)
         image = None
         with contextlib.suppress(PrismError):
             image = node.images.load(record.image, split_owner(spec.image)[0])
-        places = (
+        image_and_mount_paths = (
             [*image.directories] if image else [],
             [it.path for it in spec.mounts if not it.file],
         )
         head = copy.copy(self._begin_part())
-        steps = [*self._unstored, *(each.step for each in ended)][-_WAITING_MAX:]
+        steps = [*self._unstored, *(each.step for each in ended)][-_UNSTORED_STEPS_MAX:]
 
         def store() -> None:
             packed = [PackedStep(it.number, it.SerializeToString(), None) for it in self._unstored]
             for each in ended:
-                step, kept = each.step, None if each.step.gap else files
-                if each.exec_ is not None and not is_blind:
+                step, step_files = each.step, None if each.step.gap else files
+                if each.exec_ is not None and not cannot_redact:
                     step.output = texts.last_output(each.exec_, self._redactor)
-                if kept is not None:
-                    self._link(step, head, kept, places)
-                if is_blind:
+                if step_files is not None:
+                    self._set_snapshot_fields(step, head, step_files, image_and_mount_paths)
+                if cannot_redact:
                     del step.argv[:], step.changed_paths[:]
                 self._redactor.step(step)
                 if step.gap == _QUOTA_IS_FULL:
                     texts.shorten(step)
-                packed.append(PackedStep(step.number, step.SerializeToString(), kept))
+                packed.append(PackedStep(step.number, step.SerializeToString(), step_files))
             self._packer = self._packer or Packer(node.layers.chunks, head.packs)
-            self._packer.add(packed[-_WAITING_MAX:], hold)
+            self._packer.add(packed[-_UNSTORED_STEPS_MAX:], hold)
             head.packs = self._packer.packs
             head.count(steps)
             if files is not None:
@@ -487,15 +498,15 @@ class Recorder:
                 texts.shorten(step)
             self._unstored, self._packer = steps, None
             return
-        was_told = head.must_tell and not self._begin_part().must_tell
+        was_notified = head.must_tell and not self._begin_part().must_tell
         head.must_tell = self._begin_part().must_tell
         self.head, self._unstored = head, []
-        if was_told:
+        if was_notified:
             with contextlib.suppress(OSError):
                 write_head(self._directory, head)
         self._note_change()
 
-    def _link(
+    def _set_snapshot_fields(
         self, step: pb.Step, head: Head, files: Files, places: tuple[list[str], list[str]]
     ) -> None:
         """Set the snapshot names and the changed paths of a step that has files. Blocking."""
@@ -512,7 +523,7 @@ class Recorder:
 
 
 def _is_in_background(exec_: Exec) -> bool:
-    """Return whether nobody waits for an exec, such as for a service of a compose file.
+    """Return whether an exec runs in the background, like a compose service.
 
     Such an exec does not mark other steps as overlapping. If it ends with the sandbox, it is not
     recorded as a step: otherwise each such history would end with a failed command.

@@ -21,20 +21,21 @@ _ARGV_LENGTH_MAX: Final = 16 * KIB
 #: Shorter limits, for lists on a screen and for a project whose quota is full.
 _BRIEF_ARGV_LENGTH, _BRIEF_PATHS = 300, 5
 _PATH_LENGTH_MAX: Final = 300
-#: Bytes at the end of a ring that are read. Small writes need more room there than their data.
+#: How many bytes are read from the end of a ring. This is more than `OUTPUT_BYTES_MAX`, because
+#: each write has a record header.
 _READ_BYTES: Final = 128 * KIB
-#: Each line of a secret is also redacted if it has this length, because a terminal changes line
-#: endings.
+#: Each line of a secret is also redacted on its own if it has at least this length, because a
+#: terminal changes line endings.
 _LINE_BYTES_MIN: Final = 8
-_HIDDEN: Final = b"***"
-_CUT: Final = re.compile("(['\"]…)")
+_REDACTED: Final = b"***"
+_TRUNCATION_MARK: Final = re.compile("(['\"]…)")
 
 
 class Redactor:
-    """Replaces the values of secrets, also those that a sandbox has had earlier."""
+    """Redacts the values of secrets, including values that the sandbox no longer has."""
 
     def __init__(self) -> None:
-        #: The longest first.
+        #: The values to redact, longest first.
         self._values: list[bytes] = []
 
     def learn(self, values: Collection[str]) -> None:
@@ -62,19 +63,19 @@ class Redactor:
 
     def _hide(self, data: bytes) -> bytes:
         """Replace the secret values, which may overlap."""
-        found = (re.finditer(re.escape(value), data) for value in self._values if value in data)
+        matches = (re.finditer(re.escape(value), data) for value in self._values if value in data)
         parts, end = list[bytes](), 0
-        for first, last in sorted(match.span() for each in found for match in each):
+        for first, last in sorted(match.span() for each in matches for match in each):
             if first >= end:
-                parts += data[end:first], _HIDDEN
+                parts += data[end:first], _REDACTED
             end = max(end, last)
         return b"".join((*parts, data[end:]))
 
     def text(self, text: str) -> str:
         """Return the redacted text. A final "…" means that it is truncated."""
-        kept = text.removesuffix("…")
-        data = self.data(kept.encode(), lacks_end=kept != text)
-        return data.decode(errors="replace") + text[len(kept) :]
+        without_ellipsis = text.removesuffix("…")
+        data = self.data(without_ellipsis.encode(), lacks_end=without_ellipsis != text)
+        return data.decode(errors="replace") + text[len(without_ellipsis) :]
 
     def step(self, step: pb.Step) -> None:
         """Redact the texts of a step, except its output, and truncate them to their limits."""
@@ -84,20 +85,20 @@ class Redactor:
 
     def _message(self, text: str) -> str:
         """Redact an error message, in which `names.shorten` may have truncated values."""
-        parts = _CUT.split(text)
+        parts = _TRUNCATION_MARK.split(text)
         parts[:-1:2] = [self.text(f"{each}…").removesuffix("…") for each in parts[:-1:2]]
         return "".join((*parts[:-1], self.text(parts[-1])))
 
 
 def shorten(step: pb.Step) -> None:
-    """Leave out most of the texts of a step."""
+    """Truncate the command and the changed paths of a step, and remove its output."""
     step.argv[:] = truncate_argv([*step.argv], _BRIEF_ARGV_LENGTH)
     del step.changed_paths[_BRIEF_PATHS:]
     step.output = b""
 
 
 def last_output(exec_: Exec, redactor: Redactor) -> bytes:
-    """Return the end of the output of an exec; empty if that was deleted. Blocking."""
+    """Return the end of an exec's output, or nothing if the output was deleted. Blocking."""
     parts: list[bytes] = []
     with contextlib.suppress(OSError, ProtocolError):
         if (ring := exec_.open_ring()) is not None:
@@ -119,12 +120,12 @@ def shown_paths(
 ) -> Iterator[str]:
     """Yield the paths of a tree as its sandbox sees them, except the files that Prism writes."""
     names = ("", *system_directories)
-    places: Mapping[bytes, bytes] = {
+    prefixes: Mapping[bytes, bytes] = {
         **{key: os.fsencode(name.strip("/")) for key, name in zip(UPPERS, names, strict=False)},
         **{join(MOUNTS, own_directory(it).encode()): os.fsencode(it.strip("/")) for it in mounts},
     }
     for path in changed:
         first, second, rest = (*path.split(b"/", 2), b"", b"")[:3]
-        top = places.get(first + b"/" + second)
+        top = prefixes.get(first + b"/" + second)
         if top is not None and rest and (shown := join(top, rest)) not in SANDBOX_SPECIFIC_PATHS:
             yield "/" + shown.decode(errors="replace")

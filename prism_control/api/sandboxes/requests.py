@@ -25,7 +25,7 @@ from prism_control.api.sandboxes.network import parse_added_rules
 from prism_control.api.secrets import add_hosts
 from prism_control.api.validation import format_size
 from prism_control.api.waiter import condition_of
-from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, agent_text
+from prism_control.encoding.rows import MEMORY_FORMAT_LENGTH_MAX, sanitize_agent_text
 from prism_control.state import commands
 from prism_control.state.commands import Command
 from prism_control.state.machine import Machine
@@ -126,7 +126,7 @@ def with_memory_of(spec: Spec, snapshot: snapshot_pb2.Snapshot, machine: Machine
         InvalidArgumentError: The spec's runtime cannot resume saved memory, so no new node would
             help.
     """
-    memory_format = agent_text(snapshot.memory_format, MEMORY_FORMAT_LENGTH_MAX)
+    memory_format = sanitize_agent_text(snapshot.memory_format, MEMORY_FORMAT_LENGTH_MAX)
     if memory_format and spec.runtime not in ("", snapshot.spec.runtime):
         runtimes = (each for node in machine.nodes() for each in node.runtimes)
         capable = {each.name for each in runtimes if each.memory_format}

@@ -43,7 +43,7 @@ def _exchange(sent: bytes, answered: bytes) -> None:
     if not isinstance(answer, h11.Response):
         return
     head, _ = sharing.make_head(method, answer.status_code, answer.headers, "")
-    for stored in (rules.for_cache(head), rules.for_recording(head), rules.confirmed(head, head)):
+    for stored in (rules.for_cache(head), rules.for_recording(head), rules.apply_304(head, head)):
         if stored is not None:
             assert not stored.get("set-cookie")
             rules.is_fresh(stored, lookup.age_s_max)

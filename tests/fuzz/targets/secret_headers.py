@@ -63,7 +63,7 @@ def _check_answer(headers: Headers, hidden: list[bytes], piece_bytes: int) -> No
     pieces = [
         redaction.feed(text[at : at + piece_bytes]) for at in range(0, len(text), piece_bytes)
     ]
-    found = b"".join([*pieces, redaction.end()])
+    found = b"".join([*pieces, redaction.flush()])
     assert len(found) == len(text)
     assert _VALUE not in found
     assert _OTHER not in found

@@ -230,7 +230,7 @@ async def test_answers_that_outlast_their_sandbox_keep_the_node(
     async def save(_: str) -> None:
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(manager, "_END_S", 0)
+    monkeypatch.setattr(manager, "_FINAL_SAVE_TIMEOUT_S", 0)
     node.cluster.save, node.downloads.on_unsaved = save, (report := MagicMock())
     node.add("one")
     await node.download("one")
@@ -243,7 +243,7 @@ async def test_answers_that_outlast_their_sandbox_keep_the_node(
 async def test_a_refusal_for_an_ended_sandbox_keeps_the_answers_of_a_new_one(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(manager, "_END_S", 0)
+    monkeypatch.setattr(manager, "_FINAL_SAVE_TIMEOUT_S", 0)
     calls, refusals = asyncio.Queue[str](), asyncio.Queue[Exception]()
 
     async def save(sandbox_id: str) -> None:

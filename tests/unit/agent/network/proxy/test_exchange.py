@@ -40,7 +40,7 @@ def test_secrets_are_hidden_however_the_stream_is_divided() -> None:
         redaction, other = Redaction([SECRET, b"token"]), Redaction([b"?" * len(SECRET)])
         parts = (data[:first], data[first:second], data[second:])
         passed = [redaction.feed(part) for part in parts]
-        assert b"".join(passed) + redaction.end() == expected
+        assert b"".join(passed) + redaction.flush() == expected
         # If the sizes depended on the secret, a program could let a host return its guesses.
         assert [len(each) for each in passed] == [len(other.feed(part)) for part in parts]
     assert Redaction([b"abc", b"abcdef"]).hide(b"abcdef") == b"***def"

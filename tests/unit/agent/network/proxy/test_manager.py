@@ -48,7 +48,7 @@ class Processes:
 async def processes(monkeypatch: pytest.MonkeyPatch) -> Processes:
     made = Processes()
     monkeypatch.setattr(manager, "_start", made.start)
-    monkeypatch.setattr(manager, "_RESTART_S", 0.0)
+    monkeypatch.setattr(manager, "_RESTART_DELAY_S", 0.0)
     return made
 
 
@@ -120,7 +120,7 @@ async def test_each_project_has_a_process_with_its_own_secrets_and_its_share_of_
         return await asyncio.Future[socket.socket]()
 
     monkeypatch.setattr(resource, "getrlimit", lambda _: (64, 64))
-    monkeypatch.setattr(manager, "_IDLE_S", 0.0)
+    monkeypatch.setattr(manager, "_IDLE_TIMEOUT_S", 0.0)
     proxy, ends = SecretProxy(SecretStore()), []
     async with asyncio.timeout(30), asyncio.TaskGroup() as tasks:
         running = tasks.create_task(proxy.run())

@@ -292,7 +292,7 @@ async def test_a_sandbox_with_many_busy_connections_does_not_hold_up_another_one
 async def test_if_the_proxy_is_crowded_only_sandboxes_with_many_connections_wait(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(proxy, "_CONNECTIONS_ASSURED", 2)
+    monkeypatch.setattr(proxy, "_CONNECTIONS_GUARANTEED", 2)
     monkeypatch.setattr(resource, "getrlimit", lambda _: (30, 30))
     await world.serve()
     writers = [(await world.connect())[1] for _ in range(3)]
