@@ -143,5 +143,5 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    """Return also the names that are not imported yet, for `dir()` and for completion."""
+    """Return all names, including those not imported yet, for `dir()` and completion."""
     return sorted({*globals(), *__all__})

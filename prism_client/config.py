@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 DEFAULT_API: Final = "127.0.0.1:8008"
 #: The control nodes of `prismctl up`. Clients fail over to the others if the first one is down.
 _LOCAL_CLUSTER: Final = (DEFAULT_API, "127.0.0.1:8009", "127.0.0.1:8010")
-#: Before the path of a Unix socket, in place of HOST:PORT.
+#: The prefix of an address that is the path of a Unix socket instead of HOST:PORT.
 SOCKET_PREFIX: Final = "unix:"
 _DEFAULT_PORT: Final = 8008
 DEFAULT_GATEWAY: Final = "http://localhost:8080"
@@ -47,14 +47,14 @@ class ClientConfig:
     Attributes:
         addresses: API addresses of control nodes as host:port. The client tries them in order.
         address_source: Where the addresses come from.
-        members: Further addresses of the same cluster, for the case that these do not answer.
-        tls_ca: Path of the certificates of the authorities to trust; empty: see `fingerprint`.
+        members: More addresses of the same cluster, which are tried if `addresses` do not answer.
+        tls_ca: Path of the trusted CA certificates. If empty, `fingerprint` applies.
         fingerprint: Fingerprint of the certificate authority to trust. If it and `tls_ca` are
             empty, TLS is not used.
         token: The access token; empty if the cluster needs no token.
-        project: Project of all calls; empty: that of the token, or the default project.
-        region: Region that serves all calls; empty: the cluster at the addresses. With `any`, or
-            patterns such as `eu-*`, that cluster chooses a region for each new sandbox.
+        project: Project of all calls. If empty, the token's project or the default project is used.
+        region: Region that serves all calls. If empty, the cluster at `addresses` serves them. With
+            `any`, or patterns such as `eu-*`, that cluster chooses a region for each new sandbox.
         timeout_s: Timeout for each call, and for each wait for a sandbox.
         connect_timeout_s: How long the client looks for a control node that accepts connections.
         gateway: URL of the HTTP gateway, for the URLs of ports.
@@ -138,8 +138,8 @@ def load_config(
     tls_ca = os.environ.get("PRISM_TLS_CA")
     tls_ca = (_text_of(context, "tls-ca") or "") if tls_ca is None else tls_ca
     members: tuple[str, ...] = ()
-    is_open = not chosen and token is None and "PRISM_TOKEN" not in os.environ
-    if is_open and (found := operator_file.find(addresses, checks_fingerprint=not tls_ca)):
+    has_no_token = not chosen and token is None and "PRISM_TOKEN" not in os.environ
+    if has_no_token and (found := operator_file.find(addresses, checks_fingerprint=not tls_ca)):
         login, allowed = found
         chosen, addresses, members = login.token, tuple(allowed), tuple(login.members)
     return ClientConfig(

@@ -14,7 +14,8 @@ from pathlib import Path
 from prism_client.errors import ClientError
 from prism_contract.operator_file import config_directory
 
-#: In credentials.json, before the address to which a renewal belongs. No address has a space.
+#: In credentials.json, the key of a renewal is this prefix and the address. No address contains a
+#: space, so the keys cannot collide.
 _RENEWAL = "renewal "
 
 
@@ -49,8 +50,8 @@ def find_token(addresses: Iterable[str]) -> str:
     Raises:
         ClientError: The file cannot be read.
     """
-    known = _read()
-    return next((known[each] for each in addresses if each in known), "")
+    credentials = _read()
+    return next((credentials[each] for each in addresses if each in credentials), "")
 
 
 def find_renewal(addresses: Iterable[str]) -> Renewal | None:
@@ -59,8 +60,10 @@ def find_renewal(addresses: Iterable[str]) -> Renewal | None:
     Raises:
         ClientError: The file cannot be read.
     """
-    known = _read()
-    text = next((known[each] for each in (_RENEWAL + a for a in addresses) if each in known), "")
+    credentials = _read()
+    text = next(
+        (credentials[each] for each in (_RENEWAL + a for a in addresses) if each in credentials), ""
+    )
     try:
         return Renewal(**json.loads(text)) if text else None
     except (ValueError, TypeError):
@@ -82,15 +85,15 @@ def store_token(addresses: Iterable[str], token: str, renewal: Renewal | None = 
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         with _locked(path.parent):
-            known = _read()
+            credentials = _read()
             for address in addresses:
-                known.pop(address, None)
-                known.pop(_RENEWAL + address, None)
+                credentials.pop(address, None)
+                credentials.pop(_RENEWAL + address, None)
                 if token:
-                    known[address] = token
+                    credentials[address] = token
                 if renewal is not None:
-                    known[_RENEWAL + address] = json.dumps(asdict(renewal))
-            _write(path, known)
+                    credentials[_RENEWAL + address] = json.dumps(asdict(renewal))
+            _write(path, credentials)
     except OSError as error:
         raise ClientError(f"{path}: {error.strerror}") from None
 
@@ -98,29 +101,31 @@ def store_token(addresses: Iterable[str], token: str, renewal: Renewal | None = 
 def _read() -> dict[str, str]:
     path = credentials_path()
     try:
-        found = json.loads(path.read_bytes())
+        credentials = json.loads(path.read_bytes())
     except (FileNotFoundError, NotADirectoryError):
         return {}
     except OSError as error:
         raise ClientError(f"{path}: {error.strerror}") from None
     except ValueError:
-        found = None
-    if not isinstance(found, dict) or not all(isinstance(each, str) for each in found.values()):
+        credentials = None
+    if not isinstance(credentials, dict) or not all(
+        isinstance(each, str) for each in credentials.values()
+    ):
         raise ClientError(f"{path}: is damaged; delete it, and run `prismctl login` again")
-    return found
+    return credentials
 
 
-def _write(path: Path, known: dict[str, str]) -> None:
-    if not known:
+def _write(path: Path, credentials: dict[str, str]) -> None:
+    if not credentials:
         path.unlink(missing_ok=True)
         return
-    fresh = path.with_suffix(".new")
-    fresh.unlink(missing_ok=True)
-    descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    temporary = path.with_suffix(".new")
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     with open(descriptor, "w", encoding="utf-8") as file:
-        json.dump(known, file, indent=2)
+        json.dump(credentials, file, indent=2)
         file.write("\n")
-    os.replace(fresh, path)
+    os.replace(temporary, path)
 
 
 @contextmanager
@@ -141,15 +146,16 @@ def renewal_lock(wait: bool) -> Iterator[bool]:
     try:
         descriptor = os.open(config_directory() / "renewal.lock", os.O_RDWR | os.O_CREAT, 0o600)
     except OSError:
-        yield False  # this process could not store the next token either
+        # This process could not store the next token either.
+        yield False
         return
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-            is_own = True
+            has_lock = True
         except BlockingIOError:
-            is_own = False
-        yield is_own
+            has_lock = False
+        yield has_lock
     finally:
         os.close(descriptor)
 

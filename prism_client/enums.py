@@ -1,4 +1,4 @@
-"""Names of enum values for people, such as READY for SANDBOX_STATE_READY."""
+"""Readable names of enum values, such as READY for SANDBOX_STATE_READY."""
 
 from typing import Any
 

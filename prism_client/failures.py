@@ -11,7 +11,7 @@ from prism_contract.addresses import is_local
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import DOMAIN, RemoteError, from_rpc_error
 
-# Reasons that the client gives to gRPC's own errors, which have no reason of Prism.
+# Reasons that the client assigns to gRPC's own errors, which carry no Prism reason.
 #: The server speaks another protocol, such as that of the metrics port.
 NOT_AN_API: Final = "NOT_AN_API"
 #: The TLS handshake failed.
@@ -26,7 +26,7 @@ _CONNECT_FAILED: Final = "failed to connect"
 
 #: UNAVAILABLE with one of these reasons is final: the sandbox has ended, and a retry cannot help.
 SANDBOX_ENDED_REASONS: Final = frozenset({"SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "LOST"})
-#: The leader has not begun a change of the control nodes, usually because another one is in
+#: The leader has not started the requested membership change, usually because another one is in
 #: progress.
 MEMBERS_NOT_READY: Final = "NOT_READY"
 #: After one of these errors the server may have executed the request: the response is lost.
@@ -82,7 +82,7 @@ _CALL_OF_STATE: Final = {"STOPPED": "start()", "PAUSED": "resume()", "SAVED": "r
 
 
 def _to_text(error: RemoteError) -> str:
-    """Return the message, and the method of the SDK that helps; prismctl names its own commands."""
+    """Return the message with the SDK method that helps. prismctl names its own commands."""
     call = _CALL_OF_STATE.get(error.metadata.get("state", ""))
     # If the sandbox could not start, another start would not help.
     if call is None or error.metadata.get("during") == "start":
@@ -93,15 +93,16 @@ def _to_text(error: RemoteError) -> str:
 def _remote(kind: type[PrismError]) -> type[RemoteError]:
     """Return a class for errors of this kind that a server has reported."""
     members = {"__doc__": kind.__doc__, "__str__": _to_text}
-    found = type(kind.__name__, (RemoteError, kind), members)
-    globals()[kind.__name__] = found  # pickle looks for it there
-    return found
+    error_class = type(kind.__name__, (RemoteError, kind), members)
+    # pickle looks up the class by its name in this module.
+    globals()[kind.__name__] = error_class
+    return error_class
 
 
 #: The project creates more sandboxes per second than its quota allows.
 _CREATE_RATE_EXCEEDED: Final = "CREATE_RATE_EXCEEDED"
-#: Another control node soon becomes the leader. Nodes report their own full disks without a retry
-#: delay.
+#: If the leader's disk is full, another control node soon becomes the leader. A node reports its
+#: own full disk with the same reason, but without a retry delay.
 _LEADER_DISK_FULL: Final = errors.DiskFullError.reason
 _KINDS: Final = [
     kind
@@ -113,7 +114,7 @@ _CLASS_OF_REASON.update(
     dict.fromkeys(SANDBOX_ENDED_REASONS, _CLASS_OF_REASON[errors.SandboxGoneError.reason])
 )
 _CLASS_OF_REASON[_CREATE_RATE_EXCEEDED] = _CLASS_OF_REASON[errors.QuotaExceededError.reason]
-#: For errors whose reason is more special than the classes, such as FILE_NOT_FOUND.
+#: The classes for errors whose reason has no class of its own, such as FILE_NOT_FOUND.
 _CLASS_OF_STATUS: Final = {
     grpc.StatusCode.INVALID_ARGUMENT: _CLASS_OF_REASON["INVALID_ARGUMENT"],
     grpc.StatusCode.NOT_FOUND: _CLASS_OF_REASON["NOT_FOUND"],
@@ -128,14 +129,14 @@ _CLASS_OF_STATUS: Final = {
 def to_typed(error: RemoteError) -> RemoteError:
     """Return the error as an instance of the class that belongs to its reason.
 
-    So a program can write `except NotFoundError`, wherever the error was found.
+    So a program can write `except NotFoundError`, whether the client or a server raised it.
     """
     kind = _CLASS_OF_REASON.get(error.reason) or _CLASS_OF_STATUS.get(error.status_code)
     return error if kind is None else kind(error.status)
 
 
 def error_of(result: Any) -> RemoteError:
-    """Return the error of an item of a batch, or of a node, as if it had been a call of its own."""
+    """Convert the failure of a batch item or of a node to the error of an ordinary call."""
     status = status_pb2.Status(code=result.code, message=result.message)
     status.details.add().Pack(error_details_pb2.ErrorInfo(reason=result.reason, domain=DOMAIN))
     return to_typed(RemoteError(status))
@@ -144,12 +145,12 @@ def error_of(result: Any) -> RemoteError:
 def explain(
     rpc_error: grpc.RpcError, address: str, timeout_s: float, *, uses_tls: bool
 ) -> RemoteError:
-    """Return the error of a failed call, with a message for people and the server's address.
+    """Return the error of a failed call, with a readable message and the server's address.
 
     Args:
-        rpc_error: What gRPC raised.
+        rpc_error: The error that gRPC raised.
         address: The control node that was called.
-        timeout_s: The limit that the call had, for the message.
+        timeout_s: The timeout of the call, for the message.
         uses_tls: Whether the client uses TLS.
     """
     error = to_typed(from_rpc_error(rpc_error))
@@ -160,7 +161,8 @@ def explain(
         error.reason = NOT_AN_API
     elif error.reason == "UNAUTHENTICATED" and is_local(address):
         error.message += "; on the machine of a control node, its user is the operator"
-    elif error.reason == "UNAVAILABLE":  # from gRPC itself, whose message helps few people
+    # This error comes from gRPC itself, whose message is hard to understand.
+    elif error.reason == "UNAVAILABLE":
         grpc_message = error.message
         error.add_note(f"gRPC: {grpc_message}")
         error.message = f"the connection to {address} broke"
@@ -226,7 +228,8 @@ def resume_delay_s(error: PrismError, backoff: Backoff) -> float | None:
     """Return how long to wait before a broken stream is resumed; None: it cannot be resumed."""
     if not isinstance(error, RemoteError):
         return backoff.next_s()
-    # A server that stops cancels its calls. The client's own cancellations do not come here.
+    # A server that shuts down cancels its calls. The client's own cancellations never reach this
+    # code.
     server_stops = error.reason == "CANCELLED"
     if error.status_code is not grpc.StatusCode.UNAVAILABLE and not server_stops:
         return None

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 #: Stands for too many or too few positional arguments.
 POSITIONAL: Final = "*"
-_OF_COMMANDS: Final = {
+_COMMAND_HINTS: Final = {
     POSITIONAL: 'give one text, or one list such as `command=["python3", "-c", code]`',
     "cmd args argv": "use `command=`",
     "envs environment env_vars": "use `env=`",
@@ -65,12 +65,12 @@ HINTS: Final[dict[str, dict[str, str]]] = {
     },
     "Sandbox.__init__": {POSITIONAL: "use `Sandbox.create(image)` or `Sandbox.connect(name)`"},
     "Sandbox.exec": {
-        **_OF_COMMANDS,
+        **_COMMAND_HINTS,
         "stdin": "use `input=`",
         "background detach": "use `sandbox.start_exec(command)`",
     },
     "Sandbox.start_exec": {
-        **_OF_COMMANDS,
+        **_COMMAND_HINTS,
         "input": "use `stdin=True`, and `process.write(data)`",
     },
     "Result": {
@@ -110,7 +110,7 @@ def hint_for(subject: str, names: Iterable[str]) -> str:
     """Return the hints for wrong names, each after a semicolon; empty if there is none.
 
     Args:
-        subject: A key of `HINTS`, or its twin for asyncio such as "AsyncSandbox".
+        subject: A key of `HINTS`, or its asyncio variant such as "AsyncSandbox".
         names: The wrong names.
     """
     wrong, table = set(names), HINTS.get(subject.removeprefix("Async"), {})
@@ -135,7 +135,8 @@ def _with_hints(subject: str, method: Callable[..., Any]) -> Callable[..., Any]:
             signature = inspect.signature(method)
             try:
                 signature.bind(*args, **kwargs)
-            except TypeError:  # the call was wrong, not something inside the method
+            # The arguments were wrong. The error did not come from inside the method.
+            except TypeError:
                 unknown = kwargs.keys() - signature.parameters.keys()
                 hint = hint_for(subject, unknown) or (
                     hint_for(subject, [POSITIONAL]) if "__init__" in subject or not unknown else ""
@@ -154,7 +155,8 @@ def _with_hints(subject: str, method: Callable[..., Any]) -> Callable[..., Any]:
 class _HintedType(ABCMeta):
     """Adds hints to attributes of the class itself. With ABCMeta, subclasses can be abstract."""
 
-    if not TYPE_CHECKING:  # a type checker would accept every name
+    # With `__getattr__`, a type checker would accept every name.
+    if not TYPE_CHECKING:
 
         def __getattr__(cls, name):
             _raise_attribute_hint(cls, name, f"type object {cls.__name__!r}")

@@ -1,8 +1,8 @@
 """The control nodes of a cluster, as far as this client has learned of them.
 
-A client may have been given one address, or addresses of control nodes that are gone by now. So it
-asks the cluster for its members, and tries them when the given addresses do not answer. With TLS it
-remembers them in ~/.config/prism/members, because there a wrong address can do no harm.
+A client may have been given only one address, or addresses of control nodes that no longer exist.
+So it asks the cluster for its members, and tries them when the given addresses do not answer. With
+TLS, where a wrong address can do no harm, it caches them in ~/.config/prism/members.
 """
 
 import hashlib
@@ -34,7 +34,7 @@ class Members:
     def __init__(self, file: Path | None) -> None:
         self._file = file
         self.addresses: tuple[str, ...] = ()
-        #: Monotonic time at which they were confirmed.
+        #: Monotonic time at which the cluster last confirmed the addresses.
         self._confirmed_s = float("-inf")
         if file is not None:
             with suppress(OSError, ValueError):
@@ -47,17 +47,17 @@ class Members:
 
     def update(self, addresses: Sequence[str]) -> None:
         """Record the addresses from the cluster. A failure to write the file is ignored."""
-        found, self._confirmed_s = _valid(addresses), time.monotonic()
-        if not found or found == self.addresses:
+        valid, self._confirmed_s = _valid(addresses), time.monotonic()
+        if not valid or valid == self.addresses:
             return
-        self.addresses = found
+        self.addresses = valid
         if self._file is not None:
-            draft = self._file.with_suffix(f".{os.getpid()}")
+            temporary = self._file.with_suffix(f".{os.getpid()}")
             with suppress(OSError):
                 config_directory().mkdir(mode=0o700, parents=True, exist_ok=True)
                 self._file.parent.mkdir(exist_ok=True)
-                draft.write_text("".join(f"{each}\n" for each in found), encoding="ascii")
-                draft.replace(self._file)
+                temporary.write_text("".join(f"{each}\n" for each in valid), encoding="ascii")
+                temporary.replace(self._file)
 
 
 @lru_cache(maxsize=64)

@@ -20,11 +20,11 @@ def make_url(gateway: str, sandbox: pb.Sandbox, port: int, ticket: str = "") -> 
     """Return the URL of a port.
 
     Args:
-        gateway: URL of the gateway. Each port has a host name below that of the gateway, unless
-            the URL is that of an address, or ends with the path /ports.
+        gateway: URL of the gateway. Each port gets a subdomain of the gateway's host name, unless
+            the URL has an IP address or ends with the path /ports.
         sandbox: The sandbox.
         port: The port.
-        ticket: Gives access to the port; empty: none.
+        ticket: A signed ticket that gives access to the port, or empty.
 
     Raises:
         InvalidArgumentError: The URL of the gateway is invalid.

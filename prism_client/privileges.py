@@ -4,7 +4,8 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-#: Programs that ask for one of these capabilities do not work without it. Most others do.
+#: Programs that ask for one of these capabilities need it. Programs that ask for other capabilities
+#: usually work without them.
 _CAPABILITIES: Final = frozenset(
     {"ALL", "BPF", "NET_ADMIN", "PERFMON", "SYS_ADMIN", "SYS_BOOT", "SYS_MODULE", "SYS_RAWIO"}
 )
@@ -19,5 +20,5 @@ def needs_privileges(capabilities: Iterable[str]) -> bool:
 
 
 def has_device(source: str, target: str) -> bool:
-    """Return whether a privileged sandbox has a device at a path; empty: at its usual path."""
+    """Return whether a privileged sandbox has a device at `target`, by default its usual path."""
     return bool(_DEVICES.fullmatch(source)) and target in ("", source)

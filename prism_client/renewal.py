@@ -14,8 +14,9 @@ from prism_client.credentials import (
 )
 from prism_contract.errors import PrismError
 
-#: Long enough for a command that starts now, and waits for a sandbox.
-_BEFORE_S: Final = 300
+#: Renew a token this long before it expires, so that it outlasts a command that waits for a
+#: sandbox.
+_RENEW_BEFORE_S: Final = 300
 
 
 def renew_token(config: ClientConfig) -> ClientConfig:
@@ -27,13 +28,13 @@ def renew_token(config: ClientConfig) -> ClientConfig:
     Args:
         config: The configuration, with the stored token of the login.
     """
-    known = find_renewal(config.addresses)
-    if known is None:
+    renewal = find_renewal(config.addresses)
+    if renewal is None:
         return config
-    if known.expire_s - time.time() <= _BEFORE_S:
-        with renewal_lock(wait=known.expire_s <= time.time()) as is_own:
-            if is_own and find_renewal(config.addresses) == known:
-                _renew(config, known)
+    if renewal.expire_s - time.time() <= _RENEW_BEFORE_S:
+        with renewal_lock(wait=renewal.expire_s <= time.time()) as has_lock:
+            if has_lock and find_renewal(config.addresses) == renewal:
+                _renew(config, renewal)
     # Another process may have renewed the token since `config` was read.
     return replace(config, token=find_token(config.addresses))
 

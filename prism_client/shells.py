@@ -12,7 +12,7 @@ def bash_or_sh(*arguments: str, before: str = "") -> list[str]:
     that was installed later.
 
     Args:
-        arguments: For the shell, such as "-c" and a script.
+        arguments: The arguments for the shell, such as "-c" and a script.
         before: A script that sh runs first, such as "exec 2>&1".
     """
     return ["/bin/sh", "-c", f"{before}\n{_CHOOSE}", "sh", *arguments]

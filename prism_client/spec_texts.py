@@ -35,7 +35,7 @@ _DOWNLOAD: Final = re.compile(
     r"|\bgit (clone|fetch|pull)\b|\b(curl|wget)\b.* https?://(?!localhost|127\.)",
     re.DOTALL,
 )
-#: What programs print if they cannot reach another machine.
+#: Error messages of programs that cannot reach another machine.
 _UNREACHABLE: Final = re.compile(
     r"resolv|name resolution|network is unreachable|getaddrinfo|EAI_AGAIN|ENOTFOUND"
     r"|name or service not known|no such host|bad address '|UnknownHostException|failed to lookup",
@@ -123,7 +123,7 @@ def _parse_parts(
 
 
 def _check(field: str, parse: Callable[[], Result]) -> Result:
-    """Return the result of `parse`; its error gets a message without the name of the field."""
+    """Call `parse`, and remove the field name from the message of its error."""
     try:
         return parse()
     except InvalidArgumentError as error:
@@ -164,7 +164,7 @@ def misses_network(command: str, output: str = "") -> bool:
 
 
 def parse_secret(text: str) -> pb.SecretUse:
-    """Return the secret of a text NAME, NAME=VARIABLE or NAME:PATH.
+    """Parse a secret in the form NAME, NAME=VARIABLE or NAME:PATH.
 
     Raises:
         InvalidArgumentError: The text has another form.
@@ -190,7 +190,7 @@ def describe_secret(use: pb.SecretUse) -> str:
 
 
 def parse_volume(text: str) -> pb.VolumeMount:
-    """Return the volume of a text NAME:PATH[:ro].
+    """Parse a volume in the form NAME:PATH[:ro].
 
     Raises:
         InvalidArgumentError: The text has another form.
@@ -219,7 +219,7 @@ def _make_mount(name: str, text: str) -> pb.VolumeMount:
 
 
 def parse_mount(text: str) -> pb.Mount:
-    """Return the mount of a text IMAGE:PATH[:subpath=PATH] or PATH[:MODES].
+    """Parse a mount in the form IMAGE:PATH[:subpath=PATH] or PATH[:MODES].
 
     Examples: data:v1:/data, snapshot://task:/tests:subpath=/repo/tests, /src:nocopy,seal.
 
@@ -233,13 +233,13 @@ def parse_mount(text: str) -> pb.Mount:
             field="mounts",
         )
     if not text.startswith("/"):
-        if (found := _IMAGE_MOUNT.fullmatch(text)) is None:
+        if (match := _IMAGE_MOUNT.fullmatch(text)) is None:
             raise InvalidArgumentError(
                 f"{shorten(text)} is not a mount; write IMAGE:PATH[:subpath=PATH], such as "
                 "data:v1:/data, or an absolute path",
                 field="mounts",
             )
-        return pb.Mount(image=found["image"], path=found["path"], subpath=found["subpath"] or "")
+        return pb.Mount(image=match["image"], path=match["path"], subpath=match["subpath"] or "")
     path, modes = _split_modes(text, ("nocopy", "file", "seal"), "mounts", "mounts")
     return pb.Mount(
         path=path, seal="seal" in modes, no_copy="nocopy" in modes, file="file" in modes

@@ -1,4 +1,4 @@
-"""Creates or deletes many sandboxes with few calls, several of them at the same time."""
+"""Creates or deletes many sandboxes with a few batch calls, which run concurrently."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
@@ -34,8 +34,8 @@ _CHUNK_ITEMS: Final = 500
 _WAITING_CHUNK_ITEMS: Final = 100
 #: Bytes per call. The server allows 3 MiB, which includes the encoding of the list itself.
 _CHUNK_BYTES: Final = 2 * 2**20
-#: Concurrent calls. With one call the server would be idle between two of them.
-_CALLS: Final = 4
+#: Number of concurrent calls. With only one, the server would be idle between calls.
+_CONCURRENT_CALLS: Final = 4
 #: After a cancellation: how long to wait for calls in flight. Most take less than a second.
 _GRACE_S: Final = 3.0
 _OK: Final = grpc.StatusCode.OK.value[0]
@@ -74,7 +74,7 @@ class Batch(Generic[Request]):
         self._chunks = list(
             split_into_chunks([request.ByteSize() for request in requests], chunk_items)
         )
-        #: Positions of requests that were perhaps sent and have no result.
+        #: The positions of the requests that may have been sent, but have no result yet.
         self._unanswered: set[int] = set()
 
     @property
@@ -91,7 +91,7 @@ class Batch(Generic[Request]):
         Raises:
             UnreachableError: No control node accepts a connection.
         """
-        calls = range(min(_CALLS, len(self._chunks)))
+        calls = range(min(_CONCURRENT_CALLS, len(self._chunks)))
         sending = asyncio.gather(
             *(self._send_chunks(on_result) for _ in calls), return_exceptions=True
         )
@@ -135,7 +135,8 @@ class Batch(Generic[Request]):
                     else:
                         errors[position] = error_of(result)
             except UnreachableError as error:
-                if remaining is chunk and not may_have_had_effect(error):  # nothing was ever sent
+                # The first attempt failed before anything was sent.
+                if remaining is chunk and not may_have_had_effect(error):
                     self._unanswered.difference_update(chunk)
                 raise
             except RemoteError as error:
@@ -206,7 +207,7 @@ def fork_sandbox(
         sandbox: Id or exact name of the source sandbox.
         request: The request id, the name, and the options that differ from those of the source
             sandbox.
-        count: How many, at least 1.
+        count: The number of forks, at least 1.
         only_disk: Copy only the disk, not the settings of the source sandbox.
         memory: Copy the running processes into each fork, if they can be checkpointed.
 
@@ -293,8 +294,8 @@ async def create_copies(
     Args:
         connection: The connection to the cluster.
         request: The request for each sandbox. The names get numbers, starting at 1.
-        count: How many.
-        timeout_s: The wait ends when none of them has changed for this time.
+        count: The number of sandboxes.
+        timeout_s: The wait fails if no sandbox has changed its state for this time.
         all_or_nothing: As for `create_sandboxes`.
         spread: As for `create_sandboxes`.
     """
@@ -321,7 +322,7 @@ async def start_all(
         await batch.send()
         if batch.failed:
             raise batch.failed[min(batch.failed)]
-        created = {batch.succeeded[position].id: position for position in range(count)}
+        position_by_id = {batch.succeeded[position].id: position for position in range(count)}
         new = list(batch.succeeded.values())
         waiting = wait_for_all(
             connection, new, READY, report_refusals(), waits_for_node, starts_now, timeout_s
@@ -329,9 +330,10 @@ async def start_all(
         async for sandbox, error in waiting:
             if error is not None:
                 raise error
-            batch.succeeded[created[sandbox.id]] = sandbox
+            batch.succeeded[position_by_id[sandbox.id]] = sandbox
     except BaseException:
-        with suppress(PrismError):  # the other error says more
+        # A failed cleanup must not hide the original error.
+        with suppress(PrismError):
             await complete(
                 lambda: delete_all(connection, (each.id for each in batch.succeeded.values()))
             )

@@ -27,9 +27,9 @@ _authorities: dict[str, Authorities] = {}
 class _SpuriousErrorFilter(logging.Filter):
     """Drops errors that asyncio logs when several event loops of a process use gRPC.
 
-    gRPC wakes all loops for each event, and the second finds nothing to read (grpc/grpc#25364).
-    This happens if a program uses `Sandbox` and `AsyncSandbox`, or another library with gRPC. It
-    also passes the last events of a closed loop to that loop, which refuses them.
+    gRPC wakes all loops for each event, and the second loop finds nothing to read
+    (grpc/grpc#25364). This happens if a program uses both `Sandbox` and `AsyncSandbox`, or another
+    library with gRPC. gRPC also passes its last events to a loop that is already closed.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -44,7 +44,7 @@ logging.getLogger("asyncio").addFilter(_SpuriousErrorFilter())
 async def why_unreachable(address: str, timeout_s: float) -> str:
     """Return why an address accepts no connection; empty if it does.
 
-    A plain TCP connection fails at once and says why. gRPC's own would take longer.
+    This uses a plain TCP connection, which fails faster than a gRPC channel and gives a reason.
     """
     attempt: Coroutine[Any, Any, tuple[asyncio.StreamReader, asyncio.StreamWriter]]
     if sys.platform != "win32" and address.startswith(SOCKET_PREFIX):
@@ -57,7 +57,7 @@ async def why_unreachable(address: str, timeout_s: float) -> str:
     except asyncio.TimeoutError:
         return "timed out"
     except OSError as error:
-        # An error of the name resolution has a negative number.
+        # Name resolution errors have negative numbers.
         number = error.errno or 0
         reason = os.strerror(number) if number > 0 else error.strerror or str(error)
         return reason.lower() or "failed"
@@ -70,11 +70,11 @@ async def first_reachable(
 ) -> str:
     """Return the address that accepts a connection first; empty if none does.
 
-    Each gets a head start before the next one is tried too, as in RFC 8305. So machines that are
-    switched off do not use up the time.
+    Each address gets a head start before the next one is tried in parallel, as in RFC 8305. So a
+    machine that is switched off does not use up the whole timeout.
 
     Args:
-        addresses: The preferred ones come first.
+        addresses: The addresses in order of preference.
         timeout_s: Timeout for each address.
         problems: Gets the reason for each address that has failed.
     """
@@ -107,7 +107,7 @@ async def find_authority(address: str, fingerprint: str, timeout_s: float) -> Au
     """Return the certificate authority with a fingerprint. The result is cached per process.
 
     Raises:
-        UntrustedError: The server does not have it, or does not answer.
+        UntrustedError: The server does not have this authority, or does not answer.
     """
     if fingerprint not in _authorities:
         try:
@@ -123,13 +123,14 @@ def open_channel(
     address: str, authorities: Authorities | None, metadata: tuple[tuple[str, str], ...]
 ) -> grpc.aio.Channel:
     """Return a channel that adds metadata to its calls. It uses TLS if authorities are given."""
-    # A pool of its own: a new channel does not share the broken connection of an old one.
+    # With its own subchannel pool, a new channel does not reuse an old one's broken connection.
     options: tuple[tuple[str, Any], ...] = (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
     is_socket = address.startswith(SOCKET_PREFIX)
     if authorities is None or is_socket:
         channel = grpc.aio.insecure_channel(address, options=options)
     else:
         channel = open_without_certificate(address, authorities, options)
-    if is_socket:  # whoever can open the socket needs no token
+    # The permission to open the Unix socket replaces the token.
+    if is_socket:
         metadata = tuple(pair for pair in metadata if pair[0] != "authorization")
     return ChannelWithMetadata(channel, metadata)

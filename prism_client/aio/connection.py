@@ -50,16 +50,17 @@ Response = TypeVar("Response")
 
 #: The client tries the next address if one does not accept a connection in this time.
 _CONNECT_ATTEMPT_S: Final = limits.CONNECT_TIMEOUT_S
-#: Limit for the first contact with a server that may be far away, with the handshakes.
+#: Timeout for the first contact with a server that may be far away, including handshakes.
 _DIRECT_TIMEOUT_S: Final = 5.0
 #: The user is not notified if a stream reconnects within this time.
 _NOTICE_AFTER_S: Final = 3.0
 #: How long `close` waits for the list of control nodes, so that the list is stored for the next
 #: program.
-_LAST_ANSWER_S: Final = 0.1
+_CLOSE_WAIT_S: Final = 0.1
 #: Maximum number of cached connections to regions. In a gateway, clients choose the region names.
 _REGIONS_MAX: Final = 128
-#: Restored sandboxes that a connection remembers. A gateway runs for months.
+#: Maximum number of restored sandboxes that a connection tracks. The limit is needed because a
+#: gateway runs for months.
 _RECOVERIES_MAX: Final = 100_000
 _SOURCES: Final[dict[AddressSource, str]] = {
     "argument": "",
@@ -96,8 +97,8 @@ class Stubs:
 class Link:
     """A channel to one control node.
 
-    Whoever uses the link keeps a reference to it. gRPC closes a channel that nobody refers to, so
-    an old link lasts until its last call has ended.
+    Each user of the link keeps a reference to it. gRPC closes a channel when its last reference is
+    dropped, so an old link stays open until its last call has ended.
 
     Attributes:
         authorities: The certificate authorities that sign the certificates of the cluster's
@@ -113,7 +114,7 @@ class Link:
 class Connection:
     """A connection to a cluster, for any number of calls at the same time in one event loop.
 
-    When its event loop has ended, as after `asyncio.run`, it can be used in another one.
+    After its event loop has ended, as after `asyncio.run`, another event loop can use it.
 
     Args:
         config: The addresses and credentials of the cluster.
@@ -138,12 +139,12 @@ class Connection:
         self._members = members_of(config.addresses, config.tls_ca or config.fingerprint)
         #: The timer for the next refresh of the list of control nodes, and the refresh in progress.
         self._timer: asyncio.TimerHandle | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._member_refresh: asyncio.Task[None] | None = None
         self._address_source: AddressSource = config.address_source
         self._connect_timeout_s = config.connect_timeout_s
         self._link: Link | None = None
-        #: The task that looks for a direct route to the region. The previous link keeps its calls
-        #: in flight.
+        #: The task that looks for a direct route to the region. The link that the direct route
+        #: replaces is kept, so that its calls in flight can finish.
         self._search: asyncio.Task[None] | None = None
         self._former_link: Link | None = None
         #: Connections to other regions through the same addresses.
@@ -166,20 +167,21 @@ class Connection:
     def in_region(self, name: str) -> "Connection":
         """Return a connection to another region. It is closed together with this connection."""
         if name not in self._regions:
-            if len(self._regions) >= _REGIONS_MAX:  # its calls keep its channel open
+            # Evict the oldest connection. Its calls in flight keep its channel open.
+            if len(self._regions) >= _REGIONS_MAX:
                 del self._regions[next(iter(self._regions))]
             self._regions[name] = Connection(replace(self.config, region=name))
         return self._regions[name]
 
     def to(self, sandbox: sandbox_pb2.Sandbox) -> "Connection":
-        """Return the connection to the region of a sandbox that this connection has returned."""
+        """Return the connection to a sandbox's region. The sandbox came from this connection."""
         is_here = sandbox.region in ("", self.config.region)
         return self if is_here else self.in_region(sandbox.region)
 
     def in_one_region(self) -> "Connection":
         """Return a connection whose new sandboxes are never passed on to another region."""
-        is_open = not self.config.region or is_choice(self.config.region)
-        return self.in_region(HERE) if is_open else self
+        cluster_chooses = not self.config.region or is_choice(self.config.region)
+        return self.in_region(HERE) if cluster_chooses else self
 
     def name_of(self, sandbox: sandbox_pb2.Sandbox) -> str:
         """Return the name of a sandbox, with its region if that is known: web, or west/web."""
@@ -188,7 +190,7 @@ class Connection:
 
     @property
     def region(self) -> str:
-        """The name of the region that serves all calls; empty: the cluster decides."""
+        """The name of the region that serves all calls. Empty if the cluster chooses."""
         region = self.config.region
         return "" if region == HERE or is_choice(region) else region
 
@@ -211,7 +213,7 @@ class Connection:
         Args:
             method: Returns the method to call, such as `lambda stubs: stubs.nodes.ListNodes`.
             request: The request.
-            timeout_s: Limit for the call with its retries; None: `self.timeout_s`.
+            timeout_s: Timeout for the call, including retries. Default: `self.timeout_s`.
 
         Raises:
             RemoteError: The server reported an error, or the time is up.
@@ -219,7 +221,8 @@ class Connection:
                 attempt's error as `__cause__`, if the server may have executed that attempt.
         """
         deadline = Deadline(self.timeout_s if timeout_s is None else timeout_s)
-        #: A port that accepts connections but is not gRPC will not become one: give up early.
+        #: A port that accepts connections but does not speak gRPC will not recover, so give up
+        #: early.
         connect_deadline = Deadline(self._connect_timeout_s)
         backoff = Backoff()
         last_error: RemoteError | None = None
@@ -234,7 +237,8 @@ class Connection:
             except grpc.RpcError as rpc_error:
                 error = self.to_error(rpc_error, link, deadline.time_s)
             if error.reason == "DEADLINE_EXCEEDED" and last_error is not None:
-                raise last_error from error  # it says more than that the time is up
+                # The earlier error is more informative than the timeout.
+                raise last_error from error
             last_error = error
             delay_s = retry_delay_s(error, backoff)
             left_s = connect_deadline.left_s if error.reason == NOT_CONNECTED else deadline.left_s
@@ -271,12 +275,12 @@ class Connection:
         timeout_s: float | None = None,
         silence_s: float | None = None,
     ) -> AsyncIterator[Any]:
-        """Make a call with many responses and yield them. There is no retry.
+        """Make a server-streaming call, and yield its responses. There is no retry.
 
         Args:
             method: Returns the method to call.
             request: The request.
-            timeout_s: Limit for the whole call; None: no limit.
+            timeout_s: Timeout for the whole call. None means no timeout.
             silence_s: Timeout for each response. The time that the caller spends between responses
                 does not count.
 
@@ -296,7 +300,8 @@ class Connection:
         except grpc.RpcError as rpc_error:
             error = self.to_error(rpc_error, link)
             if error.status_code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
-                self.leave(link)  # a server that stops cancels its calls
+                # This includes CANCELLED, because a server that shuts down cancels its calls.
+                self.leave(link)
             raise error from None
         except asyncio.TimeoutError:
             raise ClientError(
@@ -322,32 +327,33 @@ class Connection:
                 self._link = await self._open(deadline)
                 # Without TLS the list of control nodes is not stored, so a short program has no use
                 # for it.
-                self._ask_later(0.0 if self.config.uses_tls else 1.0)
+                self._schedule_member_refresh(0.0 if self.config.uses_tls else 1.0)
                 if self.region and self._search is None:
                     self._search = asyncio.get_running_loop().create_task(
                         self._go_direct(self._link)
                     )
             return self._link
 
-    def _ask_later(self, delay_s: float) -> None:
+    def _schedule_member_refresh(self, delay_s: float) -> None:
         """Schedule a refresh of the list of control nodes. The timer holds no strong reference."""
-        loop, me = asyncio.get_running_loop(), ref(self)
+        loop, weak_self = asyncio.get_running_loop(), ref(self)
 
         def ask() -> None:
-            if (alive := me()) is not None and alive._link is not None:
-                alive._asking = loop.create_task(alive._learn_members(alive._link))
+            if (alive := weak_self()) is not None and alive._link is not None:
+                alive._member_refresh = loop.create_task(alive._refresh_members(alive._link))
 
         if self._timer is not None:
             self._timer.cancel()
         self._timer = loop.call_later(delay_s, ask)
 
-    async def _learn_members(self, link: Link) -> None:
+    async def _refresh_members(self, link: Link) -> None:
         if link.address.startswith(SOCKET_PREFIX):
             return
-        self._ask_later(ASK_INTERVAL_S)
+        self._schedule_member_refresh(ASK_INTERVAL_S)
         if not self._members.are_old or link.address not in self._addresses:
             return
-        # With metadata of its own, the call names no region.
+        # Explicit metadata replaces the channel's metadata, so the call is not sent to another
+        # region.
         token = self.config.token
         metadata = (("authorization", f"Bearer {token}") if token else ("prism-region", HERE),)
         request = cluster_pb2.ListControlNodesRequest()
@@ -374,8 +380,8 @@ class Connection:
                 return
             # If the user has configured a file with certificate authorities, trust no other
             # authorities.
-            shown = Authorities(region.authority.encode()) if region.authority else None
-            authority = self._authorities or shown
+            advertised = Authorities(region.authority.encode()) if region.authority else None
+            authority = self._authorities or advertised
             for address in region.api_addresses:
                 # From this machine, the address may belong to an unrelated server, which must not
                 # get the token.
@@ -400,7 +406,7 @@ class Connection:
                 reason="OTHER_EVENT_LOOP",
             )
         self._loop, self._link, self._connecting = loop, None, asyncio.Lock()
-        self._search = self._former_link = self._timer = self._asking = None
+        self._search = self._former_link = self._timer = self._member_refresh = None
         # An event loop closes its asynchronous generators before it ends. gRPC would print errors
         # if its channels were still open then.
         self._closing = self._close_at_end()
@@ -420,13 +426,13 @@ class Connection:
         while True:
             self._addresses += (a for a in self._members.addresses if a not in self._addresses)
             timeout_s = min(_CONNECT_ATTEMPT_S, max(connect_deadline.left_s, 0.05))
-            left = list(self._addresses)
-            while address := await first_reachable(left, timeout_s, problems):
+            candidates = list(self._addresses)
+            while address := await first_reachable(candidates, timeout_s, problems):
                 try:
                     authorities = await self._authorities_at(address)
                 except UntrustedError as error:
                     problems[address] = f"it {error.message.removeprefix(f'{address} ')}"
-                    left.remove(address)
+                    candidates.remove(address)
                     continue
                 first = self._addresses.index(address)
                 self._addresses = self._addresses[first:] + self._addresses[:first]
@@ -463,16 +469,17 @@ class Connection:
         self._link = None
         if link.address in self._addresses:
             self._addresses.append(self._addresses.pop(0))
-        else:  # a direct way to the region: another of its control nodes may work
+        # The direct route to the region has failed. Another of its control nodes may work.
+        else:
             self._search = None
 
     async def close(self) -> None:
         """Close the connection and cancel its calls. A later call opens a new one."""
         if self._search is not None:
             self._search.cancel()
-        if self._asking is not None and not self._asking.done():
-            await asyncio.wait((self._asking,), timeout=_LAST_ANSWER_S)
-            self._asking.cancel()
+        if self._member_refresh is not None and not self._member_refresh.done():
+            await asyncio.wait((self._member_refresh,), timeout=_CLOSE_WAIT_S)
+            self._member_refresh.cancel()
         if self._timer is not None:
             self._timer.cancel()
         links, self._link, self._former_link = (self._link, self._former_link), None, None
@@ -484,12 +491,12 @@ class Connection:
     def to_error(
         self, rpc_error: grpc.RpcError, link: Link, timeout_s: float | None = None
     ) -> RemoteError:
-        """Return the error of a failed call, with a message for people and the server's address."""
+        """Return the error of a failed call, with a readable message and the server's address."""
         timeout_s = timeout_s or self.timeout_s
         error = explain(rpc_error, link.address, timeout_s, uses_tls=self.config.uses_tls)
         if count := error.metadata.get("recoveries"):
-            # After two recoveries, the step of the second recovery does not tell what the first one
-            # has lost.
+            # If this program has missed several recoveries, also report the earliest step that the
+            # sandbox went back to. The last recovery alone would hide lost steps.
             key, steps = error.metadata["sandbox_id"], error.metadata["steps"].split(",")
             missed = max(1, int(count) - self.recoveries.get(key, 0))
             if (first := min(steps[-missed:], key=int)) != steps[-1]:
@@ -501,7 +508,8 @@ class Connection:
     def note_recoveries(self, sandbox_id: str, count: int) -> None:
         """Record how many recoveries of a sandbox this program has seen."""
         self.recoveries[sandbox_id] = count
-        if len(self.recoveries) > _RECOVERIES_MAX:  # at worst, an error is told twice
+        # After an eviction, at worst a recovery is reported twice.
+        if len(self.recoveries) > _RECOVERIES_MAX:
             del self.recoveries[next(iter(self.recoveries))]
 
 
@@ -512,11 +520,12 @@ _shared: WeakKeyDictionary[asyncio.AbstractEventLoop, Connection] = WeakKeyDicti
 async def complete(cleanup: Callable[[], Awaitable[object]]) -> None:
     """Run a cleanup to its end, even if it is cancelled.
 
-    `asyncio.run` cancels all tasks when the main one fails, also those that clean up already. A
-    cancelled scope of anyio cancels its tasks again and again.
+    `asyncio.run` cancels all tasks when the main task fails, including tasks that are already
+    cleaning up. A cancelled scope of anyio cancels its tasks repeatedly.
     """
     cancelled: asyncio.CancelledError | None = None
-    for _ in range(2):  # once more if `asyncio.run` has cancelled the work itself
+    # Run the cleanup a second time if `asyncio.run` has cancelled the cleanup task itself.
+    for _ in range(2):
         work = asyncio.gather(cleanup())
         while not work.done():
             try:
@@ -534,8 +543,8 @@ class Reconnection:
     """Waits before a broken stream is resumed, and gives up after `timeout_s` without a response.
 
     Args:
-        connection: Its timeout is the limit.
-        on_notice: Called once with a message for people, if a stream stays broken for a while.
+        connection: The connection, which provides `timeout_s`.
+        on_notice: Called once with a message for the user if a stream stays broken for a while.
     """
 
     def __init__(
@@ -543,7 +552,7 @@ class Reconnection:
     ) -> None:
         self._connection = connection
         self._on_notice = on_notice
-        self._has_noticed = False
+        self._has_notified = False
         self.reset()
 
     def reset(self) -> None:
@@ -562,8 +571,8 @@ class Reconnection:
         if delay_s is None or delay_s > self._deadline.left_s:
             raise error
         left_s = self._deadline.left_s
-        if not self._has_noticed and self._deadline.time_s - left_s > _NOTICE_AFTER_S:
-            self._has_noticed = True
+        if not self._has_notified and self._deadline.time_s - left_s > _NOTICE_AFTER_S:
+            self._has_notified = True
             self._on_notice(
                 f"{error.message or error.reason}; trying again for up to {left_s:.0f} s"
             )

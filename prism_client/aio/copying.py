@@ -38,9 +38,10 @@ from prism_formats.archive.problems import Problem
 #: number is negative if the connection broke and the copy starts again.
 OnProgress: TypeAlias = Callable[[int, int | None], None]
 
-#: Links that are followed in one path, as in the kernel.
+#: Maximum number of symbolic links that are followed in one path, as in the kernel.
 _LINKS_MAX: Final = 40
-#: Problems that are kept. A hostile sandbox could send any number.
+#: Maximum number of failures, and of warnings, in a result. A hostile sandbox could send any
+#: number.
 _PROBLEMS_MAX: Final = 1000
 #: Maximum number of concurrent `run_copy` calls. Each one holds some open files; further copies
 #: wait.
@@ -52,8 +53,8 @@ class CopyResult:
     """The result of a copy.
 
     Attributes:
-        files: Files and links that were copied.
-        bytes: Bytes that were copied.
+        files: The number of files and links that were copied.
+        bytes: The number of bytes that were copied.
         failed: The number of files that could not be copied.
         failures: The path and the error of these files; at most about 1,000.
         warnings: The path and the reason for each file that was skipped or changed on purpose.
@@ -71,9 +72,9 @@ class CopyResult:
         """Add problems with files below `root`.
 
         Args:
-            root: Path of what is copied.
+            root: Path of the file or directory that is copied.
             problems: The problems.
-            failures: The number of failures, if `problems` does not have all.
+            failures: The total number of failures, if `problems` is incomplete.
         """
         before = self.failed
         for problem in problems:
@@ -102,7 +103,7 @@ class CopyError(ClientError):
     """Some files could not be copied. The others were copied.
 
     Attributes:
-        result: What was copied, and why the other files were not.
+        result: The result of the copy, with the error of each failed file.
     """
 
     reason = "COPY_INCOMPLETE"
@@ -147,7 +148,7 @@ class Copier:
         """Check that there is a directory in a sandbox, or on this machine if `sandbox` is empty.
 
         Raises:
-            ClientError: There is none at this path.
+            ClientError: The path is not a directory.
         """
         if sandbox:
             info = self._remote(sandbox).find(path)
@@ -175,7 +176,8 @@ class Copier:
             if not is_directory and not stat.S_ISREG(status.st_mode):
                 raise ClientError(f"{source}: not a regular file or a directory")
             with os.scandir(source) if is_directory else open(source, "rb"):
-                pass  # it can be read
+                # Only check that the source is readable.
+                pass
         except FileNotFoundError as error:
             raise _not_found(f"{source}: {error.strerror}") from None
         except OSError as error:
@@ -267,7 +269,7 @@ class Copier:
             path: Path in the sandbox. If it ends with `/.`, only the directory's contents are
                 copied.
             destination: Path on this machine. If it is a directory, the copy goes into it.
-            is_snapshot: The first argument is the name of a snapshot.
+            is_snapshot: Whether `sandbox` is the name of a snapshot instead.
         """
         if self._keep_owners and (sys.platform != "linux" or os.geteuid() != 0):
             raise ClientError(
@@ -328,7 +330,7 @@ class Copier:
         Args:
             first: The first request.
             open_parts: Returns the archive. It is called again if the connection broke.
-            source: Where the archive is from, for errors.
+            source: The origin of the archive, for error messages.
             total: Size of the file that is sent, if it is known.
             is_repeatable: Whether `open_parts` can be called again.
         """
@@ -342,10 +344,10 @@ class Copier:
                 sent += len(part.data)
                 result.add_problems(source, part.problems)
                 # The archive is a little larger than the file in it.
-                now = sent if total is None else min(sent, total)
-                if now != reported:
-                    self._on_progress(now - reported, total)
-                    reported = now
+                progress = sent if total is None else min(sent, total)
+                if progress != reported:
+                    self._on_progress(progress - reported, total)
+                    reported = progress
 
             try:
                 response = self._run(send(self._connection, first, open_parts(), on_sent))
@@ -455,8 +457,8 @@ async def run_copy(
 ) -> CopyResult:
     """Use a `Copier` from the event loop of its connection.
 
-    `asyncio.to_thread` must not do this: a copy waits for a second thread of the loop, which reads
-    its files. A few copies would take all of these threads, and wait forever.
+    This cannot use `asyncio.to_thread`. Each copy waits for a second thread of the loop's default
+    executor, which reads its files. A few copies would take all those threads and deadlock.
     """
     copier = Copier(connection, runner(), keep_owners=keep_owners)
     work = partial(contextvars.copy_context().run, copy, copier)
@@ -465,12 +467,12 @@ async def run_copy(
 
 @cache
 def _threads(_pid: int) -> ThreadPoolExecutor:
-    """Return the threads of this process. After a fork, those of the parent are gone."""
+    """Return this process's thread pool. A forked child needs a new one, hence the pid."""
     return ThreadPoolExecutor(_COPIES_MAX, "prism-copy")
 
 
 class _LocalDestination:
-    """Where a copy continues this machine.
+    """The destination of a copy on this machine.
 
     Args:
         path: The path that the user gave.
@@ -478,7 +480,8 @@ class _LocalDestination:
 
     Attributes:
         directory: The directory to write into.
-        name: The name of the copy in it; empty: several files are written into it.
+        name: The name of the copy in that directory. Empty if only a directory's contents are
+            copied.
     """
 
     def __init__(self, path: str, name: str) -> None:
@@ -506,7 +509,7 @@ class _LocalDestination:
 
 
 class _Remote:
-    """The files of a sandbox, to find out where a copy goes."""
+    """Looks up paths in a sandbox, to find the destination of a copy."""
 
     def __init__(self, run: Run, connection: Connection, sandbox: str) -> None:
         self._run = run
@@ -514,7 +517,7 @@ class _Remote:
         self._sandbox = sandbox
 
     def find(self, path: str) -> pb.FileInfo | None:
-        """Return the file at a path, or None. Links are followed; `path` of the result has none."""
+        """Return the file at a path, or None. If the path is a link, return the link's target."""
         for _ in range(_LINKS_MAX):
             try:
                 request = pb.StatFileRequest(sandbox=self._sandbox, path=path)
@@ -530,8 +533,8 @@ class _Remote:
                     return None
                 raise
             if info.type != pb.FILE_TYPE_SYMLINK:
-                # The path that was asked for, not the server's: only the kernel in the sandbox can
-                # resolve `..` after a link.
+                # Return the requested path, not the server's normalized one: only the kernel in the
+                # sandbox can resolve `..` after a link.
                 info.path = path
                 return info
             path = posixpath.join(posixpath.dirname(path.rstrip("/")), info.link_target)
@@ -552,6 +555,6 @@ class _Remote:
             raise ClientError(f"{self._sandbox}:{path} is a file, but the source is a directory")
         if info is None and not is_directory and path.endswith(("/", "/.")):
             raise ClientError(f"{self._sandbox}:{path}: no such directory")
-        found = path if info is None else info.path
-        parent, new_name = posixpath.split(found.removesuffix("/.").rstrip("/"))
+        target = path if info is None else info.path
+        parent, new_name = posixpath.split(target.removesuffix("/.").rstrip("/"))
         return parent or ".", new_name

@@ -1,4 +1,4 @@
-"""Sends a data set to the cluster: only the parts that its node does not have (docs/adr/0213)."""
+"""Uploads a data set, skipping the parts that the node already has (docs/adr/0213)."""
 
 import asyncio
 import itertools
@@ -26,12 +26,12 @@ OnProgress = Callable[[int, int], None]
 #: A part of the archive: either its bytes, or a reference to data that the node already has.
 _Piece = bytes | pb.ImportCopy
 
-#: Size of one read, at most. With the readers of S3, 128 MiB can be in memory.
+#: Maximum size of one read. With the parallel readers for S3, up to 128 MiB are in memory.
 _READ_BYTES: Final = 4 * MIB
 #: Errors that are retried: the node has removed a base version, or has received no data for
 #: minutes. The next attempt resumes the import.
 _RETRIED_REASONS: Final = ("IMPORT_BASE_GONE", "IMPORT_BROKEN")
-_REPEATS_MAX: Final = 3
+_RETRIES_MAX: Final = 3
 
 
 class Imported(NamedTuple):
@@ -60,14 +60,15 @@ async def import_data_set(
         archive = await asyncio.to_thread(Archive, listed)
     finally:
         is_cancelled.set()
-    reconnection, repeats_left, most_bytes = Reconnection(connection), _REPEATS_MAX, 0
+    reconnection, retries_left, furthest_bytes = Reconnection(connection), _RETRIES_MAX, 0
     sent_bytes = 0
 
     def report(done_bytes: int, more_sent_bytes: int) -> None:
-        nonlocal most_bytes, sent_bytes
+        nonlocal furthest_bytes, sent_bytes
         sent_bytes += more_sent_bytes
-        if done_bytes > most_bytes:  # an attempt that gets no further does not extend the time
-            most_bytes = done_bytes
+        # Only an attempt that gets further than the earlier ones resets the timeout.
+        if done_bytes > furthest_bytes:
+            furthest_bytes = done_bytes
             reconnection.reset()
         on_progress(done_bytes, archive.size_bytes)
 
@@ -76,7 +77,8 @@ async def import_data_set(
             lambda stubs: stubs.images.PrepareImport,
             pb.PrepareImportRequest(image=image, node=node, shared=shared),
         )
-        node = prepared.node  # a new leader would not know it
+        # Name the chosen node in retries, because a new leader would not know the choice.
+        node = prepared.node
         pieces, bases = _plan(archive, prepared.bases)
         first = pb.ImportImageRequest(
             image=image, node=node, shared=shared, data_set_bytes=archive.size_bytes, bases=bases
@@ -84,8 +86,8 @@ async def import_data_set(
         try:
             answer = await _send(connection, first, _requests(_read_ahead(files, pieces)), report)
         except (RemoteError, UnreachableError) as error:
-            if error.reason in _RETRIED_REASONS and repeats_left:
-                repeats_left -= 1
+            if error.reason in _RETRIED_REASONS and retries_left:
+                retries_left -= 1
             else:
                 await reconnection.wait(error)
             continue
@@ -98,23 +100,23 @@ def _plan(
     archive: Archive, bases: Sequence[pb.ImportBase]
 ) -> tuple[Iterator[_Piece | Read], list[str]]:
     """Return the pieces of an archive, and the ids of the bases from which some are copied."""
-    places = {
+    locations = {
         part: (base.id, position)
         for base in bases
         for part, position in find_parts(base.head, base.size_bytes).items()
     }
-    found = [places.get((part.key, part.size_bytes)) for part in archive.parts]
+    part_locations = [locations.get((part.key, part.size_bytes)) for part in archive.parts]
 
     def pieces() -> Iterator[_Piece | Read]:
         yield archive.beginning
-        for part, place in zip(archive.parts, found, strict=True):
+        for part, place in zip(archive.parts, part_locations, strict=True):
             if place is None:
                 yield from part.pieces(_READ_BYTES)
             else:
                 yield pb.ImportCopy(base=place[0], offset=place[1], size_bytes=part.size_bytes)
         yield END
 
-    return pieces(), sorted({place[0] for place in found if place})
+    return pieces(), sorted({place[0] for place in part_locations if place})
 
 
 def _read_ahead(source: Source, pieces: Iterable[_Piece | Read]) -> Generator[_Piece, None, None]:
@@ -140,7 +142,7 @@ def _read_ahead(source: Source, pieces: Iterable[_Piece | Read]) -> Generator[_P
 
 
 def _requests(pieces: Iterable[_Piece]) -> Iterator[pb.ImportImageRequest]:
-    """Yield the requests with some pieces. Blocking."""
+    """Yield the import requests that carry the pieces. Blocking."""
     data = bytearray()
     for piece in pieces:
         if isinstance(piece, pb.ImportCopy):

@@ -17,11 +17,11 @@ from prism_client.hints import Hinted
 from prism_contract.errors import PrismError, SandboxGoneError, SandboxRestoredError
 from prism_contract.limits import MIB
 
-#: Bytes of each output stream that a result holds. More would fill the memory of this process.
+#: Maximum number of bytes per output stream in a result. It protects this process's memory.
 OUTPUT_LIMIT_BYTES: Final = 64 * MIB
 #: Timeout for killing a command whose call was cancelled.
 _KILL_TIMEOUT_S: Final = 5.0
-#: The module `signal` does not have it on Windows.
+#: The module `signal` has no SIGKILL on Windows.
 _SIGKILL: Final = 9
 
 
@@ -33,8 +33,8 @@ class AsyncExec(Hinted):
     command waits up to 10 s for a slow reader. If the connection breaks, the object attaches to the
     command again, and no output is missing.
 
-    `async with` kills the command at the end of the block, if it still runs. Without it, the
-    command runs until it ends, or as `on_disconnect` says.
+    `async with` kills the command at the end of the block, if it still runs. Otherwise the command
+    runs until it ends, or until a disconnect if `on_disconnect` is "kill".
 
     Example:
         async with sandbox.start_exec("tail -f /var/log/syslog") as tail:
@@ -139,11 +139,11 @@ class AsyncExec(Hinted):
             SandboxGoneError: The sandbox ended during the command.
             ClientError: The connection stayed broken; the reason is CONNECTION_LOST.
         """
-        kept = {"stdout": bytearray(), "stderr": bytearray()}
+        buffers = {"stdout": bytearray(), "stderr": bytearray()}
         is_truncated = False
         with self._reading():
             while (output := await self._receive()) is not None:
-                tail = kept[output.stream]
+                tail = buffers[output.stream]
                 tail += output.data
                 if len(tail) > output_limit:
                     del tail[: len(tail) - output_limit]
@@ -151,8 +151,8 @@ class AsyncExec(Hinted):
         ended = self._exit or pb.ExecExit()
         return Result(
             exit_code=_exit_code(ended),
-            stdout_bytes=bytes(kept["stdout"]),
-            stderr_bytes=bytes(kept["stderr"]),
+            stdout_bytes=bytes(buffers["stdout"]),
+            stderr_bytes=bytes(buffers["stderr"]),
             signal=ended.signal,
             reason=ended.reason,
             is_truncated=is_truncated or self._stream.missed_bytes > 0,
@@ -185,7 +185,8 @@ class AsyncExec(Hinted):
                 if error.reason != "COMMAND_ENDED":
                     raise
 
-        with self._reading():  # the node must learn it before the input
+        # The node must know that the output is being read before it gets the input.
+        with self._reading():
             _, result = await asyncio.gather(send(), self.wait(output_limit=output_limit))
         return result
 
@@ -193,7 +194,7 @@ class AsyncExec(Hinted):
         """Send data to standard input. The command must have been started with `stdin=True`.
 
         Args:
-            data: Text is sent as UTF-8.
+            data: The input. Text is sent as UTF-8.
 
         Raises:
             ClientError: The command has ended (COMMAND_ENDED) or was started without `stdin=True`
@@ -244,7 +245,7 @@ class AsyncExec(Hinted):
         try:
             if self._exit is None and not self._is_lost:
                 await complete(self.kill)
-                # Afterwards its ports and files are free.
+                # Wait for the exit, so that the command's ports and files are free after the block.
                 await wait_for(self.wait(output_limit=0), _KILL_TIMEOUT_S)
         except (asyncio.TimeoutError, PrismError):
             if error is None:

@@ -23,7 +23,7 @@ class FileEventStream:
         self._connection = connection
         self._request = request
         self._reconnection = Reconnection(connection)
-        #: The call in progress, with its link; None: the next event needs a new call.
+        #: The call in progress, with its link. None if the next read must start a new call.
         self._call: tuple[Any, Link] | None = None
         #: The read in progress. If the caller stops waiting, the read continues, so no event is
         #: lost.
@@ -34,7 +34,7 @@ class FileEventStream:
     async def receive(self) -> Sequence[FileEvent] | None:
         """Return the next events; None after the last ones.
 
-        The first result is empty. It says that the watch is active.
+        The first result is an empty list, which confirms that the watch is active.
         """
         while True:
             try:

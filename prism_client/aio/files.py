@@ -94,7 +94,8 @@ class AsyncFiles(Hinted):
         Args:
             path: Path of the file. `~` is the home directory of the user that runs commands.
             data: The contents. Text is written as UTF-8.
-            mode: Permission bits; None: those of the existing file, or 0644.
+            mode: Permission bits. By default an existing file keeps its mode, and a new file gets
+                0644.
         """
         contents = encode_text("data", data) if isinstance(data, str) else data
         try:
@@ -157,7 +158,8 @@ class AsyncFiles(Hinted):
             await self.stat(path)
         except NotFoundError as error:
             if error.reason != "FILE_NOT_FOUND":
-                raise  # the sandbox does not exist
+                # The sandbox itself does not exist.
+                raise
             return False
         return True
 
@@ -190,7 +192,7 @@ class AsyncFiles(Hinted):
 
         Args:
             path: Path of the directory.
-            recursive: Watch all directories below too, also new ones: up to 10,000.
+            recursive: Also watch all subdirectories, including new ones, up to 10,000.
 
         Example:
             async with sandbox.files.watch("/workspace", recursive=True) as changes:
@@ -199,9 +201,8 @@ class AsyncFiles(Hinted):
                         break
         """
         if not check_text("path", path).startswith("/"):
-            path = (
-                await self.stat(path)
-            ).path  # Events that are made here have absolute paths too.
+            # The "overflow" event of this client must have an absolute path too.
+            path = (await self.stat(path)).path
         request = pb.WatchFilesRequest(sandbox=self._sandbox, path=path, recursive=recursive)
         stream = FileEventStream(self._connection, request)
         await stream.receive()

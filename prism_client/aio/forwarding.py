@@ -26,14 +26,14 @@ from prism_contract.rpc.status import RemoteError, from_rpc_error
 #: Bytes per message: small compared with the flow-control window, and large compared with the
 #: overhead of a message.
 _READ_BYTES: Final = 64 * 1024
-#: Bytes that are read from a local connection before they can be sent.
+#: Maximum number of bytes that are buffered from a local connection until they can be sent.
 _READ_AHEAD_BYTES: Final = 128 * 1024
 #: A value of SO_LINGER: closing the socket resets the connection.
 _LINGER_RESET: Final = struct.pack("ii", 1, 0)
 #: Minimum and maximum backoff between two checks whether a program listens on the port.
 _PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.5
-#: Time that a program gets to close a connection on which no data was sent.
-_LEAVE_S: Final = 0.5
+#: Time to wait for the program to close its side during a graceful close.
+_GRACEFUL_CLOSE_S: Final = 0.5
 
 
 class _LocalConnectionLostError(Exception):
@@ -86,7 +86,7 @@ class PortStream:
     async def leave(self) -> None:
         """Close the connection gracefully: without a reset, if the program also closes soon."""
         try:
-            await wait_for(self._end_both(), _LEAVE_S)
+            await wait_for(self._end_both(), _GRACEFUL_CLOSE_S)
         except (RemoteError, asyncio.TimeoutError):
             pass
         finally:
@@ -154,7 +154,8 @@ class PortForwarder:
             for server in servers:
                 server.close()
             for task, writer in list(connections.items()):
-                _reset(writer)  # a task that has not started yet would not do it
+                # A task that has not started yet would not reset its connection.
+                _reset(writer)
                 task.cancel()
         if self._is_sandbox_gone:
             raise ClientError(f"sandbox {self._sandbox.name} is gone")
@@ -199,9 +200,9 @@ class PortForwarder:
         return await open_when_ready(lambda: self._connect(port))
 
     async def _connect(self, port: int) -> PortStream:
-        """Connect to a port, through the first control node that can."""
+        """Connect to a port. If a control node is unavailable, try the next one."""
         start = pb.ForwardPortRequest(
-            # By id: another sandbox can get the name later.
+            # Use the id, because another sandbox can take the name later.
             start=pb.ForwardPortStart(sandbox=self._sandbox.id, port=port)
         )
         attempts = 0
@@ -240,12 +241,12 @@ class PortForwarder:
             if error.reason != "PORT_CLOSED":
                 raise
             return False
-        # Servers log a reset as an error.
+        # Close gracefully, because servers log a reset as an error.
         await stream.leave()
         return True
 
     async def wait_for_program(self, port: int, timeout_s: float) -> bool:
-        """Wait until a program in the sandbox listens on a port. False: the time is up."""
+        """Wait until a program in the sandbox listens on a port. Return False on a timeout."""
         deadline, delay_s = Deadline(timeout_s), _PROBE_MIN_S
         while deadline.left_s:
             if await self.is_open(port):
@@ -274,11 +275,12 @@ class PortForwarder:
                         writer.write_eof()
         finally:
             sender.cancel()
-            # Without the exception's details: the group would wrap the exception.
+            # Do not pass the exception to the group, which would wrap it in an exception group.
             await group.__aexit__(None, None, None)
 
     def _report(self, port: int, error: RemoteError) -> None:
-        if error.reason == "CANCELLED":  # by this client, because the local connection was lost
+        # This client has cancelled the call, because the local connection was lost.
+        if error.reason == "CANCELLED":
             return
         self._on_error(port, error)
         if error.reason in SANDBOX_ENDED_REASONS or error.status_code is grpc.StatusCode.NOT_FOUND:
@@ -340,10 +342,10 @@ async def create_url(
         await connection.call(lambda stubs: stubs.sandboxes.UpdateSandbox, request)
     if public:
         return make_url(gateway, sandbox, port)
-    wanted = access_pb2.CreatePortTicketRequest(sandbox=sandbox.id, port=port)
-    wanted.ttl.FromNanoseconds(round(ttl_s * 1e9))
-    made = await connection.call(lambda stubs: stubs.access.CreatePortTicket, wanted)
-    return make_url(gateway, sandbox, port, made.ticket)
+    ticket_request = access_pb2.CreatePortTicketRequest(sandbox=sandbox.id, port=port)
+    ticket_request.ttl.FromNanoseconds(round(ttl_s * 1e9))
+    response = await connection.call(lambda stubs: stubs.access.CreatePortTicket, ticket_request)
+    return make_url(gateway, sandbox, port, response.ticket)
 
 
 async def _send(stream: PortStream, reader: asyncio.StreamReader) -> None:
@@ -351,14 +353,15 @@ async def _send(stream: PortStream, reader: asyncio.StreamReader) -> None:
     try:
         while data := await reader.read(_READ_BYTES):
             if not await stream.send(data):
-                return  # the task that receives gets the error
+                # The receiving task gets the error.
+                return
         await stream.end()
     except OSError:
         stream.close()
 
 
 async def _raise_for_status(call: Any) -> None:
-    """Raise AioRpcError if the call has ended with another status than OK."""
+    """Raise AioRpcError if the call has ended with a status other than OK."""
     code = await call.code()
     if code is not grpc.StatusCode.OK:
         raise grpc.aio.AioRpcError(

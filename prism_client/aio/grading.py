@@ -31,7 +31,7 @@ from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
 from prism_formats.archive.reader import ArchiveReader
 
-#: Default limit for the files of a submission, which is in the memory of this process.
+#: Default size limit for the files of a submission, which this process keeps in memory.
 SUBMISSION_BYTES_MAX: Final = 64 * MIB
 #: Limit for the number of paths in a submission. Each removal can need a call.
 _PATHS_MAX: Final = 10_000
@@ -97,28 +97,32 @@ async def take_submission(
         raise InvalidArgumentError("since: name the snapshot of the task", field="since")
     allowed, patterns = _checked_paths(paths), _checked_patterns(exclude)
     try:
-        # From the root, the node follows no link. In any other path, it would.
+        # Compare from the root, because the node would follow symbolic links in any other path.
         request = pb.ListChangesRequest(sandbox=sandbox, since=since, path="/")
         changes = await list_changes(connection, request)
-        taken = _choose(changes, allowed, patterns)
+        accepted = _choose(changes, allowed, patterns)
         wanted = {
-            it.path for it in taken if it.file_type == _FILE and it.type != pb.CHANGE_TYPE_REMOVED
+            it.path
+            for it in accepted
+            if it.file_type == _FILE and it.type != pb.CHANGE_TYPE_REMOVED
         }
         reader = _FileReader(wanted, limit)
         for top in allowed:
             if any(_is_in(path, (top,)) for path in wanted):
                 await reader.read(connection, sandbox, since, top)
     except PrismError as error:
-        raise _blamed(error) from None
+        raise _classify_error(error) from None
     # A program that still runs can have replaced a file since the list was made.
-    taken = [it for it in taken if it.path in reader.files or it.path not in wanted]
-    taken_paths = {it.path for it in taken}
+    accepted = [it for it in accepted if it.path in reader.files or it.path not in wanted]
+    accepted_paths = {it.path for it in accepted}
     return Submission(
         snapshot=str(since),
         files=reader.files,
-        directories=[it.path for it in taken if _is_new_directory(it)],
-        removed=[it.path for it in taken if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type],
-        ignored=[path for path in map(path_of, changes) if path not in taken_paths],
+        directories=[it.path for it in accepted if _is_new_directory(it)],
+        removed=[
+            it.path for it in accepted if it.type == pb.CHANGE_TYPE_REMOVED or it.replaced_type
+        ],
+        ignored=[path for path in map(path_of, changes) if path not in accepted_paths],
     )
 
 
@@ -150,26 +154,26 @@ def _choose(
     changes: Sequence[pb.Change], allowed: Collection[str], patterns: Sequence[str]
 ) -> list[pb.Change]:
     """Return the changes that a grader gets. Each directory is listed before its contents."""
-    taken: list[pb.Change] = []
+    accepted: list[pb.Change] = []
     #: The directories that must not be removed, because the removal of something inside them is
     #: ignored.
-    staying: set[str] = set()
+    protected: set[str] = set()
     excluded: dict[str, bool] = {}
     for change in reversed(changes):
         path, is_removed = change.path, change.type == pb.CHANGE_TYPE_REMOVED
         is_allowed = _is_in(path, allowed) and not _is_excluded(path, patterns, excluded)
-        if not is_allowed or change.raw_path or path in staying:
+        if not is_allowed or change.raw_path or path in protected:
             if is_removed:
-                staying.add(posixpath.dirname(path))
+                protected.add(posixpath.dirname(path))
         elif is_removed or change.file_type == _FILE or _is_new_directory(change):
-            taken.append(change)
-        if len(taken) > _PATHS_MAX:
+            accepted.append(change)
+        if len(accepted) > _PATHS_MAX:
             raise SubmissionError(f"more than {_PATHS_MAX} of the allowed paths have changed")
-    return taken[::-1]
+    return accepted[::-1]
 
 
 def _is_new_directory(change: pb.Change) -> bool:
-    """Return False for a directory that the task has: it keeps its mode and its owner."""
+    """Return whether a directory is new. An existing one keeps its mode and its owner."""
     is_new = change.type == pb.CHANGE_TYPE_ADDED or bool(change.replaced_type)
     return is_new and change.file_type == sandbox_pb2.FILE_TYPE_DIRECTORY
 
@@ -196,9 +200,9 @@ def _is_in(path: str, tops: Collection[str]) -> bool:
     return any(path == top or path.startswith(top.rstrip("/") + "/") for top in tops)
 
 
-def _blamed(error: PrismError) -> PrismError:
-    is_of_files = error.reason.startswith("FILE_E") and error.reason not in _NODE_FAULTS
-    return SubmissionError(error.message) if is_of_files else error
+def _classify_error(error: PrismError) -> PrismError:
+    is_caused_by_model = error.reason.startswith("FILE_E") and error.reason not in _NODE_FAULTS
+    return SubmissionError(error.message) if is_caused_by_model else error
 
 
 class _FileReader:
@@ -215,12 +219,15 @@ class _FileReader:
         #: For the current archive: the directory to which its names are relative, and its files,
         #: for hard links.
         self._directory = ""
-        self._named: dict[bytes, SubmittedFile] = {}
+        self._files_by_name: dict[bytes, SubmittedFile] = {}
         self._entry, self._data = Entry(b"", Kind.OTHER), bytearray()
 
     async def read(self, connection: Connection, sandbox: str, since: str, top: str) -> None:
         """Read the changes in one allowed path."""
-        self._directory, self._named = posixpath.dirname(top) if top in self._wanted else top, {}
+        self._directory, self._files_by_name = (
+            posixpath.dirname(top) if top in self._wanted else top,
+            {},
+        )
         request = pb.ReadChangesRequest(
             sandbox=sandbox, since=since, path=top, format=pb.CHANGES_FORMAT_TAR
         )
@@ -232,10 +239,12 @@ class _FileReader:
                     if reader.position > self._limit + _HEADERS_BYTES_MAX:
                         raise SubmissionError(f"too many paths have changed in {top}")
         except NotFoundError as error:
-            if error.reason != "FILE_NOT_FOUND":  # it was removed since the list was made
+            # FILE_NOT_FOUND is ignored: the path was removed after the changes were listed.
+            if error.reason != "FILE_NOT_FOUND":
                 raise
         except InvalidArgumentError as error:
-            if error.reason != "INVALID_ARCHIVE":  # a file has too many extended attributes
+            # INVALID_ARCHIVE means that a file has too many extended attributes.
+            if error.reason != "INVALID_ARCHIVE":
                 raise
             raise SubmissionError(f"the files in {top} cannot be read: {error.message}") from None
 
@@ -243,7 +252,10 @@ class _FileReader:
         self._entry, self._data = entry, bytearray()
         if entry.kind is Kind.FILE:
             self._count(entry.size)
-        elif entry.kind is Kind.HARD_LINK and (file := self._named.get(entry.target)) is not None:
+        elif (
+            entry.kind is Kind.HARD_LINK
+            and (file := self._files_by_name.get(entry.target)) is not None
+        ):
             self._count(len(file.data))
             self._keep(file)
 
@@ -257,7 +269,9 @@ class _FileReader:
             for offset, size in zip(entry.areas[::2], entry.areas[1::2], strict=True):
                 data[offset : offset + size] = self._data[at : at + size]
                 at += size
-        self._named[entry.path] = file = SubmittedFile(bytes(data), bool(entry.mode & 0o111))
+        self._files_by_name[entry.path] = file = SubmittedFile(
+            bytes(data), bool(entry.mode & 0o111)
+        )
         self._keep(file)
 
     def _count(self, size: int) -> None:
@@ -288,18 +302,18 @@ async def start_grader(
         snapshot.spec.ClearField(name)
     apply_snapshot(snapshot, request)
     connection, sandbox = await start_sandbox(connection, request, start_timeout_s(options))
-    own = connection.to(sandbox)
+    regional = connection.to(sandbox)
     try:
-        sandbox = await wait_for_start(own, sandbox)
+        sandbox = await wait_for_start(regional, sandbox)
         removed = set(submission.removed)
         for path in submission.removed:
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
-                await AsyncFiles(own, sandbox.id).remove(path, recursive=True)
-        await _write(own, sandbox.id, submission, hidden)
+                await AsyncFiles(regional, sandbox.id).remove(path, recursive=True)
+        await _write(regional, sandbox.id, submission, hidden)
     except BaseException as error:
-        await delete_quietly(own, sandbox.id)
+        await delete_quietly(regional, sandbox.id)
         if isinstance(error, PrismError):
-            raise _blamed(error) from None
+            raise _classify_error(error) from None
         raise
     return connection, sandbox
 
@@ -307,7 +321,7 @@ async def start_grader(
 async def _write(
     connection: Connection, sandbox: str, submission: Submission, hidden: Collection[str]
 ) -> None:
-    """Write the files and directories. The node follows no link on the way to them."""
+    """Write the files and directories. The node follows no symbolic link in their paths."""
     # With the current time as the modification time, `make` and Python see that their earlier
     # results are out of date.
     pieces, now_ns = list[bytes](), time.time_ns()

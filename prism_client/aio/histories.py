@@ -38,7 +38,7 @@ async def list_steps(
     connection: Connection, request: pb.ListStepsRequest
 ) -> AsyncIterator[pb.ListStepsResponse]:
     """Yield the pages with the steps of a history."""
-    # The node may first have to save a large step, or to get the history.
+    # The node may first have to save a large step, or to fetch the history.
     timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
     async for page in connection.pages(lambda stubs: stubs.histories.ListSteps, request, timeout_s):
         yield page
@@ -51,10 +51,10 @@ async def read_history(
     request = pb.GetHistoryRequest(sandbox=check_text("sandbox", sandbox))
     # Use the id from here on, because another sandbox can take the name between two pages.
     history = await connection.call(lambda stubs: stubs.histories.GetHistory, request)
-    wanted = pb.ListStepsRequest(
+    steps_request = pb.ListStepsRequest(
         sandbox=history.sandbox_id, first_step=first, search=check_text("search", search)
     )
-    pages = [page async for page in list_steps(connection, wanted)]
+    pages = [page async for page in list_steps(connection, steps_request)]
     if warning := pages[-1].warning:
         logger.warning("the last steps of %s may be missing: %s", history.sandbox_name, warning)
     return [AsyncStep(connection, history.sandbox_id, it) for page in pages for it in page.steps]
@@ -196,8 +196,8 @@ class AsyncHistories:
             NotFoundError: The sandbox has no history, or its history has expired.
         """
         request = pb.GetHistoryRequest(sandbox=check_text("sandbox", sandbox))
-        found = await self._connection.call(lambda stubs: stubs.histories.GetHistory, request)
-        return HistoryInfo.from_proto(found)
+        history = await self._connection.call(lambda stubs: stubs.histories.GetHistory, request)
+        return HistoryInfo.from_proto(history)
 
     async def delete(self, sandbox: str) -> None:
         """Remove the history of a deleted sandbox. Sandboxes that started from its steps stay.

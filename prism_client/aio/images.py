@@ -25,11 +25,11 @@ from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
 from prism_contract.specs import inherit
 
-#: Errors that the nodes and registries report. The same pull would fail again.
-_FINAL_CODES: Final = frozenset({"REGISTRY_UNREACHABLE", "REGISTRY_BUSY"})
+#: Errors from nodes and registries that are not retried: the same pull would fail again.
+_FINAL_REASONS: Final = frozenset({"REGISTRY_UNREACHABLE", "REGISTRY_BUSY"})
 #: Limit for calls that transfer a whole image.
 _TRANSFER_TIMEOUT_S: Final = 6 * 3600.0
-#: If the file system of the nodes cannot share blocks, they copy all data of a sandbox.
+#: Timeout for calls that copy a disk. Without reflinks, a node copies all data of the sandbox.
 COPY_TIMEOUT_S: Final = 600.0
 
 
@@ -69,8 +69,8 @@ async def pull_image(
             return
         except (RemoteError, UnreachableError) as broken:
             error = broken
-        is_given_up = error.reason == "NODE_UNREACHABLE" and not waits_for_node
-        if error.reason in _FINAL_CODES or is_given_up:
+        gives_up = error.reason == "NODE_UNREACHABLE" and not waits_for_node
+        if error.reason in _FINAL_REASONS or gives_up:
             raise error
         await reconnection.wait(error)
 
@@ -90,7 +90,7 @@ async def import_image(
     Args:
         connection: The connection to the cluster. There is no retry.
         archive: Output of `docker save`, or an OCI layout as a tar file.
-        image: Reference for the image; empty: the references in the archive.
+        image: Reference for the image. If empty, the references in the archive are used.
         node: Id or name of the node.
         on_progress: Called with the number of bytes that were sent since the last call.
         shared: Let all projects use the images. This needs the role of an operator.
@@ -109,12 +109,14 @@ async def import_image(
         )
         while data := await asyncio.to_thread(archive.read, CHUNK_BYTES_MAX):
             if not await call.write(pb.ImportImageRequest(data=data)):
-                break  # the server has answered already
+                # The server has already responded.
+                break
             on_progress(len(data))
         response: pb.ImportImageResponse = await call.finish()
         return response
     except OSError as error:
-        # If the stream just ended, the server would take the archive for complete.
+        # Cancel the call. If the stream ended normally, the server would treat the archive as
+        # complete.
         raise ClientError(f"the archive cannot be read: {error.strerror}") from None
     finally:
         call.cancel()
@@ -151,7 +153,7 @@ async def export_image(connection: Connection, image: str, node: str = "") -> As
     Args:
         connection: The connection to the cluster. There is no retry.
         image: Reference or digest.
-        node: Id or name of the node to read from; empty: the cluster chooses one.
+        node: Id or name of the node to read from. If empty, the cluster chooses one.
 
     Raises:
         RemoteError: The image cannot be read, or the connection broke.
@@ -170,8 +172,8 @@ async def push_image(
     Args:
         connection: The connection to the cluster.
         image: Reference or digest.
-        target: Reference in the registry; empty: `image`.
-        node: Id or name of the node; empty: the cluster chooses one.
+        target: Reference in the registry. Default: `image`.
+        node: Id or name of the node. If empty, the cluster chooses one.
 
     Raises:
         RemoteError: The registry does not accept the image.
@@ -200,9 +202,9 @@ async def create_snapshot(
         connection: The connection to the cluster.
         sandbox: Id or exact name of the sandbox.
         request_id: Idempotency key.
-        name: Name of the snapshot; empty: the cluster chooses one.
+        name: Name of the snapshot. If empty, the cluster chooses one.
         memory: Also checkpoint the running processes, if that is possible.
-        ttl: Time after which the snapshot is deleted; None: never.
+        ttl: Time after which the snapshot is deleted. If None, it does not expire.
         labels: Labels of the snapshot.
     """
     request = snapshot_pb2.CreateSnapshotRequest(
@@ -214,10 +216,10 @@ async def create_snapshot(
         labels=check_texts("labels", labels),
     )
     timeout_s = max(connection.timeout_s, COPY_TIMEOUT_S)
-    found: snapshot_pb2.Snapshot = await connection.call(
+    snapshot: snapshot_pb2.Snapshot = await connection.call(
         lambda stubs: stubs.snapshots.CreateSnapshot, request, timeout_s
     )
-    return found
+    return snapshot
 
 
 async def restore_sandbox(
@@ -240,10 +242,10 @@ async def list_snapshots(
     *,
     labels: Mapping[str, str] | None = None,
 ) -> tuple[list[snapshot_pb2.Snapshot], list[pb.NodeFailure]]:
-    """Return the snapshots that have all of some labels, and the nodes that did not answer."""
+    """Return the snapshots that have all given labels, and the nodes that did not answer."""
     request = snapshot_pb2.ListSnapshotsRequest(label_selector=check_texts("labels", labels))
-    found = connection.pages(lambda stubs: stubs.snapshots.ListSnapshots, request, timeout_s)
-    pages = [page async for page in found]
+    responses = connection.pages(lambda stubs: stubs.snapshots.ListSnapshots, request, timeout_s)
+    pages = [page async for page in responses]
     return [snapshot for page in pages for snapshot in page.snapshots], list(pages[-1].failures)
 
 
@@ -252,10 +254,10 @@ async def get_snapshot(
 ) -> snapshot_pb2.Snapshot:
     """Return a snapshot with its nodes. Other regions are searched too, unless `here_only`."""
     request = snapshot_pb2.GetSnapshotRequest(name=check_text("name", name), here_only=here_only)
-    found: snapshot_pb2.Snapshot = await connection.call(
+    snapshot: snapshot_pb2.Snapshot = await connection.call(
         lambda stubs: stubs.snapshots.GetSnapshot, request, timeout_s
     )
-    return found
+    return snapshot
 
 
 async def delete_snapshot(connection: Connection, name: str) -> snapshot_pb2.DeleteSnapshotResponse:
@@ -275,8 +277,8 @@ def apply_snapshot(
 
     Args:
         snapshot: The snapshot.
-        request: Its spec has only the settings that differ from the original sandbox, as for
-            `inherit`. This function fills in the rest.
+        request: The request to change. Its spec has only the settings that differ from the original
+            sandbox, as for `inherit`. This function fills in the rest.
     """
     request.spec.CopyFrom(inherit(snapshot.spec, request.spec, is_near=bool(request.near)))
     request.spec.image = snapshot.spec.image

@@ -107,9 +107,10 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
         connection = connection.in_region(validate_name(region, "region"))
     request = pb.GetSandboxRequest(sandbox=name)
     sandbox = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-    if name not in (sandbox.id, sandbox.name):  # the server also takes a prefix
+    # The server also matches a prefix, but the SDK needs an exact match.
+    if name not in (sandbox.id, sandbox.name):
         raise NotFoundError(f"no sandbox {name!r}; did you mean {sandbox.name}?")
-    # The server still knows the id for a while.
+    # For a while after a deletion, the server still returns the sandbox.
     if sandbox.state in (pb.SANDBOX_STATE_DELETING, pb.SANDBOX_STATE_DELETED):
         raise condition_of(sandbox).explain(NotFoundError(f"sandbox {name} was deleted"))
     return connection, sandbox
@@ -118,7 +119,7 @@ async def find_sandbox(connection: Connection, name: str) -> tuple[Connection, p
 async def delete_sandbox(
     connection: Connection, sandbox_id: str, timeout_s: float | None = None
 ) -> None:
-    """Delete a sandbox at once, whatever runs in it."""
+    """Delete a sandbox at once, even if commands are running in it."""
     request = pb.DeleteSandboxRequest(sandbox=sandbox_id, force=True)
     with suppress(NotFoundError):
         await connection.call(lambda stubs: stubs.sandboxes.DeleteSandbox, request, timeout_s)

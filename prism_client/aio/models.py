@@ -89,7 +89,7 @@ class Usage:
         return cls(cpu_s, used.peak_memory_bytes, used.disk_bytes, used.oom_kills)
 
 
-#: How sh complains about the most common features of bash.
+#: The error messages of sh for the most common features of bash.
 _NEEDS_BASH: Final = (": source: not found", ": [[: not found", ": Illegal option -o pipefail")
 
 
@@ -193,16 +193,17 @@ class SandboxInfo:
         image: Image of the root file system.
         labels: Labels.
         node: Name of the node that runs the sandbox. Empty while the sandbox is PENDING.
-        runtime: What isolates the sandbox, such as "gvisor".
+        runtime: The runtime that isolates the sandbox, such as "gvisor".
         cpu: Limit of CPU time, in cores.
         memory_bytes: Limit of memory.
         disk_bytes: Size of the writable disk.
         create_time: When the sandbox was created.
-        expire_time: When the sandbox will be deleted; None: never.
+        expire_time: When the sandbox will be deleted, or None if it does not expire.
         priority: Its priority; see `SandboxOptions`.
         preemption: Which sandbox has preempted this one, or which sandbox this one has preempted.
             Usually empty.
-        region: Name of its region, in a list of all regions. Otherwise it can be empty.
+        region: Name of its region. It is always set in a list of all regions, and can be empty
+            otherwise.
         can_save_memory: Whether its running processes can be checkpointed, for a pause to disk, a
             fork or a migration.
         restored_step: With `on_node_loss="restore"`: the step from which the sandbox was last
@@ -342,13 +343,13 @@ class ConnectionInfo:
         is_allowed: Whether a network rule allowed the connections.
         rule: That rule, such as "--allow-dns *.example.org:443".
         allow_option: If they were refused: the option that would allow them, if there is one.
-        detail: Why they were refused, or what else the node knows.
+        detail: Why the connections were refused, or other details from the node.
         url: For HTTP: the URL, if the entry is about a single one.
         count: Number of connections, queries or requests.
         failed_count: How many were allowed, but did not reach the destination.
         sent_bytes: Data that the sandbox has sent.
         received_bytes: Data that it has received.
-        cached_bytes: The part of it that came from a cache or a recording.
+        cached_bytes: The part of the received data that came from a cache or a recording.
         first_time: When the first connection began.
         last_time: When the last one began.
     """
@@ -395,7 +396,7 @@ class ConnectionInfo:
 
 @dataclass(frozen=True)
 class ConnectionLog:
-    """What a sandbox has connected to, and what was refused.
+    """The allowed and refused connections of a sandbox.
 
     Attributes:
         connections: The entries, in the order of their first connections.
@@ -526,7 +527,7 @@ class VolumeInfo:
     Attributes:
         name: Unique name.
         size_bytes: Limit for the files.
-        used_bytes: Disk space that they take; None: not known now.
+        used_bytes: Disk space that the files use, or None if it is currently unknown.
         node: Name of the node that has the files. Empty until the first sandbox uses the volume.
         sandboxes: Names of the sandboxes that use the volume, at most 100.
         create_time: When the volume was created.
@@ -565,7 +566,8 @@ class SecretInfo:
     Attributes:
         name: Unique name.
         update_time: When the value was stored.
-        hosts: The only hosts that get it. If there are any, sandboxes only have a placeholder.
+        hosts: The only hosts that receive the secret. If there are any, sandboxes see only a
+            placeholder.
         header: Header in which the secret is sent to the hosts; empty: the secret replaces the
             placeholder that a program sends.
     """
@@ -603,7 +605,7 @@ class SnapshotInfo:
         has_memory: Whether it includes a checkpoint of the running processes, which continue in
             each new sandbox.
         labels: The labels that it was saved with.
-        expire_time: When the snapshot will be deleted; None: never.
+        expire_time: When the snapshot will be deleted, or None if it does not expire.
     """
 
     name: str

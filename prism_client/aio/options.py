@@ -111,7 +111,7 @@ class SandboxOptions(StageOptions, total=False):
         downloads: Where the responses to HTTP and HTTPS requests come from. "direct": the hosts.
             "cache": the sandboxes of the project share their downloads. "record:NAME" also keeps
             them as a recording. "replay:NAME": only from this recording, without a network.
-            Default: that of the project.
+            Default: the project's setting.
         start_timeout: Time to wait until the sandbox accepts commands. The time in which its node
             pulls the image does not count. If the cluster is full, the sandbox waits for other
             sandboxes to end. Default: 120 seconds.
@@ -120,8 +120,8 @@ class SandboxOptions(StageOptions, total=False):
         wait_for_node: If no existing node could ever run the sandbox, wait at most `start_timeout`
             for a suitable node to join. Use this with autoscaling. Default: fail at once with
             NO_SUITABLE_NODE.
-        runtime: What isolates the sandbox: "namespaces", "gvisor" or "vm". Default: what the node
-            prefers.
+        runtime: The runtime that isolates the sandbox: "namespaces", "gvisor" or "vm". Default: the
+            node's preferred runtime.
         privileged: Give root in the sandbox full privileges over the kernel, for Docker, systemd,
             mounts or FUSE. The sandbox then runs as a virtual machine with its own kernel. It never
             gets privileges on its node.
@@ -165,7 +165,7 @@ class SandboxOptions(StageOptions, total=False):
     devices: Mapping[str, int]
 
 
-#: The options whose names differ from those of the fields.
+#: The option name for each request field whose name differs from it.
 _OPTION_OF_FIELD: Final = {
     "limits.cpu_millicores": "cpu",
     "limits.memory_bytes": "memory",
@@ -279,7 +279,8 @@ def to_seconds(name: str, duration: float | str) -> float:
         return _parse(name, parse_duration, duration)
     if not isinstance(duration, Real) or isinstance(duration, bool):
         raise TypeError(f'{name}: {duration!r} must be seconds, or text such as "10m"')
-    if not duration <= DURATION_S_MAX:  # also "not a number"
+    # The negated comparison also rejects NaN.
+    if not duration <= DURATION_S_MAX:
         raise InvalidArgumentError(
             f"{name}: {duration} is out of range: at most a hundred years", field=name
         )
@@ -376,17 +377,17 @@ def make_request(image: str, options: SandboxOptions) -> pb.CreateSandboxRequest
     )
 
 
-def history_option(kept: float | str | None = None) -> Duration | None:
+def history_option(retention: float | str | None = None) -> Duration | None:
     """Return `SandboxSpec.history` for an option, or else for PRISM_HISTORY, if that is set."""
-    if kept is None:
-        name, kept = "PRISM_HISTORY", os.environ.get("PRISM_HISTORY") or None
+    if retention is None:
+        name, retention = "PRISM_HISTORY", os.environ.get("PRISM_HISTORY") or None
     else:
         name = "history"
-    return None if kept is None else to_duration(to_seconds(name, kept))
+    return None if retention is None else to_duration(to_seconds(name, retention))
 
 
 def _check_types(options: SandboxOptions) -> None:
-    """Check the types that the parsers of single options do not. Protobuf's errors name no option.
+    """Check the types that no option parser checks. Protobuf's errors name no option.
 
     Raises:
         TypeError: A value has a wrong type.
@@ -413,7 +414,8 @@ def to_bytes(name: str, size: int | str | None) -> int:
 
     Raises:
         InvalidArgumentError: The text is not a size.
-        TypeError: The size is neither a whole number nor text. `name` is the argument that has it.
+        TypeError: The size is neither a whole number nor text. The message names the argument
+            `name`.
     """
     if isinstance(size, str):
         return _parse(name, parse_bytes, size)

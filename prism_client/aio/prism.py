@@ -55,8 +55,8 @@ class AsyncPrism(Hinted):
             as "1m".
         token: The access token, if the cluster needs tokens. Default: PRISM_TOKEN, then the token
             that `prismctl login` has stored.
-        project: Project of the sandboxes. Default: PRISM_PROJECT, then that of the token.
-        region: Region of the sandboxes. Default: PRISM_REGION, then that of the cluster.
+        project: Project of the sandboxes. Default: PRISM_PROJECT, then the token's project.
+        region: Region of the sandboxes. Default: PRISM_REGION, then the cluster's region.
 
     Attributes:
         volumes: The volumes of the cluster.
@@ -111,11 +111,11 @@ class AsyncPrism(Hinted):
     ) -> AsyncSandbox:
         """Create a sandbox for tests: from the task's snapshot, with the files of a submission.
 
-        It gets nothing else of the model's sandbox. Unless options say otherwise, it has no
-        network, downloads, volumes or secrets, even if the snapshot has them.
+        The new sandbox gets nothing else from the model's sandbox. Unless options say otherwise, it
+        has no network, downloads, volumes or secrets, even if the snapshot has them.
 
         Args:
-            submission: From `Sandbox.submission`.
+            submission: The result of `Sandbox.submission`.
             options: As for `create`, such as `mounts` for hidden tests. Submitted changes below a
                 mount are left out.
 
@@ -136,12 +136,12 @@ class AsyncPrism(Hinted):
         """Create identical sandboxes with few calls, and wait until all accept commands.
 
         Args:
-            count: How many.
+            count: The number of sandboxes.
             image: As for `create`.
             all_or_nothing: Start the sandboxes only when the cluster has capacity for all of them
                 at once.
             spread: "node": place each sandbox on a different node.
-            options: As for `create`. A `name` gets the numbers from 1 on: web-1, web-2.
+            options: As for `create`. A `name` gets a numbered suffix: web-1, web-2.
 
         Raises:
             PrismError: One of them cannot be created. No sandbox remains.
@@ -213,8 +213,8 @@ class AsyncPrism(Hinted):
             options: Limits and network rules of the sandboxes, as for `create`.
 
         Returns:
-            The digest of the image. It is on the node of the last sandbox, where new sandboxes with
-            it are placed.
+            The digest of the image. The image is stored on the node of the build's last sandbox,
+            and new sandboxes that use the image are placed on that node.
 
         Raises:
             DockerfileError: The Dockerfile is invalid.
@@ -255,12 +255,12 @@ class AsyncPrism(Hinted):
             file: The compose file, or its directory.
             profiles: Services with one of these profiles are started too.
             on_output: Called with the output of builds.
-            options: `labels`, `ttl`, `idle_timeout` and `start_timeout` of all sandboxes, as
-                for `create`. Their names begin with `name`. Default: the name in the file, then
-                that of its directory.
+            options: `labels`, `ttl`, `idle_timeout` and `start_timeout` of all sandboxes, as for
+                `create`. `name` is the prefix of the sandbox names. It defaults to the project name
+                in the file, then to the name of the file's directory.
 
         Raises:
-            ComposeError: The file is invalid, or asks for what Prism does not support.
+            ComposeError: The file is invalid, or uses a feature that Prism does not support.
             ClientError: A service does not start, or is not healthy. All services are then deleted.
         """
         name = options.pop("name", "")
@@ -285,14 +285,14 @@ class AsyncPrism(Hinted):
         """
         request = pb.ListSandboxesRequest(label_selector=check_texts("labels", labels))
         if all_regions:
-            found, silent = await list_everywhere(self._connection, request)
-            for region in silent:
+            records, unreachable = await list_everywhere(self._connection, request)
+            for region in unreachable:
                 logger.warning("%s", describe_unreachable(region))
         else:
-            found, _ = await list_sandboxes(self._connection, request)
-        return [SandboxInfo.from_proto(each) for each in found]
+            records, _ = await list_sandboxes(self._connection, request)
+        return [SandboxInfo.from_proto(each) for each in records]
 
     async def regions(self) -> list[RegionInfo]:
         """Return the regions in order of their names; none if the cluster has joined no other."""
-        found = await list_regions(self._connection)
-        return [RegionInfo.from_proto(each) for each in found if each.name]
+        regions = await list_regions(self._connection)
+        return [RegionInfo.from_proto(each) for each in regions if each.name]

@@ -55,7 +55,7 @@ class AsyncRecordings:
 
         Raises:
             NotFoundError: There is no recording with this name.
-            WrongStateError: A part of it cannot be read now.
+            WrongStateError: A part of the recording cannot be read now.
         """
         unfinished = f"{os.fspath(path)}.{new_request_id()}"
         with await asyncio.to_thread(open, unfinished, "xb") as file:
@@ -69,7 +69,7 @@ class AsyncRecordings:
                 raise
 
     async def import_(self, path: str | Path, name: str) -> RecordingInfo:
-        """Create a recording from a file of `export`.
+        """Create a recording from a file that `export` has written.
 
         Raises:
             AlreadyExistsError: There is a recording with this name.
@@ -88,10 +88,10 @@ async def list_recordings(connection: Connection) -> list[pb.Recording]:
 async def get_recording(connection: Connection, name: str) -> pb.Recording:
     """Return a recording."""
     request = pb.GetRecordingRequest(name=check_text("name", name))
-    found: pb.Recording = await connection.call(
+    recording: pb.Recording = await connection.call(
         lambda stubs: stubs.recordings.GetRecording, request
     )
-    return found
+    return recording
 
 
 async def export_recording(connection: Connection, name: str) -> AsyncIterator[bytes]:
@@ -100,7 +100,7 @@ async def export_recording(connection: Connection, name: str) -> AsyncIterator[b
     if recording.problem:
         raise WrongStateError(f"recording {name}: {recording.problem}")
     if recording.redundancy.in_object_store and recording.redundancy.reachable == 1:
-        # Only a node can write the file.
+        # The only copy is in the object store. Pull it, because only a node can export it.
         async for _ in pull_image(connection, image_pb2.PullImageRequest(image=recording.image)):
             pass
     async for data in export_image(connection, recording.image):

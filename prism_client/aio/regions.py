@@ -1,6 +1,6 @@
 """Queries all regions concurrently, so that an unreachable region does not delay the others.
 
-A cluster that has joined no other one counts as one region, whose name is empty.
+A cluster that has not joined other regions counts as one region with an empty name.
 """
 
 import asyncio
@@ -23,29 +23,29 @@ Item = TypeVar("Item")
 #: region is unreachable. After that, calls do not wait for the region.
 _REMOTE_TIMEOUT_S: Final = 3.0
 #: How often a watch asks which regions exist, and which of them answer.
-_CHECK_S: Final = 2.0
+_CHECK_INTERVAL_S: Final = 2.0
 #: The interval of that check in a cluster that has joined no region. Most clusters never join one.
-_CHECK_ALONE_S: Final = 5.0
-#: Items that wait for the reader of a watch. If there are more, the regions wait.
+_STANDALONE_CHECK_INTERVAL_S: Final = 5.0
+#: Maximum number of items queued for the reader of a watch. A full queue blocks the streams.
 _QUEUE_MAX: Final = 100
 
 
 async def list_regions(connection: Connection) -> list[Region]:
-    """Return the regions, as the cluster at the addresses of the connection sees them."""
-    answer = await _at_home(connection).call(
+    """Return the regions, as the local cluster sees them."""
+    answer = await _local_connection(connection).call(
         lambda stubs: stubs.regions.ListRegions, ListRegionsRequest()
     )
     return list(answer.regions) or [Region(is_here=True)]
 
 
-def _at_home(connection: Connection) -> Connection:
+def _local_connection(connection: Connection) -> Connection:
     return connection.in_region(HERE) if connection.config.region else connection
 
 
-def _reach(connection: Connection, region: Region) -> tuple[Connection, float]:
-    """Return the connection to a region, and the limit for each call."""
+def _connection_and_timeout(connection: Connection, region: Region) -> tuple[Connection, float]:
+    """Return the connection to a region, and the timeout for each call."""
     if region.is_here:
-        return _at_home(connection), connection.timeout_s
+        return _local_connection(connection), connection.timeout_s
     return connection.in_region(region.name), min(_REMOTE_TIMEOUT_S, connection.timeout_s)
 
 
@@ -53,8 +53,8 @@ def _note_failure(region: Region, error: PrismError) -> None:
     """Record that a remote region has failed. Raise the error if the local region has failed."""
     if region.is_here:
         raise error
-    is_late = error.reason in ("DEADLINE_EXCEEDED", "REGION_UNREACHABLE")
-    region.problem = "no answer in time" if is_late else error.message
+    timed_out = error.reason in ("DEADLINE_EXCEEDED", "REGION_UNREACHABLE")
+    region.problem = "no answer in time" if timed_out else error.message
 
 
 def describe_unreachable(region: Region) -> str:
@@ -79,7 +79,7 @@ def full_name(sandbox: pb.Sandbox) -> str:
 
 
 def set_region(sandboxes: Iterable[pb.Sandbox], region: Region) -> None:
-    """Give sandboxes the name of their region, which lists and watches do not contain."""
+    """Set the region name of sandboxes. List and watch responses do not contain it."""
     for sandbox in sandboxes:
         sandbox.region = region.name
 
@@ -91,19 +91,19 @@ async def ask_regions(
 
     Args:
         connection: The connection to the cluster.
-        ask: Takes the connection to a region, and the limit for each of its calls in seconds.
+        ask: Called with the connection to a region, and the timeout for each call in seconds.
 
     Returns:
         The regions that have answered, with their responses, and the other regions.
 
     Raises:
-        PrismError: The cluster at the addresses of the connection has failed.
+        PrismError: The local cluster has failed.
     """
     answers: dict[str, Item] = {}
 
     async def ask_one(region: Region) -> None:
         try:
-            answers[region.name] = await ask(*_reach(connection, region))
+            answers[region.name] = await ask(*_connection_and_timeout(connection, region))
         except PrismError as error:
             _note_failure(region, error)
 
@@ -123,14 +123,14 @@ async def list_everywhere(
     async def read(regional: Connection, timeout_s: float) -> list[pb.Sandbox]:
         return (await list_sandboxes(regional, request, timeout_s))[0]
 
-    answers, silent = await ask_regions(connection, read)
-    found: list[pb.Sandbox] = []
+    answers, unreachable = await ask_regions(connection, read)
+    all_sandboxes: list[pb.Sandbox] = []
     for region, sandboxes in answers:
         set_region(sandboxes, region)
-        found += sandboxes
+        all_sandboxes += sandboxes
     if len(answers) > 1:
-        found.sort(key=lambda sandbox: sandbox.create_time.ToNanoseconds())
-    return found, silent
+        all_sandboxes.sort(key=lambda sandbox: sandbox.create_time.ToNanoseconds())
+    return all_sandboxes, unreachable
 
 
 class RegionWatch(Generic[Item]):
@@ -138,8 +138,7 @@ class RegionWatch(Generic[Item]):
 
     Iterating yields each item with its region. The item is None if the region was removed, or has
     become unreachable; an unreachable region has a `problem`. A new stream begins when the region
-    is reachable again. If the cluster at the addresses of the connection fails, the iteration
-    raises its error.
+    is reachable again. If the local cluster fails, the iteration raises its error.
 
     Args:
         connection: The connection to the cluster.
@@ -152,11 +151,11 @@ class RegionWatch(Generic[Item]):
     ) -> None:
         self._connection = connection
         self._source = source
-        #: By name, as the last check has shown them.
+        #: The regions from the last check, by name.
         self._regions: dict[str, Region] = {}
         self._readers: dict[str, asyncio.Task[None]] = {}
         #: Regions that were last reported as unreachable.
-        self._silent: set[str] = set()
+        self._unreachable: set[str] = set()
         self._queue: asyncio.Queue[tuple[Region, Item | None] | Exception] = asyncio.Queue(
             _QUEUE_MAX
         )
@@ -182,7 +181,7 @@ class RegionWatch(Generic[Item]):
             before, self._regions = self._regions, {each.name: each for each in regions}
             for name in before.keys() - self._regions.keys():
                 self._stop(name)
-                self._silent.discard(name)
+                self._unreachable.discard(name)
                 await self._queue.put((Region(name=name), None))
             for region in regions:
                 reader = self._readers.get(region.name)
@@ -192,31 +191,34 @@ class RegionWatch(Generic[Item]):
             for region in regions:
                 if region.problem:
                     self._stop(region.name)
-                    await self._tell_silent(region)
-            await asyncio.sleep(_CHECK_ALONE_S if "" in self._regions else _CHECK_S)
-            with suppress(PrismError):  # if it lasts, the stream of the own cluster fails too
+                    await self._report_unreachable(region)
+            await asyncio.sleep(
+                _STANDALONE_CHECK_INTERVAL_S if "" in self._regions else _CHECK_INTERVAL_S
+            )
+            # If the error persists, the local cluster's stream fails too.
+            with suppress(PrismError):
                 regions = await list_regions(self._connection)
 
     def _stop(self, name: str) -> None:
         if (reader := self._readers.pop(name, None)) is not None:
             reader.cancel()
 
-    async def _tell_silent(self, region: Region) -> None:
-        if region.name not in self._silent:
-            self._silent.add(region.name)
+    async def _report_unreachable(self, region: Region) -> None:
+        if region.name not in self._unreachable:
+            self._unreachable.add(region.name)
             await self._queue.put((region, None))
 
     async def _read(self, region: Region) -> None:
         try:
             try:
-                source = self._source(*_reach(self._connection, region))
+                source = self._source(*_connection_and_timeout(self._connection, region))
                 async with aclosing(cast("Any", source)) as items:
                     async for item in items:
-                        self._silent.discard(region.name)
+                        self._unreachable.discard(region.name)
                         await self._queue.put((region, item))
             except PrismError as error:
                 latest = self._regions.get(region.name, region)
                 _note_failure(latest, error)
-                await self._tell_silent(latest)
+                await self._report_unreachable(latest)
         except Exception as error:  # noqa: BLE001  (the iteration raises it)
             await self._queue.put(error)

@@ -85,14 +85,15 @@ class AsyncSandbox(Hinted):
 
     def __init__(self, connection: Connection, sandbox: pb.Sandbox) -> None:
         self._connection = connection = connection.to(sandbox)
-        #: The sandbox as it was last seen. It may still start.
+        #: The last known record of the sandbox, which may still be starting.
         self._sandbox = sandbox
         self._first_recoveries = sandbox.recoveries
         self.files = AsyncFiles(connection, sandbox.id)
 
     def _known_recoveries(self) -> int:
-        """Return how many recoveries of the sandbox this program has seen before its next step."""
-        # Not in `__init__`: a program that only lists its sandboxes has not noticed a recovery.
+        """Return how many recoveries of the sandbox this program has already seen."""
+        # This is not done in `__init__`, because listing sandboxes does not count as seeing a
+        # recovery.
         if self._first_recoveries and self.id not in self._connection.recoveries:
             self._connection.note_recoveries(self.id, self._first_recoveries)
         return self._connection.recoveries.get(self.id, 0)
@@ -132,9 +133,9 @@ class AsyncSandbox(Hinted):
 
         Raises:
             InvalidArgumentError: An option has an invalid value.
-            ClientError: There is no node or no image for it. No sandbox remains. The reason says
-                why, such as IMAGE_NOT_FOUND; NO_SUITABLE_NODE: no node can run it, see
-                `wait_for_node`; WAIT_TIMEOUT: it did not start in time.
+            ClientError: The sandbox cannot start, and has been deleted. The reason says why, such
+                as IMAGE_NOT_FOUND, NO_SUITABLE_NODE (see `wait_for_node`) or WAIT_TIMEOUT (it did
+                not start in time).
             SandboxGoneError: Somebody deleted the sandbox before it started.
         """
         return cls(*await create_sandbox(Connection.shared(), image, options))
@@ -336,7 +337,7 @@ class AsyncSandbox(Hinted):
         """Return the allowed and refused connections of the sandbox, also if it is stopped.
 
         Args:
-            only_refused: Return only what was refused.
+            only_refused: Return only the refused connections.
         """
         request = pb.ListConnectionsRequest(sandbox=self.id, only_refused=only_refused)
         answer = await self._connection.call(lambda stubs: stubs.sandboxes.ListConnections, request)
@@ -396,14 +397,14 @@ class AsyncSandbox(Hinted):
         """
         await self._wait_for_start()
         request = pb.GetSandboxRequest(sandbox=self.id, with_usage=True)
-        found = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-        return Usage.from_proto(found.usage)
+        record = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        return Usage.from_proto(record.usage)
 
     async def explain(self) -> str:
         """Say what the sandbox waits for and when it may start, or why it is on its node."""
         request = pb.GetSandboxRequest(sandbox=self.id, with_explanation=True)
-        found = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-        return "\n".join(found.explanation)
+        record = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        return "\n".join(record.explanation)
 
     async def update(
         self,
@@ -431,9 +432,9 @@ class AsyncSandbox(Hinted):
             reserved_cpu: CPU time that is guaranteed to the sandbox even if the node is busy, in
                 cores.
             reserved_memory: Memory that the node reserves for the sandbox.
-            allow: Addresses that the sandbox may connect to, as in `create`. This option and the
-                next one replace all earlier rules, and end the sandbox's connections. They are in
-                force when the call returns. To add a rule, call `allow`.
+            allow: Addresses that the sandbox may connect to, as in `create`. `allow` and
+                `allow_dns` replace all earlier rules, and end the sandbox's connections. The new
+                rules are in effect when the call returns. To add a rule, call the method `allow`.
             allow_dns: Names that the sandbox may connect to.
 
         Raises:
@@ -471,12 +472,13 @@ class AsyncSandbox(Hinted):
         Its other rules and its open connections stay. The rules are in force when the call returns.
 
         Args:
-            rules: Such as "pypi.org:443", "*.example.org" or "10.1.2.3:5432/tcp".
+            rules: Names or addresses, such as "pypi.org:443", "*.example.org" or
+                "10.1.2.3:5432/tcp".
 
         Raises:
             InvalidArgumentError: A rule is invalid, or the sandbox would have too many.
-            WrongStateError: The sandbox has no network, and its node offers none, or its runtime
-                needs a restart for the first one.
+            WrongStateError: The sandbox has no network and cannot get one: its node offers none, or
+                its runtime needs a restart to add a network.
         """
         added = parse_rules(rules)
         request = pb.UpdateSandboxRequest(
@@ -534,9 +536,9 @@ class AsyncSandbox(Hinted):
     async def commit(self, image: str, *, changes: Sequence[str] = ()) -> str:
         """Make an image of the files of the sandbox, for new sandboxes, Docker and Podman.
 
-        The image has no environment variables of the sandbox. The commands in the sandbox keep
-        running, but cannot write files meanwhile. The image is on the sandbox's node, where new
-        sandboxes with it are placed.
+        The image does not include the sandbox's environment variables. The commands in the sandbox
+        keep running, but cannot write files meanwhile. The image is stored on the sandbox's node,
+        and new sandboxes that use the image are placed on that node.
 
         Args:
             image: Reference for the image, such as "team/app:v1".
@@ -598,7 +600,7 @@ class AsyncSandbox(Hinted):
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: It is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
         return await compare(self._connection, since, path, sandbox=self.id)
 
@@ -625,7 +627,7 @@ class AsyncSandbox(Hinted):
 
         Raises:
             SubmissionError: The changes are too large, or a path is too long.
-            WrongStateError: It is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
         size_bytes = to_bytes("limit", limit)
         return await take_submission(self._connection, self.id, since, paths, exclude, size_bytes)
@@ -635,10 +637,10 @@ class AsyncSandbox(Hinted):
         return await read_history(self._connection, self.id, first, search)
 
     async def sync(self, *, timeout: float | str = "10m") -> int:
-        """Wait until all steps so far are replicated, and return the last one.
+        """Wait until all steps so far are replicated, and return the number of the last step.
 
         Args:
-            timeout: How long to wait. The first replica needs the whole image too.
+            timeout: How long to wait. The first replication also copies the whole image.
 
         Raises:
             SandboxRestoredError: The sandbox was restored to an earlier step.
@@ -686,9 +688,10 @@ class AsyncSandbox(Hinted):
         As after `create`, the copies may still be starting when this call returns.
 
         Args:
-            count: How many, from 1 to 1,000.
+            count: The number of copies, from 1 to 1,000.
             with_memory: Let the running processes continue in each copy, as for `snapshot`.
-            options: As for `create`. For several, a `name` gets numbers: try-1, try-2.
+            options: As for `create`. With several copies, a `name` gets a numbered suffix: try-1,
+                try-2.
 
         Raises:
             PrismError: One of them cannot be created. No new sandbox remains.

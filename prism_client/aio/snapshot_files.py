@@ -29,7 +29,7 @@ LETTERS: Final = {
     pb.CHANGE_TYPE_CHANGED: "C",
     pb.CHANGE_TYPE_REMOVED: "D",
 }
-#: Limit for a list of changes or a patch in memory. A sandbox decides how large they are.
+#: Size limit for a list of changes or a patch in memory, because a sandbox controls their size.
 DIFF_BYTES_MAX: Final = 256 * MIB
 
 
@@ -39,7 +39,7 @@ async def _stream(
     """Yield the responses of a call. The call is retried only before its first response."""
     reconnection, has_begun = Reconnection(connection), False
     while True:
-        # The node may first have to read a sandbox, or to get a snapshot.
+        # The node may first have to scan a sandbox, or to fetch a snapshot.
         responses: Any = connection.stream(method, request, silence_s=_timeout_s(connection))
         try:
             async with aclosing(responses):
@@ -63,7 +63,7 @@ async def list_changes(
     """Return the paths that differ.
 
     Raises:
-        ClientError: They have more than `limit` bytes; the reason is DIFF_TOO_LARGE.
+        ClientError: The list is larger than `limit` bytes; the reason is DIFF_TOO_LARGE.
     """
     changes: list[pb.Change] = []
     size = 0
@@ -87,7 +87,7 @@ def read_changes(
 async def read_patch(
     connection: Connection, request: pb.ReadChangesRequest, limit: int | None
 ) -> str:
-    """Return a patch in UTF-8. The errors are those of `list_changes`."""
+    """Return a patch as text. Raises the same errors as `list_changes`."""
     data = await _join(read_changes(connection, request), limit, "the patch", "DIFF_TOO_LARGE")
     return data.decode(errors="replace")
 
@@ -184,12 +184,12 @@ class AsyncDiff:
             ClientError: The patch is larger than `limit`; the reason is DIFF_TOO_LARGE.
             WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
         """
-        return await read_patch(self._connection, self._as(path, "patch"), limit)
+        return await read_patch(self._connection, self._read_request(path, "patch"), limit)
 
     async def save(
         self, destination: str | os.PathLike[str], path: str = "", *, format: Format = "tar"
     ) -> None:
-        """Write the changes to a file of this machine. After an error, it is incomplete.
+        """Write the changes to a file on this machine. After an error, the file is incomplete.
 
         Args:
             destination: Path of the file.
@@ -198,7 +198,7 @@ class AsyncDiff:
                 returns it. "text-patch": binary files are compared line by line too, which the
                 program `patch` needs.
         """
-        request = self._as(path, format)
+        request = self._read_request(path, format)
         try:
             async with aclosing(read_changes(self._connection, request)) as responses:
                 file = await asyncio.to_thread(open, resolve_local(destination), "wb")
@@ -208,7 +208,7 @@ class AsyncDiff:
         except OSError as error:
             raise ClientError(f"{destination}: {error.strerror}") from None
 
-    def _as(self, path: str, form: Format) -> pb.ReadChangesRequest:
+    def _read_request(self, path: str, form: Format) -> pb.ReadChangesRequest:
         if form not in _FORMATS:
             raise InvalidArgumentError(f"format: use one of {', '.join(_FORMATS)}", field="format")
         compared = self._request
@@ -222,10 +222,11 @@ class AsyncDiff:
 
 
 class AsyncSnapshotFiles:
-    """The files of a snapshot. A node reads them, and starts no sandbox for that.
+    """The files of a snapshot. A node reads them without starting a sandbox.
 
-    A relative path begins in the working directory of the image. Errors are those of the files of a
-    sandbox. For the snapshot of a virtual machine, the reason is FILES_IN_DISK.
+    A relative path begins in the working directory of the image. The methods raise the same errors
+    as for a sandbox's files. For the snapshot of a virtual machine, they fail with the reason
+    FILES_IN_DISK.
     """
 
     def __init__(self, connection: Connection, name: str) -> None:
@@ -279,7 +280,8 @@ class AsyncSnapshotFiles:
             await self.stat(path)
         except NotFoundError as error:
             if error.reason != "FILE_NOT_FOUND":
-                raise  # the snapshot does not exist
+                # The snapshot itself does not exist.
+                raise
             return False
         return True
 
@@ -288,7 +290,8 @@ class AsyncSnapshotFiles:
     ) -> CopyResult:
         """Copy a file or a directory to this machine, as `Files.download` does for a sandbox."""
         name, target = self._name, os.fspath(destination)
-        await self.stat("/")  # a copy does not wait while a node gets the snapshot
+        # This call waits until a node has fetched the snapshot. The copy would not wait.
+        await self.stat("/")
         result = await run_copy(
             self._connection, lambda it: it.download(name, path, target, is_snapshot=True)
         )
@@ -312,9 +315,9 @@ class AsyncSnapshot(str):
 
     def __new__(cls, name: str, connection: Connection) -> "AsyncSnapshot":
         """Return the name of a snapshot in the region of a connection."""
-        made = super().__new__(cls, name)
-        made._connection = connection
-        return made
+        snapshot = super().__new__(cls, name)
+        snapshot._connection = connection
+        return snapshot
 
     def __reduce__(self) -> tuple[type[str], tuple[str]]:
         # A connection can be neither copied nor sent to another process.

@@ -36,10 +36,10 @@ class AsyncSnapshots:
         """Return the snapshots, including those on unreachable nodes.
 
         Args:
-            labels: Return only those with all of these labels.
+            labels: Return only the snapshots that have all of these labels.
         """
-        found, _ = await list_snapshots(self._connection, labels=labels)
-        return [SnapshotInfo.from_proto(each) for each in found]
+        snapshots, _ = await list_snapshots(self._connection, labels=labels)
+        return [SnapshotInfo.from_proto(each) for each in snapshots]
 
     async def get(self, name: str) -> SnapshotInfo:
         """Return a snapshot.
@@ -55,15 +55,15 @@ class AsyncSnapshots:
         Raises:
             NotFoundError: This region has no snapshot with this name.
         """
-        found = await get_snapshot(self._connection, name, here_only=True)
-        return AsyncSnapshot(found.name, self._connection)
+        snapshot = await get_snapshot(self._connection, name, here_only=True)
+        return AsyncSnapshot(snapshot.name, self._connection)
 
     async def pull(self, name: str) -> None:
         """Let a node fetch a snapshot from another region, so that sandboxes start from it at once.
 
         Raises:
             NotFoundError: No region has a snapshot with this name.
-            WrongStateError: The project's data may not be in this region.
+            WrongStateError: The project's data is not allowed in this region.
         """
         request = image_pb2.PullImageRequest(image=SNAPSHOT + check_text("name", name))
         async for _ in pull_image(self._connection, request):
@@ -89,8 +89,8 @@ class AsyncImages:
 
     async def list(self) -> list[ImageInfo]:
         """Return all saved images, and the pulled images of all reachable nodes."""
-        found, _ = await list_images(self._connection)
-        return [ImageInfo.from_proto(each) for each in found]
+        images, _ = await list_images(self._connection)
+        return [ImageInfo.from_proto(each) for each in images]
 
     async def pull(self, image: str) -> None:
         """Let a node fetch an image from its registry, so that sandboxes with it start at once.
@@ -116,7 +116,7 @@ class AsyncImages:
     ) -> ImageInfo:
         """Make a data set of a directory, or of objects in S3. Sandboxes can mount it on any node.
 
-        Only what differs from the last version is read, sent and stored. After an interruption,
+        Only the changes since the last version are read, sent and stored. After an interruption,
         call this method again to resume the import.
 
         Example:
@@ -159,7 +159,7 @@ class AsyncImages:
         their sandboxes read. An image that fails or does not fit raises no error: see its `reason`.
 
         Args:
-            images: Their references, the most important first.
+            images: The image references, with the most important one first.
             disk: Disk space that the images may use on each node, in bytes or such as "200Gi".
                 Layers that they share count once. Default: 80 % of the node's disk space for
                 images.
@@ -193,9 +193,9 @@ class AsyncImages:
             image: Reference or digest.
 
         Raises:
-            NotFoundError: No node has it.
-            WrongStateError: A sandbox uses it.
-            PrismError: A node keeps it for another reason, for example because it is shared.
+            NotFoundError: No node has the image.
+            WrongStateError: A sandbox uses the image.
+            PrismError: A node keeps the image for another reason, for example because it is shared.
         """
         request = image_pb2.DeleteImageRequest(image=check_text("image", image))
         answer = await self._connection.call(lambda stubs: stubs.images.DeleteImage, request)

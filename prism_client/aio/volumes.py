@@ -30,8 +30,8 @@ class AsyncVolumes:
             NotFoundError: There is no volume with this name.
         """
         request = pb.GetVolumeRequest(name=check_text("name", name))
-        found = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
-        return VolumeInfo.from_proto(found)
+        volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
+        return VolumeInfo.from_proto(volume)
 
     async def create(
         self, name: str, *, size: int | str = 0, network_storage: bool = False
@@ -46,7 +46,7 @@ class AsyncVolumes:
 
         Raises:
             AlreadyExistsError: There is a volume with this name that is different.
-            WrongStateError: The nodes have no common directory.
+            WrongStateError: The nodes have no network storage in common.
         """
         request = pb.CreateVolumeRequest(
             name=check_text("name", name),

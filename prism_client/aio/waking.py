@@ -39,13 +39,13 @@ async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
 
     Args:
         connection: The connection to the cluster, whose permissions apply.
-        sandbox: The sandbox as it is now.
+        sandbox: The current record of the sandbox.
 
     Returns:
         Whether the sandbox is expected to run again. That can take a moment.
 
     Raises:
-        PrismError: The cluster refuses it.
+        PrismError: The cluster refuses to wake the sandbox.
     """
     if not may_wake(sandbox):
         return False
@@ -58,7 +58,8 @@ async def wake(connection: Connection, sandbox: pb.Sandbox) -> bool:
             start = pb.StartSandboxRequest(sandbox=sandbox.id, request_id=key)
             await connection.call(lambda stubs: stubs.sandboxes.StartSandbox, start)
     except PrismError as error:
-        if error.reason != "WRONG_STATE":  # another request has woken it
+        # WRONG_STATE means that another request has already woken the sandbox.
+        if error.reason != "WRONG_STATE":
             raise
     return True
 
@@ -67,7 +68,7 @@ async def ensure_running(connection: Connection, sandbox: pb.Sandbox) -> None:
     """Wake a sandbox as `wake` does, and wait until it runs.
 
     Raises:
-        PrismError: It does not run again.
+        PrismError: The sandbox does not start running again.
     """
     if sandbox.state != READY and await wake(connection, sandbox):
         await wait_until(connection, sandbox, READY, (pb.SANDBOX_STATE_STOPPED, SAVED))

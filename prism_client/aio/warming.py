@@ -23,11 +23,12 @@ JOBS, JOBS_MAX = 8, 256
 #: The fraction of a node's disk space for images that a suite gets by default. The size of an image
 #: is known only after its pull, and a node that runs out of space evicts the images of earlier
 #: pulls.
-_ROOM_PART: Final = 0.8
-#: Pulls on one node at the same time. More would not be faster, and all of them may be too large.
+_DEFAULT_DISK_FRACTION: Final = 0.8
+#: Maximum number of concurrent pulls on one node. More would not be faster, and each of the images
+#: may turn out to be too large.
 _NODE_PULLS_MAX: Final = 3
 #: Number of nodes that are asked concurrently for their free disk space.
-_ASKED_MAX: Final = 32
+_CONCURRENT_QUERIES_MAX: Final = 32
 #: The reason for an image that did not fit.
 NO_ROOM: Final = "NO_ROOM"
 _CACHED: Final = "the node has an earlier pull, which is ready"
@@ -41,12 +42,13 @@ class _Node:
 
     name: str
     budget_bytes: int
-    #: The references and digests of the images that it had before.
-    had: set[str] = field(default_factory=set)
+    #: The references and digests of the images that the node had before the warming.
+    initial_images: set[str] = field(default_factory=set)
     #: The sizes of the suite's layers by their digests. Images can share them.
     layers: dict[str, int] = field(default_factory=dict)
     pulls: int = 0
-    #: An image of a usual size did not fit, so the node gets no others.
+    #: Whether an image smaller than the whole budget did not fit. If so, the node gets no more
+    #: images of unknown size.
     is_full: bool = False
     #: Why the node is unreachable; None if it is reachable.
     failure: PrismError | None = None
@@ -97,15 +99,17 @@ async def _find_nodes(
         if node.state == node_pb2.NODE_STATE_READY and node.pulls_images and not node.cordoned
         if all(node.labels.get(key) == value for key, value in selector.items())
     ]
-    turns = asyncio.Semaphore(_ASKED_MAX)
+    semaphore = asyncio.Semaphore(_CONCURRENT_QUERIES_MAX)
 
     async def measure(node: node_pb2.Node) -> _Node | None:
         request = node_pb2.GetResourcesRequest(node=node.id)
         with contextlib.suppress(PrismError):
-            async with turns:
+            async with semaphore:
                 answer = await connection.call(lambda stubs: stubs.nodes.GetResources, request)
-            room_bytes = answer.data.limit_bytes
-            return _Node(node.name, min(disk_bytes, room_bytes) or int(room_bytes * _ROOM_PART))
+            limit_bytes = answer.data.limit_bytes
+            return _Node(
+                node.name, min(disk_bytes, limit_bytes) or int(limit_bytes * _DEFAULT_DISK_FRACTION)
+            )
         return None
 
     if nodes := [each for each in await asyncio.gather(*map(measure, suitable)) if each]:
@@ -118,7 +122,7 @@ async def _find_nodes(
 
 
 class _Warming:
-    """Chooses a node for each image, and counts what the images take there."""
+    """Chooses a node for each image, and tracks the disk space that the images use there."""
 
     def __init__(self, connection: Connection, nodes: list[_Node]) -> None:
         self._connection = connection
@@ -126,11 +130,11 @@ class _Warming:
         self._pull_has_ended = asyncio.Condition()
 
     async def note_images(self) -> None:
-        """Find out what the nodes have already."""
+        """Record which images the nodes already have."""
         for image in (await list_images(self._connection))[0]:
             for copy in image.copies:
                 if node := self._nodes.get(copy.node_name):
-                    node.had.update((image.digest, *image.references))
+                    node.initial_images.update((image.digest, *image.references))
 
     async def warm(self, reference: str) -> WarmedImage:
         """Pull an image on a node that has disk space for it."""
@@ -172,18 +176,18 @@ class _Warming:
     ) -> _Node | None:
         """Wait until a node can start the pull, and return it; None if no node has disk space.
 
-        A node that has the image comes first. So a second run downloads only what is missing.
+        A node that has the image is preferred, so a second run downloads only the missing images.
         """
         name = _full_name(reference)
         async with self._pull_has_ended:
             while True:
-                left = [
+                candidates = [
                     node
                     for node in self._nodes.values()
                     if node.name not in tried and not node.failure and node.fits(layers)
                 ]
-                nodes = [node for node in left if name in node.had]
-                nodes = nodes or [node for node in left if layers or not node.is_full]
+                nodes = [node for node in candidates if name in node.initial_images]
+                nodes = nodes or [node for node in candidates if layers or not node.is_full]
                 node = min(nodes, key=_Node.load, default=None)
                 if node is None:
                     return None
@@ -201,20 +205,20 @@ class _Warming:
 
     async def _undo_pull(self, node: _Node, reference: str, digest: str) -> None:
         """Remove an image that is too large, unless the node had it before."""
-        if digest not in node.had:
+        if digest not in node.initial_images:
             request = pb.DeleteImageRequest(image=reference, node=node.name)
-            # It may be in use now, and a user without the role admin may not remove it.
+            # The deletion fails if the image is in use now, or if the user is not an admin.
             with contextlib.suppress(PrismError):
                 await self._connection.call(lambda stubs: stubs.images.DeleteImage, request)
 
     async def check(self, results: list[WarmedImage]) -> list[WarmedImage]:
         """Return the results, corrected for the images that nodes have removed meanwhile."""
         images, failures = await list_images(self._connection)
-        there = {(image.digest, copy.node_name) for image in images for copy in image.copies}
-        silent = {each.node_name for each in failures}
+        present = {(image.digest, copy.node_name) for image in images for copy in image.copies}
+        unreachable = {each.node_name for each in failures}
         return [
             each
-            if each.reason or each.node in silent or (each.digest, each.node) in there
+            if each.reason or each.node in unreachable or (each.digest, each.node) in present
             else WarmedImage(
                 each.reference, size_bytes=each.size_bytes, reason=NO_ROOM,
                 message=f"node {each.node} has removed it again, to make room for other images",

@@ -22,7 +22,7 @@ logger = logging.getLogger(__name__)
 READY: Final = pb.SANDBOX_STATE_READY
 PAUSED: Final = pb.SANDBOX_STATE_PAUSED
 SAVED: Final = pb.SANDBOX_STATE_SAVED
-#: A sandbox in one of these states does not reach another by itself, except DELETED.
+#: A sandbox does not leave these states by itself, except to become DELETED.
 _END_STATES: Final = frozenset(
     {
         pb.SANDBOX_STATE_STOPPED,
@@ -52,11 +52,11 @@ PULLING_IMAGE: Final = "PULLING_IMAGE"
 _PREEMPTING: Final = "PREEMPTING"
 _NUMBER: Final = re.compile(r"[0-9.]+")
 #: Beginning of a message that only counts the nodes.
-_CHECKED: Final = "waiting for a node"
+_NODE_COUNT_PREFIX: Final = "waiting for a node"
 #: Part of the message of a sandbox that waits for other sandboxes to end.
-_FULL: Final = "without enough free capacity"
+_NO_CAPACITY_TEXT: Final = "without enough free capacity"
 #: Part of the message of a sandbox that waits until it has moved to another node.
-_DRAINED: Final = "which is drained"
+_DRAINED_TEXT: Final = "which is drained"
 #: Timeout for the call that asks why a wait took too long.
 _EXPLAIN_TIMEOUT_S: Final = 2.0
 #: A server can reach a deadline this much earlier than its client.
@@ -88,7 +88,8 @@ async def watch(
                     yield sandbox
         except (RemoteError, UnreachableError) as broken:
             error = broken
-        # With no time left, a server cannot even confirm its leader, and reports that instead.
+        # Just before the deadline, the server has no time to confirm its leader, and reports a
+        # leader error instead of the timeout.
         if deadline is not None and deadline.left_s < _ALMOST_OVER_S:
             raise RemoteError(to_status(DeadlineError("the time of the watch is over")))
         await reconnection.wait(error)
@@ -110,12 +111,13 @@ async def wait_until(
         connection: The connection to the cluster.
         sandbox: The sandbox as the last response showed it.
         wanted: The state to wait for.
-        starting_from: End states that the sandbox leaves now, such as STOPPED when it starts.
+        starting_from: End states that the sandbox is about to leave, such as STOPPED when it
+            starts.
         on_change: Called with the sandbox after each change.
-        timeout_s: Limit for the wait, without the time in which `will_start` is true. None: the
-            connection's timeout.
+        timeout_s: Timeout for the wait. The time while `will_start` is true does not count.
+            Default: the connection's timeout.
         waits_for_node: If no existing node can run the sandbox, wait for one that joins.
-        is_enough: Ends the wait earlier, such as `starts_now`.
+        is_enough: A predicate that ends the wait early, such as `starts_now`.
 
     Raises:
         SandboxGoneError: The sandbox was deleted, or is LOST.
@@ -142,7 +144,8 @@ async def wait_until(
                 if sandbox.reason in _FAILED_CHANGE_REASONS and sandbox.state in (READY, PAUSED):
                     raise ClientError(f"sandbox {sandbox.name} is still {_describe(sandbox)}")
                 if wanted == SAVED and sandbox.state in _STARTING:
-                    return sandbox  # it was saved, and something has woken it already
+                    # The sandbox was saved, and a request has already woken it again.
+                    return sandbox
                 if wanted == PAUSED and sandbox.state == SAVED:
                     return sandbox
                 if sandbox.state in _END_STATES and sandbox.state not in starting_from:
@@ -155,8 +158,8 @@ async def wait_until(
                 deadline, has_more_time = Deadline(limit_s), False
             elif error.status_code is not grpc.StatusCode.OUT_OF_RANGE:
                 raise
-        # The server may have no changes from the sandbox's own revision on, and a watch from there
-        # would fail again and again.
+        # Continue from the current revision. The server may no longer have the changes since the
+        # sandbox's own revision, so a watch from there would keep failing.
         page_request = pb.ListSandboxesRequest(page_size=1)
         page = await connection.call(lambda stubs: stubs.sandboxes.ListSandboxes, page_request)
         revision = page.revision
@@ -173,10 +176,10 @@ async def wait_for_all(
     is_enough: Callable[[pb.Sandbox], bool] = lambda _: False,
     timeout_s: float | None = None,
 ) -> AsyncIterator[tuple[pb.Sandbox, PrismError | None]]:
-    """Yield each sandbox when it is in the wanted state, or with an error when it cannot be.
+    """Yield each sandbox when it reaches the wanted state, or with an error if it cannot.
 
     The remaining sandboxes fail if none of them changes for `timeout_s`, except those for which
-    `will_start` is true. `on_change` is called with each that has not failed. For the other
+    `will_start` is true. `on_change` is called with each sandbox that has not failed. For the other
     arguments see `wait_until`.
     """
     limit_s = connection.timeout_s if timeout_s is None else timeout_s
@@ -200,13 +203,14 @@ async def _wait_in_region(
 ) -> AsyncIterator[tuple[pb.Sandbox, PrismError | None]]:
     waiting = {sandbox.id: sandbox for sandbox in sandboxes}
     deadline = Deadline(limit_s)
-    # The changes since the last response say all that a list would say, and sooner.
-    found, revision = list(sandboxes), min((each.revision for each in sandboxes), default=0)
+    # Start with a watch from the last response. It gives the same information as a list, but
+    # sooner.
+    records, revision = list(sandboxes), min((each.revision for each in sandboxes), default=0)
     while waiting:
         if not revision:
-            found, revision = await _list_newest(connection, waiting.keys())
+            records, revision = await _list_newest(connection, waiting.keys())
         is_late = deadline.left_s <= 0.0
-        listed = {sandbox.id: sandbox for sandbox in found if sandbox.id in waiting}
+        listed = {sandbox.id: sandbox for sandbox in records if sandbox.id in waiting}
         for sandbox in list(waiting.values()):
             deleted = pb.Sandbox(id=sandbox.id, name=sandbox.name, state=pb.SANDBOX_STATE_DELETED)
             seen = listed.get(sandbox.id, deleted)
@@ -250,10 +254,11 @@ async def _wait_in_region(
 async def _list_newest(
     connection: Connection, ids: Collection[str]
 ) -> tuple[list[pb.Sandbox], int]:
-    """Return those of some new sandboxes that exist, and a revision as `list_sandboxes` does.
+    """Return the existing sandboxes among `ids`, and a revision as `list_sandboxes` does.
 
-    The list ends when all are found. A watch falls behind when the cluster is busy, and a list of
-    all sandboxes would make it much busier.
+    The sandboxes are new, so this lists the newest first and stops when it has found all of them.
+    The list is needed when a watch falls behind in a busy cluster, which a full list would load
+    even more.
     """
     found: list[pb.Sandbox] = []
     revision = 0
@@ -275,7 +280,7 @@ async def list_sandboxes(
     """
     listed = connection.pages(lambda stubs: stubs.sandboxes.ListSandboxes, request, timeout_s)
     pages = [page async for page in listed]
-    # Changes after the first page must be watched.
+    # Use the first page's revision, so that the watch sees changes made during the listing.
     return [sandbox for page in pages for sandbox in page.sandboxes], pages[0].revision
 
 
@@ -288,8 +293,8 @@ async def list_and_watch(
     arguments are those of `list_sandboxes`.
     """
     while True:
-        found, revision = await list_sandboxes(connection, request, timeout_s)
-        yield found
+        sandboxes, revision = await list_sandboxes(connection, request, timeout_s)
+        yield sandboxes
         changes = pb.WatchSandboxesRequest(
             revision=revision,
             label_selector=request.label_selector,
@@ -387,26 +392,26 @@ def _describe(sandbox: pb.Sandbox) -> str:
 def report_refusals(
     report: Callable[[str], None] = logger.warning,
 ) -> Callable[[pb.Sandbox], None]:
-    """Return an `on_change` that tells why no node can take a sandbox, once for each reason."""
-    told: set[str] = set()
+    """Return an `on_change` that reports why a sandbox cannot be placed, once for each reason."""
+    reported: set[str] = set()
 
     def on_change(sandbox: pb.Sandbox) -> None:
-        is_drained = sandbox.state == pb.SANDBOX_STATE_QUEUED and _DRAINED in sandbox.message
-        if is_drained and sandbox.id not in told:
-            told.add(sandbox.id)
+        is_drained = sandbox.state == pb.SANDBOX_STATE_QUEUED and _DRAINED_TEXT in sandbox.message
+        if is_drained and sandbox.id not in reported:
+            reported.add(sandbox.id)
             report(
                 f"sandbox {sandbox.name} {sandbox.message}: `prismctl node info "
                 f"{sandbox.node_name}` says if it cannot move"
             )
         # A full cluster is nothing unusual: the sandbox starts when others have ended.
-        if sandbox.state != pb.SANDBOX_STATE_PENDING or _FULL in sandbox.message:
+        if sandbox.state != pb.SANDBOX_STATE_PENDING or _NO_CAPACITY_TEXT in sandbox.message:
             return
         reason = _refusals(sandbox)
-        if not reason and not sandbox.message.startswith(_CHECKED):
+        if not reason and not sandbox.message.startswith(_NODE_COUNT_PREFIX):
             reason = sandbox.message
         # Numbers, such as the free memory of a node, change all the time.
-        if reason and (key := _NUMBER.sub("", reason)) not in told:
-            told.add(key)
+        if reason and (key := _NUMBER.sub("", reason)) not in reported:
+            reported.add(key)
             verb = "" if sandbox.reason == _PREEMPTING else "waits for a node: "
             report(f"sandbox {sandbox.name} {verb}{reason}")
 
@@ -414,7 +419,7 @@ def report_refusals(
 
 
 def _refusals(sandbox: pb.Sandbox) -> str:
-    """Return why the nodes do not take a PENDING sandbox; nodes with the same reason together."""
+    """Return why the nodes reject a PENDING sandbox, with the nodes grouped by reason."""
     nodes: dict[str, list[str]] = {}
     for refusal in sandbox.placement:
         nodes.setdefault(refusal.reason, []).append(refusal.node_name)
@@ -434,7 +439,7 @@ async def get_latest(connection: Connection, sandbox: pb.Sandbox) -> pb.Sandbox:
 
 
 def wait_timeout(timeout_s: float, sandbox: pb.Sandbox, wanted: int) -> ClientError:
-    """Return the error for a sandbox that did not reach a state in time; it says what is missing.
+    """Return the error for a sandbox that did not reach a state in time, with the cause.
 
     Args:
         timeout_s: The time that has passed.
@@ -464,10 +469,10 @@ async def wait_for_start(connection: Connection, sandbox: pb.Sandbox) -> pb.Sand
     if sandbox.state not in _STARTING:
         return sandbox
     request = pb.WatchSandboxesRequest(sandbox=sandbox.id, revision=sandbox.revision)
-    # If it is gone by now, the next call says so.
+    # If the sandbox is gone by now, the next call reports that.
     with suppress(RemoteError):
         async for seen in watch(connection, request, Deadline(connection.timeout_s)):
             if seen.state not in _STARTING:
                 return seen
-    # Or the start is so long ago that the server does not have the change any more.
+    # The watch also fails if the start was so long ago that the server no longer has the change.
     return await get_latest(connection, sandbox)

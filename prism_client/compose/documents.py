@@ -1,7 +1,7 @@
 """Parses the YAML of compose files as Docker Compose does.
 
-PyYAML only finds the structure. It would read values as YAML 1.1, in which `NO` is false and
-`12:30` is 750.
+PyYAML parses only the structure, not the values. It would read values as YAML 1.1, in which `NO` is
+false and `12:30` is 750.
 """
 
 import re
@@ -38,7 +38,8 @@ class Document:
 
     Attributes:
         value: Its contents, with all variables replaced.
-        replaced: The keys with `!reset` or `!override`, whose earlier values do not count.
+        replaced: The keys with `!reset` or `!override`, whose values from earlier files are
+            discarded.
     """
 
     value: Any = None
@@ -46,13 +47,13 @@ class Document:
 
 
 class Parser:
-    """Parses the files of one project, and limits their size together."""
+    """Parses the files of one project, and limits their total size."""
 
     def __init__(self) -> None:
         self._values = 0
 
     def parse(self, text: str, variables: Expander | None) -> list[Document]:
-        """Return the documents of a file. Without `variables`, texts stay as they are.
+        """Return the documents of a file. If `variables` is None, no variables are expanded.
 
         Raises:
             ComposeError: The file is invalid or too large.
@@ -107,34 +108,34 @@ class Parser:
         if node.id == "sequence":
             items = (each for each in node.value if each.tag != "!reset")
             return [self._convert(each, keys, depth + 1, document, variables) for each in items]
-        found = {}
+        mapping = {}
         for key, value in self._entries(node, where, depth).items():
             if value.tag in ("!reset", "!override"):
                 document.replaced.append((*keys, key))
             if value.tag != "!reset":
-                found[key] = self._convert(value, (*keys, key), depth + 1, document, variables)
-        return found
+                mapping[key] = self._convert(value, (*keys, key), depth + 1, document, variables)
+        return mapping
 
     def _entries(self, node: Any, where: str, depth: int) -> dict[str, Any]:
-        """Return the nodes of a mapping by key, with those that `<<` adds."""
+        """Return the nodes of a mapping by key, including the entries of the merge key `<<`."""
         if node.id != "mapping":
             raise ComposeError(f"{where}: << must be followed by keys and values")
-        own: dict[str, Any] = {}
+        entries: dict[str, Any] = {}
         for key, value in node.value:
             if key.id != "scalar":
                 raise ComposeError(f"{where}: a key must be a text")
-            if key.value in own:
+            if key.value in entries:
                 raise ComposeError(f"{where}: has the key {key.value} twice")
-            own[key.value] = value
-        if (added := own.pop("<<", None)) is not None:
+            entries[key.value] = value
+        if (added := entries.pop("<<", None)) is not None:
             for each in added.value if added.id == "sequence" else [added]:
                 self.count(_VALUES_MAX if depth > _DEPTH_MAX else 1, where)
-                own = {**self._entries(each, where, depth + 1), **own}
-        return own
+                entries = {**self._entries(each, where, depth + 1), **entries}
+        return entries
 
 
 def _to_scalar(text: str) -> Any:
-    """Return the value of a text without quotes: YAML 1.2, with the numbers of Go."""
+    """Return the value of an unquoted scalar, as in YAML 1.2 but with Go's number syntax."""
     if text in _WORDS:
         return _WORDS[text]
     if text[0] not in "+-.0123456789" or len(text) > _NUMBER_LENGTH_MAX:

@@ -1,6 +1,7 @@
 """Combines the files of a project: `include`, `extends`, and files that override others.
 
-The result has the long form of each key that has several, as `docker compose config` prints it.
+In the result, each key that has a short and a long syntax uses the long one, as in the output of
+`docker compose config`.
 """
 
 import posixpath
@@ -25,9 +26,9 @@ from prism_client.compose.variables import Expander, read_limited
 from prism_contract.names import SECRETS_DIRECTORY
 from prism_formats.archive import links
 
-#: Files that include or extend each other, and services that do.
+#: Maximum nesting depth of `include` and `extends`.
 _DEPTH_MAX: Final = 16
-#: Keys whose lists replace earlier ones. All others are appended.
+#: Keys whose lists replace those of earlier files. All other lists are appended.
 _REPLACED: Final = frozenset({"command", "entrypoint", "test"})
 #: Keys of a service with a list in which a later entry replaces one with the same target.
 _BY_TARGET: Final = ("volumes", "secrets", "configs")
@@ -39,10 +40,10 @@ class LocalPath:
     """A path on this machine that a compose file names.
 
     Attributes:
-        text: As it is written.
-        path: Absolute, and without links.
-        root: The directory of that file. Files outside of it are not sent to a sandbox, because an
-            untrusted compose file could name your private keys.
+        text: The path as it is written in the file.
+        path: The absolute path, with symbolic links resolved.
+        root: The directory of the compose file. Files outside of it are not sent to a sandbox,
+            because an untrusted compose file could name your private keys.
     """
 
     text: str
@@ -50,7 +51,7 @@ class LocalPath:
     root: Path
 
     def join(self, given: Any) -> "LocalPath":
-        """Return a path that is relative to this one."""
+        """Resolve a path relative to this one."""
         text = to_text(given)
         try:
             path = links.resolve(self.path / Path(text).expanduser())
@@ -58,7 +59,7 @@ class LocalPath:
         except PermissionError as error:
             raise ComposeError(f"{text}: {error.strerror}") from None
         except (OSError, RuntimeError, ValueError):
-            raise ComposeError(f"{text!r} is no valid path") from None
+            raise ComposeError(f"{text!r} is not a valid path") from None
 
     @property
     def is_inside(self) -> bool:
@@ -66,7 +67,7 @@ class LocalPath:
         return self.path.is_relative_to(self.root)
 
     def inside(self, where: str) -> Path:
-        """Return the path.
+        """Return the path, after checking that it is inside `root`.
 
         Raises:
             ComposeError: It is outside of the directory of the compose file.
@@ -84,8 +85,8 @@ class Scope:
     """The context in which the variables and paths of a compose file are resolved.
 
     Attributes:
-        directory: Where relative paths begin.
-        root: The directory whose files it may use.
+        directory: The base directory of relative paths.
+        root: The directory whose files the compose file may use.
         depth: The depth of nested `include` and `extends`.
     """
 
@@ -95,11 +96,11 @@ class Scope:
     depth: int = 0
 
     def locate(self, given: Any) -> LocalPath:
-        """Return a path of the file."""
+        """Resolve a path that the compose file names."""
         return LocalPath("", self.directory, self.root).join(given)
 
     def enter(self, directory: Path, where: str) -> "Scope":
-        """Return the scope of something that this one includes or extends."""
+        """Return the scope of an included file or an extended service."""
         if self.depth >= _DEPTH_MAX:
             raise ComposeError(f"{where}: refers to itself, or is nested too deeply")
         root = self.root if directory.is_relative_to(self.root) else directory
@@ -107,11 +108,11 @@ class Scope:
 
 
 def add_variables(variables: Expander, files: Sequence[Path]) -> Expander:
-    """Return variables plus those of some env files, which have lower precedence."""
-    found: dict[str, str] = {}
+    """Return the variables with those from env files added, which have lower precedence."""
+    from_files: dict[str, str] = {}
     for file in files:
-        found |= variables.read_file(file, found)
-    return Expander({**found, **variables.values}, variables.warnings)
+        from_files |= variables.read_file(file, from_files)
+    return Expander({**from_files, **variables.values}, variables.warnings)
 
 
 class Loader:
@@ -119,23 +120,23 @@ class Loader:
 
     def __init__(self) -> None:
         self._parser = Parser()
-        #: The root of the files that name a service, a secret or a config.
+        #: For each service, secret and config, the root directory of the files that name it.
         self._roots: dict[str, Path] = {}
 
     def load(self, texts: Sequence[str], scope: Scope) -> dict[str, Any]:
-        """Return the contents of files, of which each overrides those before it.
+        """Return the merged contents of files. Each file overrides the earlier ones.
 
         Raises:
             ComposeError: A file is invalid.
         """
-        found: dict[str, Any] = {}
+        merged: dict[str, Any] = {}
         for text in texts:
             for document in self._parser.parse(text, scope.variables):
                 contents = self._load_document(document, scope)
-                found = _merge(_without(found, document.replaced), contents)
-        for name, service in found["services"].items():
+                merged = _merge(_without(merged, document.replaced), contents)
+        for name, service in merged["services"].items():
             _complete(service, scope, f"services.{name}.")
-        return found
+        return merged
 
     def _load_document(self, document: Document, scope: Scope) -> dict[str, Any]:
         contents = dict(expect_mapping(document.value, "the file"))
@@ -156,7 +157,7 @@ class Loader:
         return merged
 
     def _claim(self, contents: dict[str, Any], scope: Scope) -> None:
-        """Refuse definitions that would give a project the files of a project that it includes."""
+        """Refuse definitions that would give a project access to an included project's files."""
         names = [f"services.{name}" for name in contents["services"]]
         for kind in ("secrets", "configs"):
             names += [f"{kind}.{name}" for name in contents.get(kind) or {}]
@@ -178,7 +179,8 @@ class Loader:
         directory = files[0].path.parent
         if "project_directory" in settings:
             directory = scope.locate(settings["project_directory"]).inside("include")
-        if len(files) > 1:  # the others would get the directory of the first one
+        # The other files would inherit the first file's directory, so all must be inside the root.
+        if len(files) > 1:
             for each in files:
                 each.inside("include.path")
         elif not files[0].is_inside:
@@ -193,11 +195,11 @@ class Loader:
             defaults = [directory / ".env"]
         inner = replace(inner, variables=add_variables(scope.variables, defaults))
         try:
-            found = self.load([read_limited(each.path) for each in files], inner)
+            included = self.load([read_limited(each.path) for each in files], inner)
         except ComposeError as error:
             raise ComposeError(f"include: {files[0].text}: {error.message}") from None
-        found.pop("name", None)
-        return found
+        included.pop("name", None)
+        return included
 
     def _load_service(self, document: Document, name: str, scope: Scope) -> dict[str, Any]:
         """Return a service in the long form, with the keys of the one that it extends."""
@@ -225,7 +227,7 @@ class Loader:
 
 
 def _merge(earlier: Any, later: Any, key: str = "") -> Any:
-    """Return a value that overrides an earlier one."""
+    """Merge two values. The later one overrides the earlier one."""
     if key in _REPLACED and not isinstance(later, dict):
         return later
     if isinstance(earlier, dict) and isinstance(later, dict):
@@ -240,7 +242,7 @@ def _merge(earlier: Any, later: Any, key: str = "") -> Any:
 
 
 def _without(values: Any, removed: Sequence[tuple[str, ...]]) -> Any:
-    """Return values without those that have some paths of keys."""
+    """Return nested mappings without the entries at the given key paths."""
     if not removed or not isinstance(values, dict):
         return values
     return {
@@ -251,7 +253,7 @@ def _without(values: Any, removed: Sequence[tuple[str, ...]]) -> Any:
 
 
 def _to_long_form(values: dict[str, Any], scope: Scope, where: str) -> None:
-    """Give the keys of a service the form in which they are merged."""
+    """Convert the keys of a service to their long syntax, so that they can be merged."""
     for key, value in values.items():
         place = where + key
         if value is None:
@@ -275,16 +277,16 @@ def _to_long_form(values: dict[str, Any], scope: Scope, where: str) -> None:
         elif key == "volumes":
             values[key] = [_to_volume(each, scope, place) for each in expect_list(value, place)]
         elif key in _BY_TARGET:
-            above = SECRETS_DIRECTORY if key == "secrets" else "/"
-            values[key] = [_to_use(each, above) for each in expect_list(value, place)]
+            base_directory = SECRETS_DIRECTORY if key == "secrets" else "/"
+            values[key] = [_to_use(each, base_directory) for each in expect_list(value, place)]
 
 
 def _to_volume(entry: Any, scope: Scope, where: str) -> dict[str, Any]:
     if isinstance(entry, dict):
-        found = dict(entry)
+        volume = dict(entry)
     elif match := _VOLUME.fullmatch(to_text(entry)):
         source, target, modes = match[1] or "", match[2], (match[3] or "").split(",")
-        found = {
+        volume = {
             "type": "bind" if source.startswith((".", "/", "~")) or ":" in source else "volume",
             "source": source,
             "target": target,
@@ -293,25 +295,25 @@ def _to_volume(entry: Any, scope: Scope, where: str) -> dict[str, Any]:
         }
     else:
         raise ComposeError(f"{where}: {entry!r} is not a volume such as ./data:/data:ro")
-    target = to_text(found.get("target"))
+    target = to_text(volume.get("target"))
     if not target.startswith("/") or ":" in target:
-        raise ComposeError(f"{where}: {target!r} is no absolute path")
-    found["target"] = posixpath.normpath(target)
-    if found.get("type") == "bind":
-        found["source"] = scope.locate(found.get("source"))
-    return found
+        raise ComposeError(f"{where}: {target!r} is not an absolute path")
+    volume["target"] = posixpath.normpath(target)
+    if volume.get("type") == "bind":
+        volume["source"] = scope.locate(volume.get("source"))
+    return volume
 
 
-def _to_use(entry: Any, above: str) -> dict[str, Any]:
-    """Return how a service uses a secret or a config."""
-    found = entry if isinstance(entry, dict) else {"source": entry}
-    source = to_text(found.get("source"))
-    target = posixpath.join(above, to_text(found.get("target") or source))
-    return found | {"source": source, "target": posixpath.normpath(target)}
+def _to_use(entry: Any, base_directory: str) -> dict[str, Any]:
+    """Return the long syntax of a service's reference to a secret or a config."""
+    reference = entry if isinstance(entry, dict) else {"source": entry}
+    source = to_text(reference.get("source"))
+    target = posixpath.join(base_directory, to_text(reference.get("target") or source))
+    return reference | {"source": source, "target": posixpath.normpath(target)}
 
 
 def _complete(service: dict[str, Any], scope: Scope, where: str) -> None:
-    """Fill in what depends on the project of a service, when all its files are merged."""
+    """Fill in a service's project-dependent values, after all its files are merged."""
     variables = scope.variables
 
     def with_values(pairs: Mapping[str, str | None]) -> dict[str, str | None]:
@@ -325,14 +327,17 @@ def _complete(service: dict[str, Any], scope: Scope, where: str) -> None:
             **build,
             "args": with_values(build.get("args", {})),
         }
-    own = with_values(service.get("environment") or {})
-    known = {key: value for key, value in own.items() if value is not None}
-    reader, found = Expander({**known, **variables.values}, variables.warnings), dict[str, str]()
+    explicit = with_values(service.get("environment") or {})
+    known = {key: value for key, value in explicit.items() if value is not None}
+    reader, from_files = (
+        Expander({**known, **variables.values}, variables.warnings),
+        dict[str, str](),
+    )
     for entry in service.pop("env_file", None) or []:
         check_keys(entry, {"path", "required"}, f"{where}env_file.")
         path = entry["path"].inside(f"{where}env_file")
         if path.exists() or to_flag(entry.get("required", True)):
-            found |= reader.read_file(path, found)
-    service["environment"] = found | own
+            from_files |= reader.read_file(path, from_files)
+    service["environment"] = from_files | explicit
     for key in _BY_TARGET:
         service[key] = list({each["target"]: each for each in service.get(key) or []}.values())

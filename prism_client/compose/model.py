@@ -25,11 +25,11 @@ class HealthCheck:
     """A command that succeeds when a service is healthy.
 
     Attributes:
-        command: Program and arguments, or a text for the shell; None: the check of the image;
-            an empty list: there is no check, also not that of the image.
-        interval_s: Time between two tries.
-        timeout_s: A try that takes longer has failed.
-        retries: Failed tries in a row after which the service is unhealthy.
+        command: A program with its arguments, or a string for the shell. None selects the image's
+            check, and an empty list disables the check.
+        interval_s: Time between two checks.
+        timeout_s: A check that takes longer fails.
+        retries: Number of consecutive failures after which the service is unhealthy.
         start_period_s: Failures in this time after the start do not count.
     """
 
@@ -45,7 +45,7 @@ class CopiedFile:
     """A file or directory of the project that a service sees at a path.
 
     Attributes:
-        source: Where it is on this machine, or the text of the file.
+        source: Its path on this machine, or the contents of the file as a string.
         is_public: Whether all users of the sandbox can read it, whatever its permissions are here.
     """
 
@@ -61,21 +61,21 @@ class Service:
     Attributes:
         name: Its name, which is also its host name for the other services.
         image: Its image; empty if only `build` is given.
-        command: Arguments of its command; None: those of the image.
-        entrypoint: Beginning of its command; None: that of the image.
-        user: User of its command. Empty: that of the image.
-        working_dir: Working directory of its command. Empty: that of the image.
+        command: Arguments of its command. If None, the image's CMD is used.
+        entrypoint: Beginning of its command. If None, the image's ENTRYPOINT is used.
+        user: User of its command. If empty, the image's user is used.
+        working_dir: Working directory of its command. If empty, the image's setting is used.
         options: Options of its sandbox, as in `SandboxOptions`.
         hostnames: Names under which the other services find it.
-        files: What is copied into it before its command starts.
+        files: The files that are copied into its sandbox before its command starts.
         ports: Ports that users may want to reach, such as 8080:80.
         depends_on: The conditions that other services must meet before its command starts.
-        healthcheck: Its health check; None: the check of the image, if any.
+        healthcheck: Its health check. If None, the image's check is used, if there is one.
         is_default: Whether it has the key `x-default`.
         networks: Its networks. It can reach the services that are on one of them.
         is_internal: Whether Docker would give it no external access: it has only `internal`
             networks, or none.
-        directories: The directory of this machine for each path at which one is mounted.
+        directories: The local directory of each bind mount, by target path.
         may_get_rules: Whether its sandbox can get network rules later, although it has none now.
     """
 
@@ -115,7 +115,7 @@ class Project:
 
 
 class ComposeError(InvalidArgumentError):
-    """A compose file is invalid, or asks for what Prism does not support.
+    """A compose file is invalid, or uses a feature that Prism does not support.
 
     The message names the service and the key, such as `services.db.privileged`.
     """

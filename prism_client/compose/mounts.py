@@ -16,10 +16,10 @@ class Mounts:
 
     Attributes:
         warnings: Receives a warning for each difference from Docker.
-        files: What is copied into the sandbox.
+        files: The files that are copied into the sandbox.
         volumes: The option `volumes` of the sandbox.
-        mounts: Its option `mounts`.
-        directories: The directory of this machine for each path at which one is mounted.
+        mounts: The option `mounts` of the sandbox.
+        directories: The local directory of each bind mount, by target path.
     """
 
     warnings: list[str]
@@ -32,7 +32,7 @@ class Mounts:
         """Add the `volumes` of a service.
 
         Args:
-            entries: Their long forms.
+            entries: The entries in their long syntax.
             names: The name in the cluster of each named volume.
             where: The key, for messages.
         """
@@ -70,7 +70,8 @@ class Mounts:
                     )
                     raise ComposeError(f"{where}: {source}: {problem}")
                 self.volumes[name] = _with_modes(target, [*modes, "ro"] if is_read_only else modes)
-            # Otherwise the sandbox has a directory of its own with the image's files there anyway.
+            # An anonymous volume needs a mount only if it has modes or is below another mount.
+            # Otherwise the sandbox's own writable directory has the same effect.
             elif (
                 modes
                 or is_read_only
@@ -118,8 +119,8 @@ class Mounts:
         """Add the `secrets` or `configs` of a service.
 
         Args:
-            entries: Their long forms.
-            kind: The key.
+            entries: The entries in their long syntax.
+            kind: "secrets" or "configs".
             defined: The value of the same key at the top of the file.
             where: The key of the service, for messages.
         """

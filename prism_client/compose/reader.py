@@ -1,4 +1,4 @@
-"""Reads a compose file, and refuses what sandboxes cannot do."""
+"""Reads a compose file, and refuses the features that sandboxes do not support."""
 
 import os
 import re
@@ -38,14 +38,14 @@ def read_project(
 
     Args:
         path: The file, or its directory. For a directory, `compose.override.yaml` is read too.
-        name: Name of the project. Default: COMPOSE_PROJECT_NAME, then that in the file, then that
-            of the directory.
+        name: Name of the project. Default: COMPOSE_PROJECT_NAME, then the name in the file, then
+            the name of the directory.
         profiles: Services with one of these profiles are included. Default: COMPOSE_PROFILES.
         variables: Values for variables. Default: the environment. The file `.env` beside the
-            compose file has more.
+            compose file adds more values.
 
     Raises:
-        ComposeError: The file is invalid, or asks for what Prism does not support.
+        ComposeError: The file is invalid, or uses a feature that Prism does not support.
     """
     files = _find_files(Path(path))
     texts = [read_limited(file) for file in files]
@@ -84,7 +84,7 @@ def parse_project(
     """Return the project that compose files describe.
 
     Args:
-        texts: Their contents. Each overrides those before it.
+        texts: The contents of the files. Each file overrides the earlier ones.
         directory: Directory of the files, for relative paths.
         variables: Values for variables.
         name: As for `read_project`.
@@ -102,8 +102,8 @@ def parse_project(
     if (directory / ".env").is_file():
         known = add_variables(known, [directory / ".env"])
     name = name or known.values.get(_PROJECT_VARIABLE) or _read_name(texts, known) or directory.name
-    as_in_docker = re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
-    known = Expander({**known.values, _PROJECT_VARIABLE: as_in_docker}, warnings)
+    docker_name = re.sub(r"[^a-z0-9_-]", "", name.lower()).lstrip("_-")
+    known = Expander({**known.values, _PROJECT_VARIABLE: docker_name}, warnings)
     contents = Loader().load(texts, Scope(directory, directory, known))
     check_keys(
         contents, {"name", "version", "services", "networks", "volumes", "secrets", "configs"}, ""
@@ -115,8 +115,8 @@ def parse_project(
     }
     chosen = {}
     for key, values in contents["services"].items():
-        own = to_list(values.get("profiles") or [], f"services.{key}.profiles")
-        if not own or active & {*own, "*"}:
+        service_profiles = to_list(values.get("profiles") or [], f"services.{key}.profiles")
+        if not service_profiles or active & {*service_profiles, "*"}:
             chosen[key] = values
     if not chosen:
         raise ComposeError("services: all of them have profiles; choose one with --profile")
@@ -124,7 +124,7 @@ def parse_project(
         raise ComposeError(f"services: {len(chosen)}; use at most {MEMBERS_MAX}")
     project = to_project_name(name)
     volumes = _read_volumes(contents.get("volumes"), project)
-    networks = _read_networks(contents.get("networks"), as_in_docker, warnings)
+    networks = _read_networks(contents.get("networks"), docker_name, warnings)
     reader = ServiceReader(contents, volumes, networks, warnings)
     services = _in_order([reader.read(key, chosen) for key in chosen])
     return Project(project, services, tuple(dict.fromkeys(warnings)))
@@ -138,7 +138,7 @@ def _read_name(texts: Sequence[str], variables: Expander) -> str:
 
 
 def to_project_name(text: str) -> str:
-    """Return a text as the beginning of sandbox names."""
+    """Convert a text to a valid prefix for sandbox names."""
     return _to_name(text)[:_NAME_MAX].strip("-") or "compose"
 
 
@@ -148,7 +148,7 @@ def _to_name(text: str) -> str:
 
 def _read_networks(given: Any, project: str, warnings: list[str]) -> dict[str, str]:
     """Return the name of each network."""
-    found = {}
+    names = {}
     for key, value in {"default": None, **expect_mapping(given or {}, "networks")}.items():
         settings = expect_mapping(value or {}, f"networks.{key}")
         known = {"name", "driver", "internal", "attachable", "labels", "ipam"}
@@ -158,27 +158,27 @@ def _read_networks(given: Any, project: str, warnings: list[str]) -> dict[str, s
             raise ComposeError(f"networks.{key}.driver: not supported")
         if settings.get("ipam"):
             warnings.append(f"networks.{key}.ipam is ignored: Prism chooses the addresses")
-        found[key] = to_text(settings.get("name")) or f"{project}_{key}"
-    return found
+        names[key] = to_text(settings.get("name")) or f"{project}_{key}"
+    return names
 
 
 def _read_volumes(given: Any, project: str) -> dict[str, str]:
     """Return the name in the cluster of each named volume."""
-    found: dict[str, str] = {}
-    written: dict[str, str] = {}
+    names: dict[str, str] = {}
+    original_names: dict[str, str] = {}
     for key, value in expect_mapping(given or {}, "volumes").items():
         settings = expect_mapping(value or {}, f"volumes.{key}")
         check_keys(settings, {"name", "external", "driver", "labels"}, f"volumes.{key}.")
         if settings.get("driver", "local") != "local":
             raise ComposeError(f"volumes.{key}.driver: not supported")
-        own = key if to_flag(settings.get("external")) else f"{project}_{key}"
-        text = to_text(settings.get("name")) or own
-        name = found[key] = _to_name(text)
-        if written.setdefault(name, text) != text:
+        default_name = key if to_flag(settings.get("external")) else f"{project}_{key}"
+        text = to_text(settings.get("name")) or default_name
+        name = names[key] = _to_name(text)
+        if original_names.setdefault(name, text) != text:
             raise ComposeError(
                 f"volumes.{key}: another volume is {name} in the cluster too: rename one"
             )
-    return found
+    return names
 
 
 def _in_order(services: Sequence[Service]) -> tuple[Service, ...]:
@@ -187,21 +187,23 @@ def _in_order(services: Sequence[Service]) -> tuple[Service, ...]:
     Raises:
         ComposeError: A service depends on itself, or on one that does not exist.
     """
-    left = {service.name: service for service in services}
+    remaining = {service.name: service for service in services}
     ordered: dict[str, Service] = {}
-    while left:
-        ready = [each for each in left.values() if each.depends_on.keys() <= ordered.keys()]
+    while remaining:
+        ready = [each for each in remaining.values() if each.depends_on.keys() <= ordered.keys()]
         if not ready:
             break
-        ordered[ready[0].name] = left.pop(ready[0].name)
-    for service in left.values():
+        ordered[ready[0].name] = remaining.pop(ready[0].name)
+    for service in remaining.values():
         for key in service.depends_on:
-            if key not in ordered and key not in left:
+            if key not in ordered and key not in remaining:
                 raise ComposeError(
                     f"services.{service.name}.depends_on: there is no service {key}, or its "
                     "profile is not chosen"
                 )
-    if left:
-        names = ", ".join(left)
-        raise ComposeError(f"services.{next(iter(left))}.depends_on: {names} wait for each other")
+    if remaining:
+        names = ", ".join(remaining)
+        raise ComposeError(
+            f"services.{next(iter(remaining))}.depends_on: {names} wait for each other"
+        )
     return tuple(ordered.values())

@@ -44,7 +44,7 @@ _RUNTIMES: Final = {"": "", "runc": "", "runsc": "gvisor"}
 _PORTS: Final = re.compile(r"(?:(?:.*:)?(?:(\d+)(?:-\d+)?)?:)?(\d+)(?:-(\d+))?(?:/\w+)?")
 #: Only this many ports of a range are shown.
 _PORTS_MAX: Final = 32
-#: Keys that most programs do not need in a sandbox, and what a user should know about them.
+#: Keys that are ignored because most programs do not need them, each with its warning text.
 _IGNORED: Final = {
     "restart": "a command that ends is not started again",
     "logging": "`prismctl logs` shows the output",
@@ -110,7 +110,7 @@ class ServiceReader:
         self.warnings = warnings
 
     def read(self, name: str, chosen: Mapping[str, Mapping[str, Any]]) -> Service:
-        """Return one of the services whose profiles are chosen.
+        """Return a service. `chosen` has all services that the active profiles select.
 
         Raises:
             ComposeError: A key is invalid or not supported.
@@ -167,7 +167,7 @@ class ServiceReader:
     def _read_networks(
         self, values: Mapping[str, Any], services: int, where: str
     ) -> tuple[tuple[str, ...], list[str]]:
-        """Return the networks of a service, and its other names in them."""
+        """Return the networks of a service, and its aliases in them."""
         mode = values.get("network_mode")
         hint = "name the allowed addresses: `x-prism: {allow_dns: [...]}`"
         if mode and values.get("networks"):
@@ -213,7 +213,8 @@ class ServiceReader:
         for key, value in (values.get("labels") or {}).items():
             try:
                 labels |= validate_labels({key: value or ""}, f"{where}labels")
-            except InvalidArgumentError as error:  # such as the rules of a reverse proxy
+            # For example, the routing rules of a reverse proxy are not valid labels.
+            except InvalidArgumentError as error:
                 self.warnings.append(f"{error.message}; this label is ignored")
         if labels:
             options["labels"] = labels
@@ -226,15 +227,17 @@ class ServiceReader:
             raise ComposeError(f"{where}runtime: {runtime} is not supported: use runc or runsc")
         if _RUNTIMES[runtime]:
             options["runtime"] = _RUNTIMES[runtime]
-        of_prism = expect_mapping(values.get("x-prism") or {}, f"{where}x-prism")
-        if unknown := set(of_prism) - PRISM_OPTIONS:
+        prism_options = expect_mapping(values.get("x-prism") or {}, f"{where}x-prism")
+        if unknown := set(prism_options) - PRISM_OPTIONS:
             known = ", ".join(sorted(PRISM_OPTIONS))
             raise ComposeError(
                 f"{where}x-prism: no option {', '.join(sorted(unknown))}; there are {known}"
             )
-        if "wake_on_request" in of_prism:
-            of_prism = of_prism | {"wake_on_request": to_flag(of_prism["wake_on_request"])}
-        return {**options, **of_prism}
+        if "wake_on_request" in prism_options:
+            prism_options = prism_options | {
+                "wake_on_request": to_flag(prism_options["wake_on_request"])
+            }
+        return {**options, **prism_options}
 
     def _read_privileges(self, values: Mapping[str, Any], where: str) -> bool:
         """Return whether a service needs full kernel privileges, and so its own kernel."""
@@ -262,7 +265,7 @@ class ServiceReader:
     def _read_limits(
         self, values: Mapping[str, Any], where: str
     ) -> tuple[Any, Any, Any, Mapping[str, Any]]:
-        """Return the limits of CPU time, memory and processes, and what is reserved.
+        """Return the limits of CPU time, memory and processes, and the reservations.
 
         A limit is None if there is none.
         """
@@ -293,7 +296,7 @@ class ServiceReader:
         )
 
     def _read_gpus(self, values: Mapping[str, Any], where: str) -> int:
-        """Return the number of reserved GPUs. `_read_limits` has checked the keys above them."""
+        """Return the number of reserved GPUs. `_read_limits` has validated the parent keys."""
         resources = (values.get("deploy") or {}).get("resources") or {}
         where, total = f"{where}deploy.resources.reservations.devices", 0
         devices = expect_list((resources.get("reservations") or {}).get("devices"), where)
@@ -315,7 +318,7 @@ class ServiceReader:
         return total
 
     def _ignore(self, values: Mapping[str, Any], ignored: Mapping[str, str], where: str) -> None:
-        """Add a warning for each key that makes a difference in Docker only."""
+        """Add a warning for each key that has an effect only in Docker."""
         self.warnings += [
             f"{where}{key} is ignored: {ignored[key]}"
             for key, value in values.items()
@@ -348,21 +351,21 @@ def _read_links(values: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 def _check_hostnames(names: list[Any], where: str) -> tuple[str, ...]:
     try:
-        found = dict.fromkeys(
+        hostnames = dict.fromkeys(
             parse_hostname(str(each), "hostname")
             for each in names
             if each not in (None, "", "localhost")
         )
     except InvalidArgumentError as error:
         raise ComposeError(f"{where}{error.message}") from None
-    if len(found) > HOSTNAMES_MAX:
-        raise ComposeError(f"{where}networks: {len(found)} names; use at most {HOSTNAMES_MAX}")
-    return tuple(found)
+    if len(hostnames) > HOSTNAMES_MAX:
+        raise ComposeError(f"{where}networks: {len(hostnames)} names; use at most {HOSTNAMES_MAX}")
+    return tuple(hostnames)
 
 
 def _read_ports(given: Any, where: str) -> tuple[str, ...]:
-    """Return what `prismctl sandbox forward` takes: the port here, and the one in the sandbox."""
-    found = []
+    """Return the ports as LOCAL_PORT:SANDBOX_PORT, for `prismctl sandbox forward`."""
+    mappings = []
     for entry in expect_list(given, where):
         text = entry
         if isinstance(entry, dict):
@@ -371,14 +374,14 @@ def _read_ports(given: Any, where: str) -> tuple[str, ...]:
             raise ComposeError(f"{where}: {entry!r} is not a port such as 8080:80")
         first = int(match[2])
         ports = range(first, int(match[3] or first) + 1)[:_PORTS_MAX]
-        found += [f"{int(match[1] or first) + port - first}:{port}" for port in ports]
-    return tuple(dict.fromkeys(found))
+        mappings += [f"{int(match[1] or first) + port - first}:{port}" for port in ports]
+    return tuple(dict.fromkeys(mappings))
 
 
 def _read_dependencies(
     values: Mapping[str, Any], chosen: Mapping[str, Any], where: str
 ) -> dict[str, Condition]:
-    found: dict[str, Condition] = {name: "service_started" for name, _ in _read_links(values)}
+    conditions: dict[str, Condition] = {name: "service_started" for name, _ in _read_links(values)}
     for key, value in (values.get("depends_on") or {}).items():
         settings = expect_mapping(value or {}, f"{where}.{key}")
         check_keys(settings, {"condition", "required", "restart"}, f"{where}.{key}.")
@@ -387,8 +390,8 @@ def _read_dependencies(
             allowed = ", ".join(get_args(Condition))
             raise ComposeError(f"{where}.{key}.condition: must be one of {allowed}")
         if key in chosen or to_flag(settings.get("required", True)):
-            found[key] = condition
-    return found
+            conditions[key] = condition
+    return conditions
 
 
 def _read_healthcheck(given: Any, where: str) -> HealthCheck | None:

@@ -13,7 +13,7 @@ _UNITS_S: Final = {
     "w": 604_800, "d": 86_400, "h": 3600, "m": 60, "s": 1,
     "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9,
 }  # fmt: skip
-#: No size or duration is longer, and the patterns need much time for long texts.
+#: Maximum length of a size or a duration. The regular expressions are slow on long texts.
 _LENGTH_MAX: Final = 64
 _ESCAPES: Final = {"n": "\n", "t": "\t"}
 #: The next piece of a command: a space, an operator of the shell, or a part of a word.
@@ -53,11 +53,11 @@ def check_keys(
     Args:
         values: The values by key.
         known: The supported keys.
-        prefix: What precedes the key in errors, such as "services.db.".
+        prefix: The text before the key in error messages, such as "services.db.".
         hints: What to do instead, by key.
 
     Raises:
-        ComposeError: There is another key with a value.
+        ComposeError: An unsupported key has a value.
     """
     for key, value in values.items():
         if key in known or key.startswith("x-") or value in (None, False, [], {}, ""):
@@ -154,4 +154,4 @@ def to_count(value: Any, where: str) -> int:
     try:
         return int(str(value))
     except ValueError:
-        raise ComposeError(f"{where}: {value!r} is no whole number") from None
+        raise ComposeError(f"{where}: {value!r} is not a whole number") from None

@@ -80,14 +80,14 @@ class Expander:
 
         Args:
             path: The file.
-            earlier: What earlier files have set. The values of this object come first.
+            earlier: The variables from earlier files. `self.values` takes precedence over them.
 
         Raises:
             ComposeError: A line is invalid.
         """
         text, end = read_limited(path).replace("\r\n", "\n"), 0
-        found: dict[str, str] = {}
-        inner = Expander(ChainMap({}, self.values, found, earlier), self.warnings)  # type: ignore[arg-type]
+        variables: dict[str, str] = {}
+        inner = Expander(ChainMap({}, self.values, variables, earlier), self.warnings)  # type: ignore[arg-type]
         while (skipped := _SKIPPED.match(text, end)) and skipped.end() < len(text):
             match = _ASSIGNMENT.match(text, skipped.end())
             if match is None:
@@ -96,15 +96,15 @@ class Expander:
             name, single, double, plain = match.groups()
             end, where = match.end(), f"{path}: {name}"
             if single is not None:
-                found[name] = single.replace("\\'", "'")
+                variables[name] = single.replace("\\'", "'")
             elif double is not None:
                 unescaped = re.sub(r"\\(.)", lambda each: _ESCAPES.get(each[1], each[0]), double)
-                found[name] = inner.expand(unescaped, where)
+                variables[name] = inner.expand(unescaped, where)
             elif plain is not None:
-                found[name] = inner.expand(plain.partition(" #")[0].rstrip(), where)
+                variables[name] = inner.expand(plain.partition(" #")[0].rstrip(), where)
             elif name in inner.values:
-                found[name] = inner.values[name]
-        return found
+                variables[name] = inner.values[name]
+        return variables
 
 
 def _closing_brace(text: str, start: int) -> int:

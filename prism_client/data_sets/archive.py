@@ -1,6 +1,6 @@
-"""Lays out the tar archive of a data set, and finds the parts of it that a node has already.
+"""Lays out the tar archive of a data set, and finds the parts that a node already has.
 
-The list of files is enough for both, so a part that is not sent is not read either.
+Both need only the list of files, so a part that is not sent is not read either.
 
 A *part* is a run of small files, or a range of a large one. Its *key* is a digest of the paths,
 sizes and versions of its files. The paths decide where a run ends, so a new file changes one part.
@@ -27,23 +27,23 @@ from prism_formats.archive.entry import BLOCK, END, Entry, Kind, encode, padding
 #: The modification time of all files: 2000-01-01. With their real times, a copy of a data set would
 #: share few chunks with the original. Zip files cannot have a time before 1980.
 MODIFIED_S: Final = 946_684_800
-#: The minimum for the usual size of a part, and the number of parts above which that size doubles.
+#: The minimum target size of a part, and the number of parts above which that size doubles.
 _PART_BYTES, _PARTS = 4 * 1024 * 1024, 8192
-#: The key and the size of a part.
+#: A row of the table: the key and the size of a part.
 _ROW: Final = struct.Struct("<16sQ")
 #: Whiteouts: in the layer of an image, a name with this prefix removes a file.
 _RESERVED: Final = b".wh."
-#: Such names stand for no file at all. The number is the version of the layout.
+#: A name that starts with `.wh..wh.` creates no file. The number is the version of the layout.
 _TABLE: Final = b".wh..wh.prism-parts-1"
-#: A node begins a new chunk after an entry of this size. Otherwise one more byte in a small file
-#: would shift all later chunks. It stores these zeros only once.
+#: A filler entry that makes the node begin a new chunk. Without it, one more byte in a small file
+#: would shift all later chunks. The node stores these zeros only once.
 _CUT: Final = encode(Entry(b".wh..wh.prism-cut", Kind.FILE, size=OWN_CHUNKS_BYTES)) + bytes(
     OWN_CHUNKS_BYTES
 )
-#: The index of a node has 40 bytes for each chunk, and 24 for each file. It may have 128 MiB, with
-#: the chunks of the metadata and of the cuts.
+#: A node's index takes 40 bytes for each chunk and 24 for each file. Its limit is 128 MiB, which
+#: includes the chunks of the metadata and of the filler entries.
 _CHUNK_BYTES, _INDEX_BYTES_MAX = 256 * 1024, 124 * 1024 * 1024
-#: A header takes one block if the path and the target of a link are shorter.
+#: A header takes one block if the path and the link target are shorter than this.
 _SHORT_BYTES: Final = 100
 
 
@@ -61,7 +61,7 @@ class Part(NamedTuple):
     Attributes:
         size_bytes: Its size in the archive.
         files: The run of files, or the large file.
-        span: The range of the large file; None: it is a run.
+        span: The byte range within the large file, or None for a run of small files.
     """
 
     key: bytes
@@ -70,7 +70,7 @@ class Part(NamedTuple):
     span: range | None = None
 
     def pieces(self, read_bytes_max: int) -> Iterator[bytes | Read]:
-        """Yield its content: bytes of the archive, and what must be read from the source."""
+        """Yield the part's content: literal bytes, and the ranges to read from the source."""
         for file in self.files:
             span = range(file.size) if self.span is None else self.span
             if not span.start:
@@ -121,7 +121,7 @@ def find_parts(head: bytes, size_bytes: int) -> dict[tuple[bytes, int], int]:
 
     Args:
         head: The first bytes of the archive. If it is not a data set, it has no parts.
-        size_bytes: How much of the archive there is.
+        size_bytes: The number of bytes of the archive that exist.
     """
     try:
         table_bytes = int(head[124:135], 8)
@@ -131,39 +131,39 @@ def find_parts(head: bytes, size_bytes: int) -> dict[tuple[bytes, int], int]:
     is_table = table_bytes >= 0 and head.startswith(_table_header(table_bytes))
     if not is_table or len(table) != table_bytes or table_bytes % _ROW.size:
         return {}
-    found, position = {}, BLOCK + table_bytes + len(padding(table_bytes)) + len(_CUT)
+    positions, position = {}, BLOCK + table_bytes + len(padding(table_bytes)) + len(_CUT)
     for key, part_bytes in _ROW.iter_unpack(table):
         if position + part_bytes <= size_bytes:
-            found[key, part_bytes] = position
+            positions[key, part_bytes] = position
         position += part_bytes
-    return found
+    return positions
 
 
 def _checked(files: Iterable[File]) -> list[File]:
-    """Return the files in the order of the archive, with all directories above them."""
-    found: dict[bytes, File] = {}
+    """Return the files in the order of the archive, with all their parent directories."""
+    by_path: dict[bytes, File] = {}
     for file in files:
         path = file.path
         # Objects of S3 can have any name, and have no directories.
         while path:
-            above, slash, name = path.rpartition(b"/")
+            parent, slash, name = path.rpartition(b"/")
             is_valid = name not in (b"", b".", b"..") and len(name) <= 255 and b"\0" not in name
-            if not is_valid or name.startswith(_RESERVED) or (slash and not above):
+            if not is_valid or name.startswith(_RESERVED) or (slash and not parent):
                 raise ClientError(
                     f"{os.fsdecode(file.path)}: no file of a data set can have this name: rename it"
                 )
             new = file if path is file.path else File(path, Kind.DIRECTORY)
-            old = found.setdefault(path, new)
+            old = by_path.setdefault(path, new)
             if old is not new:
                 if old.kind is not Kind.DIRECTORY or new.kind is not Kind.DIRECTORY:
                     raise ClientError(f"{os.fsdecode(path)} is a file and a directory: rename one")
                 break
-            path = above
-        if len(found) > LAYER_FILES_MAX:
+            path = parent
+        if len(by_path) > LAYER_FILES_MAX:
             raise _too_large(f"{LAYER_FILES_MAX:,} files and directories")
-    if not found:
+    if not by_path:
         raise ClientError("the data set has no files: check the directory, or the prefix")
-    return [found[path] for path in sorted(found)]
+    return [by_path[path] for path in sorted(by_path)]
 
 
 def _too_large(limit: str) -> ClientError:
@@ -205,7 +205,7 @@ def _part(files: list[File], span: range | None = None) -> Part:
 
 
 def _header(file: File) -> bytes:
-    """Return the header of a file. Each user of a sandbox may read it."""
+    """Return the header of a file. All users of a sandbox may read the file."""
     mode = 0o644 if file.kind is Kind.FILE and not file.is_program else 0o755
     target = file.version if file.kind is Kind.SYMLINK else b""
     return encode(Entry(file.path, file.kind, mode, 0, 0, MODIFIED_S * 10**9, file.size, target))

@@ -11,10 +11,11 @@ from prism_formats.archive import links
 from prism_formats.archive.entry import Kind
 
 S3: Final = "s3://"
-#: Requests to S3 at the same time. Each takes some tens of milliseconds, however small its object.
+#: Number of concurrent requests to S3. Each takes tens of milliseconds, even for a small object.
 _S3_READERS: Final = 32
 _S3_ATTEMPTS: Final = 4
-#: A file may have been replaced by a link or a pipe. No system has all these flags.
+#: Do not follow a link or block on a pipe that has replaced a file. No platform has all these
+#: flags.
 _OPEN: Final = sum(getattr(os, each, 0) for each in ("O_NOFOLLOW", "O_NONBLOCK", "O_BINARY"))
 
 
@@ -67,11 +68,11 @@ class _Directory:
     def list(self) -> Iterator[File]:
         waiting = [b""]
         while waiting:
-            above = waiting.pop()
-            with _reading(self._root + above), os.scandir(self._root + above) as entries:
+            parent = waiting.pop()
+            with _reading(self._root + parent), os.scandir(self._root + parent) as entries:
                 for entry in entries:
                     # On Windows, the result of `entry.stat` lacks the inode number.
-                    path, status = above + entry.name, os.lstat(entry.path)
+                    path, status = parent + entry.name, os.lstat(entry.path)
                     if stat.S_ISDIR(status.st_mode):
                         waiting.append(path + b"/")
                         yield File(path, Kind.DIRECTORY)
@@ -129,27 +130,28 @@ class _Bucket:
             ) from None
         self._errors: Any = exceptions
         self._bucket, _, prefix = url.removeprefix(S3).partition("/")
-        # s3://bucket/train does not mean s3://bucket/train-old too.
+        # Add a slash, so that s3://bucket/train does not also match s3://bucket/train-old.
         self._prefix = prefix.rstrip("/") + "/" if prefix.rstrip("/") else ""
-        with self._calling(""):
+        with self._translate_errors(""):
             config = Config(max_pool_connections=_S3_READERS, retries={"mode": "standard"})
             self._client = boto3.session.Session().client("s3", config=config)
 
     def list(self) -> Iterator[File]:
-        with self._calling(""):
+        with self._translate_errors(""):
             pages = self._client.get_paginator("list_objects_v2")
             for page in pages.paginate(Bucket=self._bucket, Prefix=self._prefix):
                 for each in page.get("Contents", ()):
                     path = each["Key"].removeprefix(self._prefix).encode()
                     if each["Size"] or (path and not path.endswith(b"/")):
                         yield File(path, Kind.FILE, each["Size"], each["ETag"].encode())
-                    elif path:  # consoles make such objects for empty folders
+                    # S3 consoles create such objects for empty folders.
+                    elif path:
                         yield File(path[:-1], Kind.DIRECTORY)
 
     def read(self, file: File, offset: int, size: int) -> bytes:
         path, errors = file.path.decode(), self._errors
         attempts_left = _S3_ATTEMPTS
-        with self._calling(path):
+        with self._translate_errors(path):
             while True:
                 answer = self._client.get_object(
                     Bucket=self._bucket, Key=self._prefix + path, IfMatch=file.version.decode(),
@@ -170,7 +172,7 @@ class _Bucket:
         return f"{S3}{self._bucket}/{self._prefix}{path}"
 
     @contextmanager
-    def _calling(self, path: str) -> Iterator[None]:
+    def _translate_errors(self, path: str) -> Iterator[None]:
         try:
             yield
         except (self._errors.ClientError, self._errors.BotoCoreError) as error:

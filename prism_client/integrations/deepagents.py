@@ -47,14 +47,14 @@ class PrismSandbox(BaseSandbox):
     """A backend of deepagents that runs commands and keeps files in a sandbox.
 
     Agents with the same backend share its files. `with` deletes the sandbox at the end of the
-    block, also one that was given. All methods also exist for asyncio, with an "a" before their
-    name; if such a call is cancelled, its command is killed.
+    block, even if the caller has passed it in. Each method has an asyncio variant with the prefix
+    "a". If such a call is cancelled, its command is killed.
 
     Args:
         sandbox: The sandbox to use. Its image needs python3. Default: a new one, with the system
             directories of its node, which is deleted after a day without use.
         user: NAME, UID, NAME:GROUP or UID:GID that runs the commands and owns the files. Default:
-            the user of the image, mostly root.
+            the user of the image, usually root.
         command_timeout: Time after which a command is killed if the agent gives no limit: seconds,
             or text such as "30m". 0: never.
 
@@ -167,7 +167,7 @@ class PrismSandbox(BaseSandbox):
     async def _transfer(
         self, path: str, data: bytes | None = None
     ) -> tuple[bytes | None, str | None]:
-        """Write data to a file, or read the file if there is none.
+        """Write `data` to a file, or read the file if `data` is None.
 
         This uses commands, so that the permissions of the user apply.
 

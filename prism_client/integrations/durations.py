@@ -1,4 +1,4 @@
-"""The type of times in settings that pydantic reads."""
+"""The type of durations in settings that pydantic reads."""
 
 from typing import Annotated
 
@@ -13,9 +13,10 @@ def _read(duration: float | str, info: ValidationInfo) -> float:
         return to_seconds(info.field_name or "duration", duration)
     except PrismError as error:
         raise ValueError(error.message) from error
-    except TypeError as error:  # which pydantic would pass on without the name of the setting
+    # pydantic would pass on a TypeError without the name of the setting.
+    except TypeError as error:
         raise ValueError(str(error)) from error
 
 
-#: Seconds. They can be given as text, such as "1h30m", as everywhere in Prism.
+#: A duration in seconds. It can also be given as text, such as "1h30m".
 Seconds = Annotated[float, BeforeValidator(_read)]

@@ -11,7 +11,7 @@ from prism_contract.names import HOST_IMAGE
 
 
 def read_entrypoint(sandbox: Sandbox) -> list[str]:
-    """Return what Docker puts before the command of a container with the sandbox's image."""
+    """Return the ENTRYPOINT of the sandbox's image, which Docker puts before a command."""
     image = sandbox.info().image
     if image in ("", HOST_IMAGE):
         return []
@@ -23,7 +23,7 @@ def start_entrypoint(sandbox: Sandbox, command: Sequence[str], cwd: str) -> None
     """Start the ENTRYPOINT with a command, if the image has one, and let it prepare the sandbox.
 
     Raises:
-        ClientError: It has failed.
+        ClientError: The ENTRYPOINT has failed.
     """
     if not (entrypoint := read_entrypoint(sandbox)):
         return

@@ -71,5 +71,5 @@ class Leases:
         try:
             prism.connect(sandbox).update(ttl=LEASE_S)
         except PrismError as error:
-            # The next attempt comes soon enough.
+            # The next renewal comes long before the lease expires.
             _log.info("The lease of sandbox %s was not renewed: %s", sandbox, error)

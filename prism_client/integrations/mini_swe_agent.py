@@ -42,15 +42,15 @@ from prism_client.integrations.entrypoints import start_entrypoint
 from prism_client.integrations.results import memory_note
 from prism_client.shells import bash_or_sh
 
-#: Runs a program with its standard error in its standard output, in the order of the writes.
+#: Runs a program with standard error redirected to standard output, which keeps their order.
 _MERGE_OUTPUT: Final = ("/bin/sh", "-c", 'exec "$@" 2>&1', "sh")
 
 
 class PrismEnvironmentConfig(DockerEnvironmentConfig):
     """Settings of `PrismEnvironment`.
 
-    They are those of mini-SWE-agent's DockerEnvironment, so that its configuration files work. Only
-    `executable`, `run_args` and `pull_timeout` have no effect.
+    They are the same as for mini-SWE-agent's DockerEnvironment, so that its configuration files
+    work. Only `executable`, `run_args` and `pull_timeout` have no effect.
     """
 
     image: str = "host"
@@ -89,7 +89,7 @@ class PrismEnvironment(DockerEnvironment):
         self._deletion = weakref.finalize(self, _delete, self._sandbox)
         self.container_id = self._sandbox.id
         self.logger.info("Created sandbox %s", self._sandbox.name)
-        # As `docker run --workdir` does.
+        # Create the working directory, as `docker run --workdir` does.
         if not self._sandbox.files.exists(self.config.cwd):
             self._sandbox.files.make_directory(self.config.cwd)
         if "start_command" not in options:
@@ -116,8 +116,8 @@ class PrismEnvironment(DockerEnvironment):
         Args:
             action: Its "command" is passed to the interpreter, by default `bash -lc`. If the image
                 has no bash, sh takes its place.
-            cwd: Working directory. Default: that of the configuration.
-            timeout: Seconds after which the command is killed. Default: that of the configuration.
+            cwd: Working directory. Default: the configured one.
+            timeout: Seconds after which the command is killed. Default: the configured timeout.
 
         Raises:
             minisweagent.exceptions.Submitted: The command says that the task is complete.
@@ -162,7 +162,7 @@ class PrismEnvironment(DockerEnvironment):
 def _delete(sandbox: Sandbox) -> None:
     """Delete the sandbox of an environment that nobody uses any more."""
     if threading.main_thread().is_alive():
-        # Python may collect garbage in the thread that the client itself needs for the deletion.
+        # The garbage collector may call this in the client's own thread, which the deletion needs.
         threading.Thread(target=sandbox.delete).start()
     else:  # The program is ending, and cannot start threads.
         sandbox.delete()

@@ -38,13 +38,13 @@ from prism_client.integrations.entrypoints import read_entrypoint
 
 _PORT: Final = 8000
 _FOLDER: Final = "/opt/swe-rex"
-#: Uses the server of the image, or else installs one. That needs a network.
+#: Uses the image's server, or else installs one, which needs a network.
 _INSTALLED_SERVER: Final = (
     f"command -v {REMOTE_EXECUTABLE_NAME} > /dev/null && exec {REMOTE_EXECUTABLE_NAME} {{0}}; "
     f"python3 -m venv {_FOLDER} && {_FOLDER}/bin/pip install -q {PACKAGE_NAME} && "
     f"exec {_FOLDER}/bin/{REMOTE_EXECUTABLE_NAME} {{0}}"
 )
-#: Not in PYTHONPATH, which the agent's programs would inherit.
+#: The directory is not put in PYTHONPATH, because the agent's programs would inherit that.
 _COPIED_SERVER: Final = (
     "exec python3 -c 'import sys; sys.path.insert(0, sys.argv.pop(1)); "
     f"import swerex.server; swerex.server.main()' {_FOLDER} {{0}}"
@@ -80,10 +80,10 @@ class PrismDeploymentConfig(BaseModel):
 class PrismDeployment(AbstractDeployment):
     """Runs the server of SWE-ReX in a sandbox, and connects to it through a forwarded port.
 
-    As other deployments, it can be used from several event loops, one after another.
+    Like other deployments, it can be used from several event loops, one after another.
 
     Args:
-        logger: Default: that of SWE-ReX.
+        logger: The logger. Default: SWE-ReX's logger.
         options: See `PrismDeploymentConfig`.
     """
 
@@ -202,7 +202,7 @@ class PrismDeployment(AbstractDeployment):
             listed_argv=["swerex-remote", "--port", str(_PORT)],  # without the token
         )
         self._server_id = server.id
-        # The server would wait if nobody read its output.
+        # Disconnect, because the server would block if its output were not read.
         server.disconnect()
         return self._cleanup.enter_context(sandbox.forward(_PORT))
 

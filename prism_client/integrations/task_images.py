@@ -53,7 +53,7 @@ async def ensure_image(
     """
     connection = Connection.shared()
     async with _locks[image]:
-        # The node with the only copy may be lost meanwhile.
+        # Check again even after a build: the node with the only copy may have been lost.
         if (use_earlier or image in _built) and await _exists(connection, image):
             return False
         is_offline = False
@@ -78,10 +78,10 @@ async def ensure_image(
 async def _exists(connection: Connection, image: str) -> bool:
     try:
         request = image_pb2.GetImageRequest(image=image)
-        found = await connection.call(lambda stubs: stubs.images.GetImage, request)
+        stored = await connection.call(lambda stubs: stubs.images.GetImage, request)
     except NotFoundError:
         return False
-    return bool(found.redundancy.reachable or not found.redundancy.wanted)
+    return bool(stored.redundancy.reachable or not stored.redundancy.wanted)
 
 
 async def _have_internet(connection: Connection) -> bool:

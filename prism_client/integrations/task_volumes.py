@@ -36,8 +36,8 @@ def own_volumes(project: Project, prefix: str) -> tuple[Project, list[str]]:
         for name in volumes:
             if name.startswith(f"{project.name}-"):
                 names.setdefault(name, f"{prefix}-{len(names) + 1}")
-        own = {names.get(name, name): path for name, path in volumes.items()}
-        options = {**service.options, "volumes": own} if own else service.options
+        renamed = {names.get(name, name): path for name, path in volumes.items()}
+        options = {**service.options, "volumes": renamed} if renamed else service.options
         services.append(replace(service, options=options))
     users = defaultdict[Path, dict[int, str]](dict)
     for number, service in enumerate(services):
@@ -56,7 +56,7 @@ def _can_write(service: Service, target: str) -> bool:
     return f"{target}:nocopy" in service.options["mounts"]
 
 
-def _share(service: Service, target: str, volume: str, is_filling: bool) -> Service:
+def _share(service: Service, target: str, volume: str, provides_files: bool) -> Service:
     """Return a service that has a volume instead of its own copy of a directory."""
     modes = "nocopy" if _can_write(service, target) else "nocopy,ro"
     options = {
@@ -64,7 +64,7 @@ def _share(service: Service, target: str, volume: str, is_filling: bool) -> Serv
         "mounts": [each for each in service.options["mounts"] if each.partition(":")[0] != target],
         "volumes": {**service.options.get("volumes", {}), volume: f"{target}:{modes}"},
     }
-    files = tuple(each for each in service.files if is_filling or each.target != target)
+    files = tuple(each for each in service.files if provides_files or each.target != target)
     return replace(service, options=options, files=files)
 
 
@@ -80,6 +80,7 @@ async def remove_volumes(names: Iterable[str]) -> None:
                     await asyncio.sleep(_RELEASE_INTERVAL_S)
                 await prism.volumes.delete(name)
             except NotFoundError:
-                continue  # its sandbox was not created
+                # The volume does not exist, because its sandbox was not created.
+                continue
             except PrismError as error:
                 _log.warning("Prism: the volume %s was not deleted: %s", name, error)

@@ -19,8 +19,8 @@ class Exec(Hinted):
     command waits up to 10 s for a slow reader. If the connection breaks, the object attaches to the
     command again, and no output is missing.
 
-    `with` kills the command at the end of the block, if it still runs. Without it, the
-    command runs until it ends, or as `on_disconnect` says.
+    `with` kills the command at the end of the block, if it still runs. Otherwise the command
+    runs until it ends, or until a disconnect if `on_disconnect` is "kill".
 
     Example:
         with sandbox.start_exec("tail -f /var/log/syslog") as tail:
@@ -91,7 +91,7 @@ class Exec(Hinted):
         """Send data to standard input. The command must have been started with `stdin=True`.
 
         Args:
-            data: Text is sent as UTF-8.
+            data: The input. Text is sent as UTF-8.
 
         Raises:
             ClientError: The command has ended (COMMAND_ENDED) or was started without `stdin=True`

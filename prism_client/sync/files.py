@@ -54,7 +54,8 @@ class Files(Hinted):
         Args:
             path: Path of the file. `~` is the home directory of the user that runs commands.
             data: The contents. Text is written as UTF-8.
-            mode: Permission bits; None: those of the existing file, or 0644.
+            mode: Permission bits. By default an existing file keeps its mode, and a new file gets
+                0644.
         """
         run(self._async.write(path, data, mode=mode))
 
@@ -87,7 +88,7 @@ class Files(Hinted):
 
         Args:
             path: Path of the directory.
-            recursive: Watch all directories below too, also new ones: up to 10,000.
+            recursive: Also watch all subdirectories, including new ones, up to 10,000.
 
         Example:
             with sandbox.files.watch("/workspace", recursive=True) as changes:

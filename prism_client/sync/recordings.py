@@ -45,12 +45,12 @@ class Recordings:
 
         Raises:
             NotFoundError: There is no recording with this name.
-            WrongStateError: A part of it cannot be read now.
+            WrongStateError: A part of the recording cannot be read now.
         """
         run(self._async.export(name, path))
 
     def import_(self, path: str | Path, name: str) -> RecordingInfo:
-        """Create a recording from a file of `export`.
+        """Create a recording from a file that `export` has written.
 
         Raises:
             AlreadyExistsError: There is a recording with this name.

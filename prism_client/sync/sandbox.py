@@ -81,9 +81,9 @@ class Sandbox(Hinted):
 
         Raises:
             InvalidArgumentError: An option has an invalid value.
-            ClientError: There is no node or no image for it. No sandbox remains. The reason says
-                why, such as IMAGE_NOT_FOUND; NO_SUITABLE_NODE: no node can run it, see
-                `wait_for_node`; WAIT_TIMEOUT: it did not start in time.
+            ClientError: The sandbox cannot start, and has been deleted. The reason says why, such
+                as IMAGE_NOT_FOUND, NO_SUITABLE_NODE (see `wait_for_node`) or WAIT_TIMEOUT (it did
+                not start in time).
             SandboxGoneError: Somebody deleted the sandbox before it started.
         """
         return cls(run(AsyncSandbox.create(image, **options)))
@@ -239,7 +239,7 @@ class Sandbox(Hinted):
         """Return the allowed and refused connections of the sandbox, also if it is stopped.
 
         Args:
-            only_refused: Return only what was refused.
+            only_refused: Return only the refused connections.
         """
         return run(self._async.connections(only_refused=only_refused))
 
@@ -312,9 +312,9 @@ class Sandbox(Hinted):
             reserved_cpu: CPU time that is guaranteed to the sandbox even if the node is busy, in
                 cores.
             reserved_memory: Memory that the node reserves for the sandbox.
-            allow: Addresses that the sandbox may connect to, as in `create`. This option and the
-                next one replace all earlier rules, and end the sandbox's connections. They are in
-                force when the call returns. To add a rule, call `allow`.
+            allow: Addresses that the sandbox may connect to, as in `create`. `allow` and
+                `allow_dns` replace all earlier rules, and end the sandbox's connections. The new
+                rules are in effect when the call returns. To add a rule, call the method `allow`.
             allow_dns: Names that the sandbox may connect to.
 
         Raises:
@@ -342,12 +342,13 @@ class Sandbox(Hinted):
         Its other rules and its open connections stay. The rules are in force when the call returns.
 
         Args:
-            rules: Such as "pypi.org:443", "*.example.org" or "10.1.2.3:5432/tcp".
+            rules: Names or addresses, such as "pypi.org:443", "*.example.org" or
+                "10.1.2.3:5432/tcp".
 
         Raises:
             InvalidArgumentError: A rule is invalid, or the sandbox would have too many.
-            WrongStateError: The sandbox has no network, and its node offers none, or its runtime
-                needs a restart for the first one.
+            WrongStateError: The sandbox has no network and cannot get one: its node offers none, or
+                its runtime needs a restart to add a network.
         """
         run(self._async.allow(*rules))
 
@@ -385,9 +386,9 @@ class Sandbox(Hinted):
     def commit(self, image: str, *, changes: Sequence[str] = ()) -> str:
         """Make an image of the files of the sandbox, for new sandboxes, Docker and Podman.
 
-        The image has no environment variables of the sandbox. The commands in the sandbox keep
-        running, but cannot write files meanwhile. The image is on the sandbox's node, where new
-        sandboxes with it are placed.
+        The image does not include the sandbox's environment variables. The commands in the sandbox
+        keep running, but cannot write files meanwhile. The image is stored on the sandbox's node,
+        and new sandboxes that use the image are placed on that node.
 
         Args:
             image: Reference for the image, such as "team/app:v1".
@@ -442,7 +443,7 @@ class Sandbox(Hinted):
             path: Compare only this directory or file.
 
         Raises:
-            WrongStateError: It is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
         return Diff(run(self._async.diff(since, path=path)))
 
@@ -469,7 +470,7 @@ class Sandbox(Hinted):
 
         Raises:
             SubmissionError: The changes are too large, or a path is too long.
-            WrongStateError: It is a virtual machine; the reason is FILES_IN_DISK.
+            WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
         return run(self._async.submission(since, paths, exclude=exclude, limit=limit))
 
@@ -478,10 +479,10 @@ class Sandbox(Hinted):
         return [Step(each) for each in run(self._async.history(first=first, search=search))]
 
     def sync(self, *, timeout: float | str = "10m") -> int:
-        """Wait until all steps so far are replicated, and return the last one.
+        """Wait until all steps so far are replicated, and return the number of the last step.
 
         Args:
-            timeout: How long to wait. The first replica needs the whole image too.
+            timeout: How long to wait. The first replication also copies the whole image.
 
         Raises:
             SandboxRestoredError: The sandbox was restored to an earlier step.
@@ -520,9 +521,10 @@ class Sandbox(Hinted):
         As after `create`, the copies may still be starting when this call returns.
 
         Args:
-            count: How many, from 1 to 1,000.
+            count: The number of copies, from 1 to 1,000.
             with_memory: Let the running processes continue in each copy, as for `snapshot`.
-            options: As for `create`. For several, a `name` gets numbers: try-1, try-2.
+            options: As for `create`. With several copies, a `name` gets a numbered suffix: try-1,
+                try-2.
 
         Raises:
             PrismError: One of them cannot be created. No new sandbox remains.

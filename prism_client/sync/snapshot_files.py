@@ -66,7 +66,7 @@ class Diff:
     def save(
         self, destination: str | os.PathLike[str], path: str = "", *, format: Format = "tar"
     ) -> None:
-        """Write the changes to a file of this machine. After an error, it is incomplete.
+        """Write the changes to a file on this machine. After an error, the file is incomplete.
 
         Args:
             destination: Path of the file.
@@ -79,10 +79,11 @@ class Diff:
 
 
 class SnapshotFiles:
-    """The files of a snapshot. A node reads them, and starts no sandbox for that.
+    """The files of a snapshot. A node reads them without starting a sandbox.
 
-    A relative path begins in the working directory of the image. Errors are those of the files of a
-    sandbox. For the snapshot of a virtual machine, the reason is FILES_IN_DISK.
+    A relative path begins in the working directory of the image. The methods raise the same errors
+    as for a sandbox's files. For the snapshot of a virtual machine, they fail with the reason
+    FILES_IN_DISK.
     """
 
     def __init__(self, asynchronous: AsyncSnapshotFiles) -> None:

@@ -26,7 +26,7 @@ class Snapshots:
         """Return the snapshots, including those on unreachable nodes.
 
         Args:
-            labels: Return only those with all of these labels.
+            labels: Return only the snapshots that have all of these labels.
         """
         return run(self._async.list(labels=labels))
 
@@ -51,7 +51,7 @@ class Snapshots:
 
         Raises:
             NotFoundError: No region has a snapshot with this name.
-            WrongStateError: The project's data may not be in this region.
+            WrongStateError: The project's data is not allowed in this region.
         """
         run(self._async.pull(name))
 
@@ -98,7 +98,7 @@ class Images:
     ) -> ImageInfo:
         """Make a data set of a directory, or of objects in S3. Sandboxes can mount it on any node.
 
-        Only what differs from the last version is read, sent and stored. After an interruption,
+        Only the changes since the last version are read, sent and stored. After an interruption,
         call this method again to resume the import.
 
         Example:
@@ -134,7 +134,7 @@ class Images:
         their sandboxes read. An image that fails or does not fit raises no error: see its `reason`.
 
         Args:
-            images: Their references, the most important first.
+            images: The image references, with the most important one first.
             disk: Disk space that the images may use on each node, in bytes or such as "200Gi".
                 Layers that they share count once. Default: 80 % of the node's disk space for
                 images.
@@ -161,8 +161,8 @@ class Images:
             image: Reference or digest.
 
         Raises:
-            NotFoundError: No node has it.
-            WrongStateError: A sandbox uses it.
-            PrismError: A node keeps it for another reason, for example because it is shared.
+            NotFoundError: No node has the image.
+            WrongStateError: A sandbox uses the image.
+            PrismError: A node keeps the image for another reason, for example because it is shared.
         """
         run(self._async.delete(image))

@@ -45,7 +45,7 @@ class Volumes:
 
         Raises:
             AlreadyExistsError: There is a volume with this name that is different.
-            WrongStateError: The nodes have no common directory.
+            WrongStateError: The nodes have no network storage in common.
         """
         return run(self._async.create(name, size=size, network_storage=network_storage))
 

@@ -47,24 +47,25 @@ _SCRATCH: Final = "scratch"
 #: An image with an empty layer. `scratch` itself is not an image, but a sandbox needs one.
 _EMPTY_IMAGE: Final = "localhost/prism/scratch:1"
 _ARCHITECTURES: Final = ("amd64", "arm64")
-#: Commands get these ARGs without a definition. Neither the image nor the cache depends on them.
+#: RUN commands get these ARGs even if the Dockerfile does not declare them. They affect neither the
+#: image nor the cache keys.
 _PROXIES: Final = ("ALL_PROXY", "FTP_PROXY", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY")
 _COMMIT_TIMEOUT_S: Final = 3600.0
 #: The sandbox of a stage waits while other stages are built.
 _IDLE_TIMEOUT_S: Final = 6 * 3600.0
-_TEXT_MAX: Final = 200
+_STEP_TEXT_LENGTH_MAX: Final = 200
 #: Attempts to start a stage, if its base image is replaced during the start.
 _FROM_ATTEMPTS: Final = 3
 #: The build output shows the duration of an instruction only if it took at least this long.
-_SHOWN_S: Final = 1.0
-#: A longer command probably hangs.
-_TIMEOUT_S: Final = 2 * 3600.0
+_SHOW_DURATION_AFTER_S: Final = 1.0
+#: Default timeout of a RUN command. A command that runs longer probably hangs.
+_RUN_TIMEOUT_S: Final = 2 * 3600.0
 #: The results of instructions that took longer than this are cached for later builds.
 SLOW_S = 5.0
 
 
 class BuildOptions(TypedDict, total=False):
-    """The options of a build, without those of its sandboxes."""
+    """The options of a build. The options of its sandboxes are passed separately."""
 
     #: Path of the Dockerfile. Default: Dockerfile in the directory.
     dockerfile: str | os.PathLike[str]
@@ -113,12 +114,12 @@ async def build_image(
     root = Path(directory)
     dockerfile = Path(options.get("dockerfile") or root / "Dockerfile")
     text = await asyncio.to_thread(_read, dockerfile)
-    given = options.get("args") or {}
+    build_args = options.get("args") or {}
     instructions = parse(text)
     async with AsyncExitStack() as stack:
         build = _Build(connection, Context(root, dockerfile), options, sandbox_options, stack)
         platform = await build.find_platform() if needs_platform(instructions) else {}
-        stages, by_name = make_plan(instructions, options.get("target", ""), given, platform)
+        stages, by_name = make_plan(instructions, options.get("target", ""), build_args, platform)
         build.by_name = by_name
         begin_s = time.monotonic()
         for number, stage in enumerate(stages, 1):
@@ -166,16 +167,16 @@ class _Build:
         self._sandbox_options = sandbox_options
         self._stack = stack
         self._built: dict[int, StageBuilder] = {}
-        #: The images of the cluster, with their digests.
-        self._stored: dict[str, str] = {}
+        #: The digest of each image in the cluster, by reference.
+        self._stored_digests: dict[str, str] = {}
         #: The key of the last instruction of each stage.
         self._keys: dict[int, str] = {}
-        #: Sandboxes of images from which only files are copied.
+        #: A sandbox for each image that `--from` names, by image name.
         self._images: dict[str, AsyncSandbox] = {}
-        #: The digests that the cache keys assume for these images, and whether the sandboxes match
-        #: them.
+        #: The digest that the cache keys assume for each of these images. The keys are invalid if a
+        #: sandbox has started from another digest.
         self._digests: dict[str, str] = {}
-        self._keys_are_true = True
+        self._keys_are_valid = True
 
     async def find_platform(self) -> dict[str, str]:
         """Return the ARGs that describe the platform of the nodes."""
@@ -194,35 +195,39 @@ class _Build:
         self._check_platform(stage, builder.image)
         self._built[id(stage)] = builder
         known = {**_platform(builder.image), **stage.arguments}
-        given = self._options.get("args") or {}
+        build_args = self._options.get("args") or {}
         steps = [*builder.take_triggers(), *stage.steps]
         keys = await self._find_keys(stage, builder.copy(), steps, known)
-        skipped = await self._continue_earlier(builder, keys)
+        skipped = await self._resume_from_cache(builder, keys)
         await builder.files.hide_workspace()
-        kept_s = time.monotonic()
+        last_cached_s = time.monotonic()
         for number, step in enumerate(steps, 1):
             title = f"[{number}/{len(steps)}]"
             cached = "cached: " if number <= skipped else ""
             self.say(f"{title} {cached}{_describe(step)}  (line {step.line})\n")
             if cached:
-                builder.skip(step, known, given)
+                builder.skip(step, known, build_args)
                 continue
-            begin_s, how = time.monotonic(), "failed after"
+            begin_s, outcome = time.monotonic(), "failed after"
             try:
                 await self._set_network(builder, step)
-                await builder.perform(step, known, given)
-                how = "took"
+                await builder.perform(step, known, build_args)
+                outcome = "took"
             finally:
-                if (duration_s := time.monotonic() - begin_s) > _SHOWN_S:
-                    self.say(f"{title} {how} {duration_s:.1f} s\n")
-            if self._keys_are_true and number < len(keys) and time.monotonic() - kept_s > SLOW_S:
+                if (duration_s := time.monotonic() - begin_s) > _SHOW_DURATION_AFTER_S:
+                    self.say(f"{title} {outcome} {duration_s:.1f} s\n")
+            if (
+                self._keys_are_valid
+                and number < len(keys)
+                and time.monotonic() - last_cached_s > SLOW_S
+            ):
                 self.say(f"{title} keeping the files for later builds\n")
                 await self.commit(builder, cache.reference(keys[number]))
-                kept_s = time.monotonic()
+                last_cached_s = time.monotonic()
         return builder
 
     async def _set_network(self, builder: StageBuilder, step: Instruction) -> None:
-        """Continue in a sandbox that has a network, or has none, as a RUN needs it."""
+        """Switch to a sandbox with or without a network, depending on `RUN --network`."""
         has_network = any(map(self._sandbox_options.get, ("allow", "allow_dns", "downloads")))
         is_isolated = step.flag("network") == "none"
         if step.name == "RUN" and has_network and is_isolated != builder.is_isolated:
@@ -230,13 +235,13 @@ class _Build:
             await self._replace_sandbox(builder, {})
 
     async def _replace_sandbox(self, builder: StageBuilder, options: SandboxOptions) -> None:
-        """Continue a stage in a copy of its sandbox, with more options."""
-        before = builder.sandbox
+        """Continue a stage in a copy of its sandbox that has additional options."""
+        old_sandbox = builder.sandbox
         if builder.is_isolated:
             options = {**options, "allow": (), "allow_dns": (), "downloads": "direct"}
         builder.files.sandbox = await self._fork(builder, options)
         await builder.files.hide_workspace()
-        await before.delete()
+        await old_sandbox.delete()
 
     async def _find_keys(
         self,
@@ -253,12 +258,12 @@ class _Build:
             key = self._keys[id(stage.parent)]
         else:
             key = hashlib.sha256(json.dumps(builder.image, sort_keys=True).encode()).hexdigest()
-        # A step from the cache downloads nothing, so a new recording would lack its files.
+        # A cached step downloads nothing, so a new recording would lack the step's downloads.
         if recording := parse_downloads(self._sandbox_options.get("downloads", "")).recording:
             key = hashlib.sha256(f"{key} {recording}".encode()).hexdigest()
         keys = [key]
         images, _ = await list_images(self._connection)
-        self._stored = {name: image.digest for image in images for name in image.references}
+        self._stored_digests = {name: image.digest for image in images for name in image.references}
         # Later stages must not use this key if the list ends early.
         self._keys[id(stage)] = uuid.uuid4().hex
         with suppress(PrismError, OSError, ValueError):
@@ -275,15 +280,15 @@ class _Build:
         if stage is not None:
             return self._keys[id(stage)]
         image = str(parse_image(name))
-        return f"{image} {self._digests.setdefault(name, self._stored.get(image, ''))}"
+        return f"{image} {self._digests.setdefault(name, self._stored_digests.get(image, ''))}"
 
-    async def _continue_earlier(self, builder: StageBuilder, keys: Sequence[str]) -> int:
+    async def _resume_from_cache(self, builder: StageBuilder, keys: Sequence[str]) -> int:
         """Continue from the cached image of an earlier build; return how many steps it covers."""
         if not self._options.get("cache", True):
             return 0
         for number in range(len(keys) - 1, 0, -1):
-            if cache.reference(keys[number]) in self._stored:
-                # The node with the image may be full, or remove it at this moment.
+            if cache.reference(keys[number]) in self._stored_digests:
+                # The node that has the image may be full, or may be removing the image right now.
                 with suppress(ClientError):
                     builder.files.sandbox = await self._create(cache.reference(keys[number]))
                     builder.files.lacks_workspace = False
@@ -310,56 +315,57 @@ class _Build:
             if stage.image == _SCRATCH:
                 image["config"] = {"WorkingDir": "/"}
             return self._builder(sandbox, image)
-        below = self._built[id(stage.parent)]
+        parent = self._built[id(stage.parent)]
         if stage.parent.uses == 1:
             # Nothing else needs the parent stage in its current state, so this stage reuses its
             # sandbox.
-            below.begin_stage()
-            return below
-        sandbox = await self._fork(below)
-        builder = self._builder(sandbox, {**below.image, "config": below.settings})
-        builder.arguments = dict(below.arguments)
-        builder.files.lacks_workspace = below.files.lacks_workspace
+            parent.begin_stage()
+            return parent
+        sandbox = await self._fork(parent)
+        builder = self._builder(sandbox, {**parent.image, "config": parent.settings})
+        builder.arguments = dict(parent.arguments)
+        builder.files.lacks_workspace = parent.files.lacks_workspace
         builder.begin_stage()
         return builder
 
     async def _fork(
-        self, below: StageBuilder, options: SandboxOptions | None = None
+        self, source: StageBuilder, options: SandboxOptions | None = None
     ) -> AsyncSandbox:
-        """Return a new sandbox with the files of another one."""
+        """Return a new sandbox with a copy of the files of a stage's sandbox."""
         connection = self._connection
         all_options = self._with_defaults(options)
         request = make_request(HOST_IMAGE, all_options)
         may_wait, request.wait_for_quota = request.wait_for_quota, False
         try:
-            batch = fork_sandbox(connection, below.sandbox.id, request, 1, only_disk=True)
+            batch = fork_sandbox(connection, source.sandbox.id, request, 1, only_disk=True)
             (fork,) = await start_all(connection, batch, start_timeout_s(all_options))
         except PrismError as error:
-            # Nodes without root cannot save files that keep changing, and a fork cannot wait.
+            # A rootless node cannot fork while files keep changing, and a fork cannot wait for
+            # quota. In both cases, commit an image and start from it.
             must_wait = may_wait and error.reason == "QUOTA_EXCEEDED"
             if error.reason not in ("NOT_SERVED", "SANDBOX_RUNNING") and not must_wait:
                 raise
             image = cache.reference(uuid.uuid4().hex)
-            await self.commit(below, image)
+            await self.commit(source, image)
             return await self._create(image, options)
         return await self._stack.enter_async_context(AsyncSandbox(connection, fork))
 
-    def _with_defaults(self, more: SandboxOptions | None) -> SandboxOptions:
+    def _with_defaults(self, overrides: SandboxOptions | None) -> SandboxOptions:
         # If this program is killed, nobody else deletes the sandbox.
         defaults: SandboxOptions = {"idle_timeout": _IDLE_TIMEOUT_S, "history": 0}
-        return {**defaults, **self._sandbox_options, **(more or {})}
+        return {**defaults, **self._sandbox_options, **(overrides or {})}
 
     def _builder(self, sandbox: AsyncSandbox, config: dict[str, Any]) -> StageBuilder:
         files = StageFiles(self._connection, sandbox, self._context, self._find_source)
         options = self._sandbox_options
         network = parse_network(options.get("allow", ()), options.get("allow_dns", ()))
         secrets = self._options.get("secrets") or {}
-        timeout_s = self._options.get("run_timeout") or _TIMEOUT_S
+        timeout_s = self._options.get("run_timeout") or _RUN_TIMEOUT_S
         builder = StageBuilder(files, config, secrets, network, timeout_s, self.say)
-        given = self._options.get("args") or {}
+        build_args = self._options.get("args") or {}
         builder.proxies = {
             spelling: value
-            for name, value in given.items()
+            for name, value in build_args.items()
             if name.upper() in _PROXIES
             for spelling in (name.lower(), name.upper())
         }
@@ -368,17 +374,17 @@ class _Build:
         builder.caches = CacheVolumes(self._connection, replace, self.say)
         return builder
 
-    async def _create(self, image: str, more: SandboxOptions | None = None) -> AsyncSandbox:
+    async def _create(self, image: str, overrides: SandboxOptions | None = None) -> AsyncSandbox:
         if image == _SCRATCH:
             image = _EMPTY_IMAGE
             await self._import_empty_image()
-        created = await create_sandbox(self._connection, image, self._with_defaults(more))
+        created = await create_sandbox(self._connection, image, self._with_defaults(overrides))
         return await self._stack.enter_async_context(AsyncSandbox(*created))
 
     async def _create_with_config(self, image: str) -> tuple[AsyncSandbox, dict[str, Any]]:
         """Return a sandbox and the configuration of its image, even if the image is replaced.
 
-        Old files with a new configuration would stay in the cache under the key of the new image.
+        If the tag moved in between, the cache would store the old files under the new image's key.
         """
         if image == HOST_IMAGE:
             raise ClientError(
@@ -387,7 +393,8 @@ class _Build:
             )
         for _ in range(_FROM_ATTEMPTS):
             sandbox = await self._create(image)
-            with suppress(NotFoundError):  # a pulled image has lost its tag
+            # The image is not found if a newer pull has taken over its tag.
+            with suppress(NotFoundError):
                 return sandbox, await self._read_config(await self._digest_of(sandbox))
             await sandbox.delete()
         raise ClientError(f"{image} keeps being replaced: name it by its digest")
@@ -401,8 +408,8 @@ class _Build:
 
     async def _read_config(self, image: str) -> dict[str, Any]:
         request = image_pb2.GetImageRequest(image=_EMPTY_IMAGE if image == _SCRATCH else image)
-        found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-        return dict(json.loads(found.config_json))
+        response = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
+        return dict(json.loads(response.config_json))
 
     async def _find_source(self, name: str) -> AsyncSandbox:
         """Return the sandbox of a stage, or one with the files of an image."""
@@ -412,14 +419,15 @@ class _Build:
         if name not in self._images:
             self._images[name] = await self._create(name)
             digest = await self._digest_of(self._images[name])
-            self._keys_are_true &= self._digests.setdefault(name, digest) == digest
+            self._keys_are_valid &= self._digests.setdefault(name, digest) == digest
         return self._images[name]
 
     async def _import_empty_image(self) -> None:
         request = image_pb2.GetImageRequest(image=_EMPTY_IMAGE)
         with suppress(NotFoundError):
             found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-            if found.config_json:  # otherwise its nodes are away
+            # The configuration is empty if all nodes with the image are unreachable.
+            if found.config_json:
                 return
         # A node accepts only an image for its own architecture.
         for architecture in _ARCHITECTURES:
@@ -435,9 +443,9 @@ class _Build:
         wanted = expand(start.flag("platform"), stage.arguments, start.escape)
         if not wanted:
             return
-        found = f"linux/{image.get('architecture')}"
-        if wanted.split("/")[:2] != found.split("/"):
-            raise start.error(f"--platform={wanted}: the node has {found}")
+        actual = f"linux/{image.get('architecture')}"
+        if wanted.split("/")[:2] != actual.split("/"):
+            raise start.error(f"--platform={wanted}: the node has {actual}")
 
 
 def _platform(image: Mapping[str, Any]) -> dict[str, str]:
@@ -457,7 +465,7 @@ def _platform(image: Mapping[str, Any]) -> dict[str, str]:
 def _describe(step: Instruction) -> str:
     flags = "".join(f"--{name}={value} " if value else f"--{name} " for name, value in step.flags)
     text = f"{step.name} {flags}{step.text}"
-    return text if len(text) <= _TEXT_MAX else f"{text[:_TEXT_MAX]}…"
+    return text if len(text) <= _STEP_TEXT_LENGTH_MAX else f"{text[:_STEP_TEXT_LENGTH_MAX]}…"
 
 
 def _empty_image(architecture: str) -> bytes:

@@ -49,14 +49,20 @@ def next_key(
         OSError: A file cannot be read.
     """
     digest = hashlib.sha256(key.encode())
-    where = [settings.get(name) for name in ("User", "WorkingDir", "Shell")]
-    parts = [step.name, step.text, step.flags, [each.content for each in step.heredocs], where]
+    run_settings = [settings.get(name) for name in ("User", "WorkingDir", "Shell")]
+    parts = [
+        step.name,
+        step.text,
+        step.flags,
+        [each.content for each in step.heredocs],
+        run_settings,
+    ]
     if step.name in ("ADD", "COPY", "RUN"):
         parts.append(sorted(variables.items()))
     digest.update(json.dumps(parts).encode())
-    for source, other in _sources(step, variables):
-        if other:
-            digest.update(key_of(other).encode())
+    for source, source_stage in _sources(step, variables):
+        if source_stage:
+            digest.update(key_of(source_stage).encode())
         else:
             parents = step.name == "COPY" and step.has_flag("parents")
             for found, _ in context.find_paths(source, any_depth=parents):
@@ -65,7 +71,7 @@ def next_key(
 
 
 def _sources(step: Instruction, variables: Mapping[str, str]) -> Iterable[tuple[str, str]]:
-    """Yield the path of each source, and its stage or image; empty: the build's directory."""
+    """Yield each source path with its stage or image, which is empty for the build context."""
     if step.name in ("ADD", "COPY"):
         for text in copy_words(step)[:-1]:
             if not isinstance(text, str):
@@ -73,7 +79,7 @@ def _sources(step: Instruction, variables: Mapping[str, str]) -> Iterable[tuple[
             word = expand(text, variables, step.escape)
             if step.name == "ADD" and is_remote(word):
                 if not step.flag("checksum"):
-                    raise ClientError(f"{word} can have changed")
+                    raise ClientError(f"{word} may have changed")
             else:
                 yield word, step.flag("from")
     elif step.name == "RUN":

@@ -21,7 +21,8 @@ from prism_contract.image_names import BUILD_CACHE_VOLUME
 from prism_contract.limits import GIB
 from prism_contract.names import NODE_LABEL
 
-#: Limits for each project and node. Dockerfiles choose the number of caches, and what is in them.
+#: Limits per project and node. They are needed because a Dockerfile controls the number of caches
+#: and their contents.
 _VOLUMES_MAX: Final = 8
 _SIZE_BYTES: Final = 4 * GIB
 #: A cache that is this full is emptied, if no other build uses it.
@@ -50,7 +51,7 @@ class CacheVolumes:
         self._connection = connection
         self._replace = replace
         self._say = say
-        self._works = True
+        self._can_mount = True
 
     async def mount(
         self, files: StageFiles, wanted: Mapping[str, Mapping[str, str]], stack: AsyncExitStack
@@ -59,18 +60,18 @@ class CacheVolumes:
 
         Args:
             files: The files of the stage.
-            wanted: The options of the caches by their absolute path.
-            stack: Removes the volumes from the stage.
+            wanted: The mount options of each cache, by absolute path.
+            stack: Gets the callback that removes the volumes from the stage.
 
         Returns:
-            Whether the volume is new, for each path that has a volume. Nothing is mounted at the
+            For each path that got a volume, whether the volume is new. Nothing is mounted at the
             other paths, because the node cannot mount volumes or has too many.
         """
         if wanted and any(_is_exclusive(options) for options in wanted.values()):
-            found = await files.sandbox.exec("command -v flock", cwd="/", user="0")
-            if found.exit_code:
+            flock_check = await files.sandbox.exec("command -v flock", cwd="/", user="0")
+            if flock_check.exit_code:
                 wanted = {at: each for at, each in wanted.items() if not _is_exclusive(each)}
-        if not wanted or not self._works:
+        if not wanted or not self._can_mount:
             return {}
         request = pb.GetSandboxRequest(sandbox=files.sandbox.id)
         try:
@@ -90,7 +91,7 @@ class CacheVolumes:
                 }
             )
         except PrismError as error:
-            self._works = False
+            self._can_mount = False
             self._say(f"Caches of --mount=type=cache are only for this build: {error.message}\n")
             return {}
 
@@ -115,20 +116,21 @@ class CacheVolumes:
         The oldest caches on the node are removed if there are too many.
         """
         volumes = AsyncVolumes(self._connection)
-        found = [
+        existing = [
             each
             for each in await list_volumes(self._connection)
             if each.name.startswith(BUILD_CACHE_VOLUME) and each.node_id in ("", node_id)
         ]
-        missing = names - {each.name for each in found}
+        missing = names - {each.name for each in existing}
         unused = sorted(
-            (each for each in found if not each.sandbox_count),
+            (each for each in existing if not each.sandbox_count),
             key=lambda each: each.create_time.ToNanoseconds(),
         )
         for old in [each.name for each in unused if each.name not in names][
-            : max(0, len(found) + len(missing) - _VOLUMES_MAX)
+            : max(0, len(existing) + len(missing) - _VOLUMES_MAX)
         ]:
-            with suppress(PrismError):  # another build uses or removes it
+            # Another build may be using or removing the volume.
+            with suppress(PrismError):
                 await volumes.delete(old)
         for name in missing:
             await volumes.create(name, size=_SIZE_BYTES)

@@ -11,11 +11,11 @@ from prism_client.aio.copying import resolve_local
 from prism_client.errors import ClientError
 from prism_contract.names import shorten
 
-#: More nested directories are refused.
+#: Maximum nesting depth of directories.
 _DEPTH_MAX: Final = 200
 #: Maximum number of files that one source of a COPY can match.
 MATCHES_MAX: Final = 100_000
-#: Links that are followed in one path, as in the kernel.
+#: Maximum number of symbolic links that are followed in one path, as in the kernel.
 LINKS_MAX: Final = 40
 
 
@@ -23,7 +23,7 @@ class Source(NamedTuple):
     """A file or directory that is copied into a sandbox.
 
     Attributes:
-        name: Its path below the destination; empty: its contents go into the destination.
+        name: Its path below the destination. If empty, its contents go into the destination.
         content: The content of a new file, or the path on this machine.
     """
 
@@ -47,8 +47,8 @@ class Context:
         if not root.is_dir():
             raise ClientError(f"{root} is not a directory")
         self._root = Path(resolve_local(root))
-        own = dockerfile.with_name(f"{dockerfile.name}.dockerignore")
-        ignore = own if own.is_file() else root / ".dockerignore"
+        specific = dockerfile.with_name(f"{dockerfile.name}.dockerignore")
+        ignore = specific if specific.is_file() else root / ".dockerignore"
         resolve_local(ignore)
         try:
             lines = ignore.read_text(encoding="utf-8-sig").splitlines() if ignore.is_file() else []
@@ -63,7 +63,8 @@ class Context:
     def find(self, pattern: str) -> list[Source]:
         """Return the files and directories that match the source of a COPY, with their names.
 
-        As in Docker, the directory is the root for `..` and for links, so nothing leads out of it.
+        As in Docker, `..` and links are resolved with the build's directory as the root, so no path
+        can escape from it.
 
         Raises:
             ClientError: A source without wildcards does not exist.
@@ -86,14 +87,15 @@ class Context:
             raise ClientError(
                 f"{shorten(pattern)} is not in the build's directory, or .dockerignore excludes it"
             )
-        found = []
+        matches = []
         for path in _glob(start, parts, any_depth):
             relative = posixpath.join(before, *path.relative_to(start).parts)
-            if real := self._resolve(relative):  # a link that the Dockerfile names is followed
-                found.append((Source(posixpath.basename(relative), real), relative))
+            # A symbolic link is followed if the Dockerfile names it directly.
+            if real := self._resolve(relative):
+                matches.append((Source(posixpath.basename(relative), real), relative))
             elif self._is_included(path):
                 raise ClientError(f"{relative} is a link to nothing in the build's directory")
-        return found
+        return matches
 
     def _resolve(self, relative: str) -> Path | None:
         """Return the file that a path resolves to; None if it is missing or ignored."""
@@ -110,7 +112,7 @@ class Context:
                 target = os.readlink(path / name).replace(os.sep, "/")
                 path = self._root if target.startswith("/") else path
                 names += target.split("/")[::-1]
-        # Windows has more ways out of a directory, such as drives and junctions.
+        # Windows has more ways to escape from a directory, such as drives and junctions.
         is_inside = path.exists() and path.resolve().is_relative_to(self._root)
         return path if is_inside and self._is_included(path) else None
 
@@ -125,7 +127,7 @@ class Context:
 
         Args:
             source: The source.
-            exclude: Patterns of other files to leave out, by the names that they get.
+            exclude: Patterns of more files to leave out. They match the destination names.
 
         Raises:
             ClientError: There are too many nested directories.
@@ -152,15 +154,15 @@ class Context:
                 if ignored and not (is_directory and has_exceptions):
                     continue
                 inner = Source(name, path)
-                found = self.walk(inner, exclude)
+                descendants = self.walk(inner, exclude)
                 if ignored:
-                    next(found, None)
-                    rest = list(found)
+                    next(descendants, None)
+                    rest = list(descendants)
                     if rest:
                         yield inner
                         yield from rest
                 else:
-                    yield from found
+                    yield from descendants
 
 
 def split_source(pattern: str) -> tuple[str, list[str]]:
@@ -171,7 +173,7 @@ def split_source(pattern: str) -> tuple[str, list[str]]:
 
 
 def path_with_parents(pattern: str, path: str) -> str:
-    """Return the path that `--parents` gives to a file: all of it, or what follows `/./`.
+    """Return a file's path under `--parents`: the whole path, or the part after `/./`.
 
     Args:
         pattern: The source of the COPY.
@@ -185,11 +187,11 @@ def path_with_parents(pattern: str, path: str) -> str:
 
 def _glob(root: Path, parts: Sequence[str], any_depth: bool) -> Iterator[Path]:
     """Yield the paths below a directory that match the parts of a pattern. Follows no links."""
-    #: With several `**`, there are many ways to the same place.
+    #: With several `**`, the search can reach the same path and pattern position repeatedly.
     seen: set[tuple[Path, int]] = set()
 
     def find(path: Path, count: int) -> Iterator[Path]:
-        """Yield what matches the parts after the first ones, which the path has matched."""
+        """Yield the matches below `path`, which has matched the first `count` parts."""
         if (path, count) in seen:
             return
         seen.add((path, count))

@@ -1,7 +1,7 @@
 """Downloads the files of `ADD https://…` to this machine.
 
-A Dockerfile may be hostile, and this machine may reach what sandboxes must not. So only those
-addresses are used that the sandboxes of the build may connect to. Blocking.
+A Dockerfile may be hostile, and this machine may reach hosts that sandboxes must not reach. So a
+download may use only the addresses that the build's sandboxes may connect to. All functions block.
 """
 
 import hashlib
@@ -51,8 +51,8 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
     Args:
         url: Its address.
         target: The new file. It gets the modification time that the server reports.
-        network: The addresses that are allowed.
-        checksum: Such as sha256:1234; empty: any content is accepted.
+        network: The network rules that say which addresses are allowed.
+        checksum: The expected digest, such as sha256:1234. If empty, any content is accepted.
 
     Raises:
         ClientError: The address is not allowed, the server has no such file, or a limit is reached.
@@ -80,9 +80,9 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
             os.utime(target, (modified_s, modified_s))
     except (OSError, http.client.HTTPException, ValueError) as error:
         raise ClientError(f"{url}: {error}") from None
-    found = _CHECKSUM_PREFIX + digest.hexdigest()
-    if checksum and found != checksum.lower():
-        raise ClientError(f"{url}: it has the checksum {found}, not {checksum}")
+    actual = _CHECKSUM_PREFIX + digest.hexdigest()
+    if checksum and actual != checksum.lower():
+        raise ClientError(f"{url}: it has the checksum {actual}, not {checksum}")
 
 
 def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Path:
@@ -92,7 +92,7 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
         url: Its address, with `#REFERENCE:DIRECTORY` at the end to select a revision or a
             subdirectory.
         target: The new directory.
-        network: The addresses that are allowed.
+        network: The network rules that say which addresses are allowed.
         keep_git: Whether to keep the directory `.git`.
 
     Returns:
@@ -135,21 +135,21 @@ def clone(url: str, target: Path, network: pb.Network, *, keep_git: bool) -> Pat
     ):
         target.mkdir(exist_ok=True)
         try:
-            done = subprocess.run(  # noqa: S603  # no shell; the address is checked
+            result = subprocess.run(  # noqa: S603  # no shell; the address is checked
                 ("git", *command),  # noqa: S607
                 cwd=target, env=environment, timeout=TIME_MAX_S,
                 capture_output=True, text=True, errors="replace", check=False,
             )  # fmt: skip
         except (OSError, subprocess.TimeoutExpired) as error:
             raise ClientError(f"{shorten(url)}: git: {error}") from None
-        if done.returncode:
-            raise ClientError(f"{shorten(url)}: git: {done.stderr.strip()}")
+        if result.returncode:
+            raise ClientError(f"{shorten(url)}: git: {result.stderr.strip()}")
     if not keep_git:
         shutil.rmtree(target / ".git")
-    found = target / directory.strip("/")
-    if not found.resolve().is_relative_to(target.resolve()) or not found.is_dir():
+    subdirectory = target / directory.strip("/")
+    if not subdirectory.resolve().is_relative_to(target.resolve()) or not subdirectory.is_dir():
         raise ClientError(f"{shorten(url)}: it has no directory {shorten(directory)}")
-    return found
+    return subdirectory
 
 
 def _open(url: str, network: pb.Network) -> http.client.HTTPResponse:
@@ -184,17 +184,17 @@ def _port(parts: SplitResult) -> int:
 
 
 def _find_address(parts: SplitResult, network: pb.Network) -> str:
-    """Return an address of a server that the rules allow."""
+    """Resolve a server's name, and return an address that the network rules allow."""
     name, port = (parts.hostname or "").rstrip("."), _port(parts)
     is_named = any(
         egress.matches(rule.name, name) and _has_port(rule.ports, port)
         for rule in network.allow_dns
     )
     try:
-        found = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
+        address_infos = socket.getaddrinfo(name, port, type=socket.SOCK_STREAM)
     except OSError as error:
         raise ClientError(f"{shorten(name)}: {error.strerror}") from None
-    for text in [str(each[4][0]) for each in found]:
+    for text in [str(each[4][0]) for each in address_infos]:
         address = ipaddress.ip_address(text)
         if is_named and egress.is_public(address):
             return text

@@ -31,7 +31,8 @@ from prism_formats.dockerfile.parser import Instruction
 
 #: Returns the sandbox with the files of another stage, or of an image.
 FindSource = Callable[[str], Awaitable[AsyncSandbox]]
-#: Each sandbox has this directory. If its image does not, it has this mode and time.
+#: Every sandbox has this directory. If the image lacks it, the node creates it with the following
+#: mode and modification time.
 _WORKSPACE: Final = "/workspace"
 _WORKSPACE_OF_NODE: Final = (0o1777, 0)
 
@@ -63,8 +64,8 @@ class StageFiles:
     async def hide_workspace(self) -> None:
         """Remove /workspace from a new sandbox if the node has added it. Docker has none."""
         with suppress(PrismError):
-            found = await self.sandbox.files.stat(_WORKSPACE)
-            if (found.mode, found.modify_time.timestamp()) == _WORKSPACE_OF_NODE:
+            info = await self.sandbox.files.stat(_WORKSPACE)
+            if (info.mode, info.modify_time.timestamp()) == _WORKSPACE_OF_NODE:
                 await self.sandbox.files.remove(_WORKSPACE)
                 self.lacks_workspace = True
 
@@ -92,7 +93,7 @@ class StageFiles:
             sources: The paths, with wildcards.
             target: Absolute path. If it ends with a slash, files go into this directory.
             owner: The new owner and permissions.
-            other: Name of the stage or image; empty: the build's directory.
+            other: Name of the source stage or image. If empty, the source is the build context.
             is_owned: Whether `owner` also applies to files that are copied from a stage.
             exclude: Patterns of files that are not copied.
             parents: Whether the files keep their directories.
@@ -142,7 +143,7 @@ class StageFiles:
     async def send_source(
         self, source: Source, target: str, owner: Owner, exclude: Patterns | None = None
     ) -> None:
-        """Copy a file, or the contents of a directory, of the build."""
+        """Copy a file, or the contents of a directory, from the build context."""
         if await asyncio.to_thread(is_folder, source):
             directory = await self.make_directories(target, Owner(*owner[:2]))
             await self.send(directory, [Source("", source.content)], owner, exclude)
@@ -151,11 +152,11 @@ class StageFiles:
             await self.send(directory, [Source(name or source.name, source.content)], owner)
 
     async def place(self, target: str, owner: Owner) -> tuple[str, str]:
-        """Return the directory for a file, and its new name there; empty: it keeps its name."""
-        found = await resolve(self.sandbox, target)
-        directory, name = posixpath.split(found.path)
-        if target.endswith("/") or found.type == "directory":
-            directory, name = found.path, ""
+        """Return a file's destination directory and new name, which is empty if unchanged."""
+        resolved = await resolve(self.sandbox, target)
+        directory, name = posixpath.split(resolved.path)
+        if target.endswith("/") or resolved.type == "directory":
+            directory, name = resolved.path, ""
         return await self.make_directories(directory, Owner(*owner[:2])), name
 
     async def send(
@@ -176,7 +177,7 @@ class StageFiles:
     async def upload(
         self, directory: str, open_parts: Callable[[], Generator[Part, None, None]]
     ) -> None:
-        """Write an archive into a directory. It is opened again if the connection breaks."""
+        """Unpack an archive into a directory. A retry calls `open_parts` again."""
         result = await run_copy(
             self._connection,
             lambda it: it.upload_parts(open_parts, self.sandbox.id, directory),
@@ -187,13 +188,13 @@ class StageFiles:
 
     async def make_directories(self, path: str, owner: Owner) -> str:
         """Create a directory and its missing parents for an owner; return its real path."""
-        found = await resolve(self.sandbox, path)
-        if found.type not in ("", "directory"):
+        resolved = await resolve(self.sandbox, path)
+        if resolved.type not in ("", "directory"):
             raise ClientError(f"{path} is not a directory")
-        if not found.type:
-            missing = posixpath.relpath(found.path, found.existing)
-            await self.upload(found.existing, lambda: pack_directories(missing, owner))
-        return found.path
+        if not resolved.type:
+            missing = posixpath.relpath(resolved.path, resolved.existing)
+            await self.upload(resolved.existing, lambda: pack_directories(missing, owner))
+        return resolved.path
 
     async def find_owner(self, text: str, say: Callable[[str], None]) -> Owner:
         """Return the ids for USER[:GROUP]. As in Docker, an unknown name stands for root."""
@@ -226,7 +227,7 @@ class Resolved(NamedTuple):
 
     Attributes:
         path: The path without links.
-        type: Such as "directory" or "file"; empty: nothing is there.
+        type: The file type, such as "directory" or "file". Empty if the path does not exist.
         existing: The longest prefix of the path that exists.
     """
 
@@ -237,24 +238,26 @@ class Resolved(NamedTuple):
 
 async def resolve(sandbox: AsyncSandbox, path: str) -> Resolved:
     """Follow the links in a path, also those whose target does not exist yet."""
-    found, kind, links = "/", "directory", 0
+    current, kind, links = "/", "directory", 0
     names = [name for name in reversed(path.split("/")) if name]
     while names:
-        following = posixpath.normpath(posixpath.join(found, names.pop()))
+        following = posixpath.normpath(posixpath.join(current, names.pop()))
         try:
             info = await sandbox.files.stat(following)
         except PrismError as error:
             if error.reason not in ("FILE_NOT_FOUND", "FILE_ENOTDIR"):
                 raise
-            return Resolved(posixpath.normpath(posixpath.join(following, *names[::-1])), "", found)
+            return Resolved(
+                posixpath.normpath(posixpath.join(following, *names[::-1])), "", current
+            )
         if info.type != "symlink":
-            found, kind = following, info.type
+            current, kind = following, info.type
         elif (links := links + 1) > LINKS_MAX:
             raise ClientError(f"{shorten(path)} has more than {LINKS_MAX} links")
         else:
-            found = "/" if info.link_target.startswith("/") else found
+            current = "/" if info.link_target.startswith("/") else current
             names += [name for name in reversed(info.link_target.split("/")) if name]
-    return Resolved(found, kind, found)
+    return Resolved(current, kind, current)
 
 
 async def _find_in(sandbox: AsyncSandbox, pattern: str) -> list[str] | None:
@@ -263,14 +266,17 @@ async def _find_in(sandbox: AsyncSandbox, pattern: str) -> list[str] | None:
     start = await resolve(sandbox, before)
     if not start.type:
         return None
-    found = {f"/{before}": start.type}
+    types_by_path = {f"/{before}": start.type}
     for part in parts:
-        directories, found = [path for path in found if found[path] == "directory"], {}
+        directories, types_by_path = (
+            [path for path in types_by_path if types_by_path[path] == "directory"],
+            {},
+        )
         for directory in directories:
             types = {each.name: each.type for each in await sandbox.files.list(directory)}
             for name in match_names(sorted(types), part):
                 if (path := posixpath.join(directory, name)) not in OWN:
-                    found[path] = types[name]
-            if len(found) > MATCHES_MAX:
+                    types_by_path[path] = types[name]
+            if len(types_by_path) > MATCHES_MAX:
                 raise ClientError(f"{shorten(pattern)} matches more than {MATCHES_MAX} files")
-    return list(found)
+    return list(types_by_path)

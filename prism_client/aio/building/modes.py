@@ -14,7 +14,7 @@ _SHIFTS: Final = {"u": 6, "g": 3, "o": 0}
 
 
 def change_mode(text: str, mode: int, *, is_directory: bool = False) -> int:
-    """Return permissions after the changes of `--chmod`, as `chmod` without a umask makes them.
+    """Return the permissions after applying `--chmod`, which works like `chmod` without a umask.
 
     Raises:
         ValueError: The text is invalid.
@@ -22,13 +22,13 @@ def change_mode(text: str, mode: int, *, is_directory: bool = False) -> int:
     if _OCTAL.fullmatch(text):
         return int(text, 8)
     for clause in text.split(","):
-        found = _CLAUSE.fullmatch(clause)
-        if not found:
+        match = _CLAUSE.fullmatch(clause)
+        if not match:
             raise ValueError(f"--chmod: {shorten(text)} is not a mode such as 755 or u+x")
         who = 0
-        for letter in found[1] or "a":
+        for letter in match[1] or "a":
             who |= _WHO[letter]
-        for operator, letters in re.findall(_CHANGE, found[2]):
+        for operator, letters in re.findall(_CHANGE, match[2]):
             bits = 0
             for letter in letters:
                 if letter in _SHIFTS:

@@ -1,4 +1,4 @@
-"""The files of `RUN --mount`, which are in a sandbox only during one command."""
+"""Provides the files of `RUN --mount`, which exist in the sandbox only during one command."""
 
 import posixpath
 import uuid
@@ -38,12 +38,12 @@ async def mount_all(
         step: The instruction.
         files: The files of the sandbox.
         config: The settings of the image.
-        environment: The variables of the command; some secrets are added.
+        environment: The variables of the command. Secrets with the option `env` are added to it.
         secrets: The secrets of the build, by id.
         caches: The caches of earlier builds.
-        stack: Removes the files, and restores those that were in their place.
+        stack: Gets the callbacks that remove the mounted files and restore the original ones.
     """
-    wanted: list[tuple[dict[str, str], str]] = []
+    requested: list[tuple[dict[str, str], str]] = []
     for mount in read_mounts(step):
         options = {name: expand(text, environment, step.escape) for name, text in mount.items()}
         target = options.get("target", "")
@@ -52,17 +52,17 @@ async def mount_all(
             if not target and "env" not in options:
                 target = f"{_SECRETS}/{posixpath.basename(options['id'])}"
         if target:
-            found = await resolve(files.sandbox, settings.resolve(config, target))
-            target = found.path
-            stack.push_async_callback(_remove_parents, files, target, found.existing)
-        wanted.append((options, target))
+            resolved = await resolve(files.sandbox, settings.resolve(config, target))
+            target = resolved.path
+            stack.push_async_callback(_remove_parents, files, target, resolved.existing)
+        requested.append((options, target))
     volumes = await caches.mount(
         files,
-        {at: each for each, at in wanted if each["type"] == "cache" and at not in ("", "/")},
+        {at: each for each, at in requested if each["type"] == "cache" and at not in ("", "/")},
         stack,
     )
     mounts = _Mounts(step, files, environment, secrets, stack)
-    for options, target in wanted:
+    for options, target in requested:
         if options["type"] != "cache" or target not in volumes:
             await mounts.mount(options, target)
         elif volumes[target]:
@@ -100,12 +100,13 @@ class _Mounts:
         self._stack = stack
 
     async def mount(self, options: Mapping[str, str], target: str) -> None:
-        """Put the files of one `--mount` at an absolute path; empty: it has none."""
+        """Put the files of one `--mount` at `target`, an absolute path that may be empty."""
         kind = options["type"]
         if kind == "secret":
             await self._mount_secret(options, target)
         elif kind == "ssh" and options.get("required", "false") not in _TRUE:
-            return  # as in Docker, if the build has no SSH agent
+            # Like Docker without an SSH agent, skip the optional mount.
+            return
         elif kind not in ("bind", "cache", "tmpfs"):
             raise self._step.error(f"--mount=type={kind} is not supported")
         elif target in ("", "/"):
@@ -147,14 +148,14 @@ class _Mounts:
         """Put the files of a cache at a path. Between commands, they are stored elsewhere."""
         await self._move_aside(target)
         key = sha256((options.get("id") or target).encode()).hexdigest()
-        kept = f"{HIDDEN}/cache-{key[:32]}"
+        storage_path = f"{HIDDEN}/cache-{key[:32]}"
         sandbox = self._files.sandbox
-        if await sandbox.files.exists(kept):
-            await sandbox.files.move(kept, target)
+        if await sandbox.files.exists(storage_path):
+            await sandbox.files.move(storage_path, target)
         else:
             await self._files.make_directories(target, _owner(options, "755"))
             await self.fill_cache(options, target)
-        self._stack.push_async_callback(self._move, target, kept)
+        self._stack.push_async_callback(self._move, target, storage_path)
 
     async def fill_cache(self, options: Mapping[str, str], target: str) -> None:
         """Give a new cache its owner, and the files of `from`."""
@@ -183,10 +184,12 @@ class _Mounts:
         except PrismError as error:
             if error.reason != "FILE_EXDEV":
                 raise
-            # On a node without root, a directory of the image can only be copied.
-            done = await sandbox.exec(["mv", source, target], cwd="/", user="0")
-            if done.exit_code:
-                raise ClientError(f"--mount: {target} cannot be replaced: {done.stderr}") from None
+            # On a rootless node, a directory of the image cannot be renamed, so `mv` copies it.
+            result = await sandbox.exec(["mv", source, target], cwd="/", user="0")
+            if result.exit_code:
+                raise ClientError(
+                    f"--mount: {target} cannot be replaced: {result.stderr}"
+                ) from None
 
 
 def _owner(options: Mapping[str, str], mode: str) -> Owner:

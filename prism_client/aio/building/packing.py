@@ -27,7 +27,7 @@ class Owner(NamedTuple):
     Attributes:
         uid: User id.
         gid: Group id.
-        mode: Permissions as for `--chmod`; empty: those of the source.
+        mode: Permissions in the format of `--chmod`. If empty, the source's permissions are kept.
     """
 
     uid: int = 0
@@ -53,9 +53,9 @@ def pack(sources: Iterable[Source], owner: Owner) -> Generator[Part, None, None]
 
 
 def pack_directories(path: str, owner: Owner) -> Generator[Part, None, None]:
-    """Yield an archive of new directories: each part of a relative path.
+    """Yield an archive with a new directory for each component of a relative path.
 
-    All get the owner, and the last one also the permissions.
+    All directories get the owner. Only the last one gets the permissions.
     """
     names = path.split("/")
     now = time.time_ns()
@@ -80,13 +80,14 @@ def rewrite(
     is_root: bool = False,
     exclude: Patterns | None = None,
 ) -> Generator[Part, None, None]:
-    """Yield an archive from a sandbox with other owners, and without its topmost directory `.`.
+    """Yield a sandbox's archive with changed owners, and without its top directory `.`.
 
     Args:
         parts: The archive.
-        owner: The new owner; None: each file keeps its own.
-        mode: The new permissions; empty: each file keeps its own.
-        is_root: Whether this is the root directory. Files that each sandbox has are left out then.
+        owner: The new owner. If None, each file keeps its owner.
+        mode: The new permissions. If empty, each file keeps its permissions.
+        is_root: Whether the archive is of the root directory. If so, the paths in `OWN` are left
+            out.
         exclude: Patterns of other files to leave out.
 
     Raises:
@@ -129,7 +130,7 @@ class _Rewriter:
         self.buffer = bytearray()
         self._owner = owner
         self._mode = mode
-        self._rest = 0
+        self._data_bytes = 0
         self._is_left_out = False
 
     def begin(self, entry: Entry) -> None:
@@ -144,7 +145,7 @@ class _Rewriter:
             return
         if self._owner is not None:
             entry.uid, entry.gid = self._owner.uid, self._owner.gid
-        self._rest = entry.data_bytes
+        self._data_bytes = entry.data_bytes
         self.buffer += _encode(entry, self._mode)
 
     def write(self, data: memoryview) -> None:
@@ -153,7 +154,7 @@ class _Rewriter:
 
     def end(self) -> None:
         if not self._is_left_out:
-            self.buffer += padding(self._rest)
+            self.buffer += padding(self._data_bytes)
 
 
 def _encode(entry: Entry, mode: str) -> bytes:
@@ -186,12 +187,12 @@ def _pack(source: Source, owner: Owner, names: dict[tuple[int, int], bytes]) -> 
         if status.st_nlink > 1:
             names[status.st_dev, status.st_ino] = name
         with source.content.open("rb") as file:
-            entry.size = left = os.fstat(file.fileno()).st_size
+            entry.size = remaining = os.fstat(file.fileno()).st_size
             yield _encode(entry, owner.mode)
-            while left:
-                data = file.read(min(left, CHUNK_BYTES_MAX))
+            while remaining:
+                data = file.read(min(remaining, CHUNK_BYTES_MAX))
                 if not data:
-                    raise ClientError(f"{source.content}: it became shorter during the build")
-                left -= len(data)
+                    raise ClientError(f"{source.content}: the file was truncated during the build")
+                remaining -= len(data)
                 yield data
             yield padding(entry.size)

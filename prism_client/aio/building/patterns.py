@@ -1,4 +1,4 @@
-"""Patterns for paths, as Docker has them in .dockerignore, `--exclude` and the sources of COPY."""
+"""Path patterns in Docker's syntax, for .dockerignore, `--exclude` and the sources of COPY."""
 
 import os
 from collections.abc import Iterable, Iterator, Sequence
@@ -8,10 +8,10 @@ from prism_client.errors import ClientError
 from prism_contract.limits import PATH_LENGTH_MAX
 from prism_contract.names import shorten
 
-#: State transitions that a pattern caches. Ordinary patterns have a few hundred. With the cache, 12
-#: patterns need 0.5 s for 20,000 paths instead of 4.6 s.
-_KNOWN_MAX: Final = 5000
-#: Docker knows no escapes on Windows.
+#: Maximum number of state transitions that a pattern caches. Ordinary patterns have a few hundred.
+#: With the cache, 12 patterns need 0.5 s for 20,000 paths instead of 4.6 s.
+_CACHED_TRANSITIONS_MAX: Final = 5000
+#: On Windows, Docker has no escape character.
 _ESCAPE: Final = "\\" if os.sep == "/" else ""
 
 
@@ -21,7 +21,8 @@ class _State(dict[str, "_State"]):
     Args:
         pattern: The pattern.
         places: The positions in the pattern, as a bit mask.
-        inside: The `**` that have begun. They can end after each slash.
+        inside: The `**` wildcards that have begun to match, as a bit mask. They can end after any
+            slash.
     """
 
     __slots__ = ("inside", "is_final", "pattern", "places")
@@ -42,7 +43,7 @@ class Pattern:
     r"""A pattern that matches a path, and everything below it.
 
     `*` and `?` stand for characters of one name, `[a-z]` for one character, and `**` for any number
-    of directories. `\` takes a wildcard literally.
+    of directories. `\` escapes a wildcard.
 
     Patterns come from untrusted images. A regular expression can need exponential time, because it
     backtracks. This class simulates an NFA instead: each character of the path advances all
@@ -67,7 +68,7 @@ class Pattern:
         for token, argument in _tokens(text):
             self._add(token, argument)
         self._skipped = self._names | self._directories | self._texts
-        self._forget()
+        self._reset_cache()
 
     def _add(self, token: str, argument: str) -> None:
         place = self._end
@@ -86,8 +87,8 @@ class Pattern:
                 self._characters[argument] = self._characters.get(argument, 0) | place
         self._end <<= 1
 
-    def _forget(self) -> None:
-        self._known_count = 0
+    def _reset_cache(self) -> None:
+        self._cached_transitions = 0
         self._states: dict[tuple[int, int], _State] = {}
         self._start = self._enter(1, 0)
 
@@ -96,22 +97,22 @@ class Pattern:
         return bool(self.depths(path))
 
     def depths(self, path: str) -> int:
-        """Return a bit for each name of a path at whose end the pattern matches."""
-        if self._known_count > _KNOWN_MAX:
-            self._forget()
-        state, found = self._start, 0
+        """Return a bit mask: bit N is set if the pattern matches the first N + 1 components."""
+        if self._cached_transitions > _CACHED_TRANSITIONS_MAX:
+            self._reset_cache()
+        state, matched_depths = self._start, 0
         for depth, name in enumerate(path.split("/")):
             for character in name:
                 state = state[character]
                 if state.is_final:
-                    return found
-            found |= bool(state.places & self._end) << depth
+                    return matched_depths
+            matched_depths |= bool(state.places & self._end) << depth
             state = state["/"]
-        return found
+        return matched_depths
 
     def move(self, state: _State, character: str) -> _State:
         """Return the state after one more character."""
-        self._known_count += 1
+        self._cached_transitions += 1
         matching, stays = self._characters.get(character, 0), state.places & self._texts
         for place, ranges, is_negated in self._sets:
             if state.places & place:
@@ -126,17 +127,17 @@ class Pattern:
 
     def _enter(self, places: int, inside: int) -> _State:
         """Return the state for some positions, plus those after wildcards that match no text."""
-        # The addition carries a bit over all wildcards that stand side by side.
+        # The carry of the addition propagates a bit across adjacent wildcards.
         places |= (self._skipped + (places & self._skipped)) ^ self._skipped
         inside |= places & self._directories
         return self._states.setdefault((places, inside), _State(self, places, inside))
 
 
 def _tokens(text: str) -> Iterator[tuple[str, str]]:
-    """Yield the parts of a pattern: a wildcard, or an empty text and a character.
+    """Yield the tokens of a pattern: a wildcard, or "" with a literal character.
 
-    As in Docker, `**` at the end stands for any text, and so does one at the beginning if a name
-    without wildcards follows.
+    As in Docker, a trailing `**` matches any text. A leading `**` does so too if a name without
+    wildcards follows it.
     """
     position = 0
     is_suffix = text.startswith("**") and not any(each in text[2:] for each in f"*?[]{_ESCAPE}")
@@ -176,7 +177,7 @@ def _parse_set(text: str) -> tuple[list[tuple[str, str]], bool]:
     """Return the ranges of a character class such as `^a-z_`, and whether it is negated."""
     is_negated, ranges = text.startswith("^"), []
     rest = iter(text[is_negated:])
-    #: A `-` between two characters is None.
+    #: In this list, None stands for the `-` of a range.
     parts = [next(rest) if each == _ESCAPE else None if each == "-" else each for each in rest]
     while parts:
         first = last = parts.pop(0)
@@ -219,14 +220,14 @@ class Patterns:
         matches = [(excludes, depths) for excludes, depths in matches if depths]
         if not matches or matches[-1][0]:
             return bool(matches)
-        # As in Docker, a pattern counts for the files in a directory only if it has changed the
+        # As in Docker, a pattern applies to the files in a directory only if it has changed the
         # result for the directory. So `!src` does not undo an earlier `**/.env`.
-        excluded, counting = False, set()
+        excluded, applied = False, set()
         for depth in range(path.count("/") + 1):
             excluded = False
             for number, (excludes, depths) in enumerate(matches):
-                if number in counting or (excludes != excluded and depths >> depth & 1):
-                    counting.add(number)
+                if number in applied or (excludes != excluded and depths >> depth & 1):
+                    applied.add(number)
                     excluded = excludes
         return excluded
 
@@ -240,12 +241,13 @@ def _clean(text: str) -> str:
 
 def match_names(names: Sequence[str], pattern: str) -> list[str]:
     """Return the names that match one part of a path, in their order."""
-    while "**" in pattern:  # no directories are meant here
+    # Within one name, `**` means the same as `*`.
+    while "**" in pattern:
         pattern = pattern.replace("**", "*")
     parsed = Pattern(pattern)
     return [name for name in names if parsed.match(name)]
 
 
 def has_wildcard(text: str) -> bool:
-    """Return whether a part of a path stands for several names."""
+    """Return whether a path component contains a wildcard."""
     return any(character in text for character in "*?[")

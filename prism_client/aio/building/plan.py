@@ -1,4 +1,4 @@
-"""The stages of a Dockerfile, and which of them an image needs."""
+"""Splits a Dockerfile into stages, and finds the stages that the target needs."""
 
 import csv
 import re
@@ -19,10 +19,10 @@ _FLAGS: Final = {
     "HEALTHCHECK": ("interval", "retries", "start-interval", "start-period", "timeout"),
     "RUN": ("mount", "network", "security"),
 }
-#: Options that need no value, and those that can be repeated.
+#: Options that need no value (`_SWITCHES`), and options that can be repeated (`_LISTS`).
 _SWITCHES: Final = ("keep-git-dir", "link", "parents", "unpack")
 _LISTS: Final = ("exclude", "mount")
-#: The keys of `--mount`, and the other names that some have.
+#: The keys of `--mount`, and their aliases.
 _MOUNT_KEYS: Final = (
     "env", "from", "gid", "id", "mode", "required", "ro", "rw", "sharing", "size", "source",
     "target", "type", "uid",
@@ -37,13 +37,13 @@ class Stage:
     """A stage: FROM and the instructions up to the next one.
 
     Attributes:
-        start: The instruction FROM.
-        name: Its name in lower case; empty: it has none.
+        start: The FROM instruction.
+        name: The stage's name in lower case, or empty.
         image: The image that it starts from, such as debian:12 or scratch.
-        parent: The stage that it starts from; None: an image.
+        parent: The stage that it starts from, or None if it starts from an image.
         arguments: The ARGs before the first FROM, with their values.
         steps: The other instructions.
-        uses: How often other stages need this one.
+        uses: The number of references to this stage from other stages.
     """
 
     start: Instruction
@@ -73,7 +73,7 @@ def make_plan(
 
     Args:
         instructions: The Dockerfile.
-        target: Name or number of the last stage; empty: the last one in the file.
+        target: Name or number of the stage to build. If empty, the last stage in the file.
         given: Values for ARGs, which override those in the file.
         platform: The ARGs that are always defined.
 
@@ -114,7 +114,7 @@ def make_plan(
 
 
 def check_step(step: Instruction) -> None:
-    """Validate an instruction before the build starts, as far as it needs no variables.
+    """Validate an instruction before the build starts. Checks that need variables come later.
 
     Raises:
         DockerfileError: An option or a word is wrong.
@@ -143,24 +143,24 @@ def check_step(step: Instruction) -> None:
 def read_argument(
     argument: Instruction, known: Mapping[str, str], given: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the values that an ARG sets. Without a value, it sets none.
+    """Return the variables that an ARG sets. A name without any value is left out.
 
     Args:
         argument: The instruction.
         known: Variables for its default values.
         given: Values that override the defaults.
     """
-    found = {}
+    values = {}
     for word in split(argument.text, argument.escape):
         name, equals, default = word.partition("=")
         if name in given:
-            found[name] = given[name]
+            values[name] = given[name]
         elif equals:
             try:
-                found[name] = expand(default, {**known, **found}, argument.escape)
+                values[name] = expand(default, {**known, **values}, argument.escape)
             except WordError as error:
                 raise argument.error(error.message) from None
-    return found
+    return values
 
 
 def read_mounts(step: Instruction) -> list[dict[str, str]]:

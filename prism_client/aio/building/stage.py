@@ -34,9 +34,9 @@ from prism_formats.dockerfile import config as settings
 from prism_formats.dockerfile.parser import DockerfileError, Instruction, copy_words, parse_change
 from prism_formats.dockerfile.words import WordError, expand, expand_text, split
 
-#: How much of a command's output an error keeps, in pieces as they arrive and in characters.
-_KEPT_PIECES: Final = 64
-_KEPT_LENGTH: Final = 4096
+#: How much of the end of a command's output a `BuildError` keeps, in chunks and in characters.
+_OUTPUT_TAIL_CHUNKS: Final = 64
+_OUTPUT_TAIL_LENGTH: Final = 4096
 _RUN_FLAGS: Final = {"network": ("default", "none"), "security": ("sandbox",)}
 _DEFAULT_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 #: In Docker, the background processes of a RUN command are killed when the command ends.
@@ -59,7 +59,7 @@ class BuildError(ClientError):
 
 
 class StageBuilder:
-    """Changes a sandbox as the instructions of a stage say.
+    """Applies the instructions of a stage to a sandbox.
 
     Args:
         files: The files of the sandbox.
@@ -97,11 +97,12 @@ class StageBuilder:
         self.is_isolated = False
         #: Whether ADD may download files to this machine.
         self.may_download = True
-        #: The variables for proxies, which only commands get.
+        #: The proxy variables. RUN commands get them, but the image does not.
         self.proxies: Mapping[str, str] = {}
         #: The ARGs that no later ENV has replaced, also those of the parent stages.
         self.arguments: dict[str, str] = {}
-        #: Whether this stage has set a command, which a new entrypoint then keeps.
+        #: Whether this stage has a CMD instruction. If so, a later ENTRYPOINT does not clear the
+        #: command.
         self._has_command = False
 
     @property
@@ -123,7 +124,7 @@ class StageBuilder:
         self._has_command = False
 
     def copy(self) -> "StageBuilder":
-        """Return a builder with the same sandbox and settings, to skip instructions in it."""
+        """Return a builder with the same sandbox and a copy of the settings, for a dry run."""
         copied = copy.copy(self)
         copied.settings = copy.deepcopy(self.settings)
         copied.arguments = dict(self.arguments)
@@ -141,7 +142,7 @@ class StageBuilder:
 
         Args:
             step: The instruction.
-            known: The ARGs before the first FROM, and those that are always known.
+            known: The ARGs before the first FROM, and the predefined platform ARGs.
             given: Values for ARGs that the user has given.
 
         Raises:
@@ -154,7 +155,8 @@ class StageBuilder:
             raise step.error(error.message) from None
         except (BuildError, DockerfileError):
             raise
-        except ValueError as error:  # a number or a text of an option
+        # An option has an invalid number or text.
+        except ValueError as error:
             raise step.error(str(error)) from None
         except (PrismError, OSError) as error:
             text = error.message if isinstance(error, PrismError) else str(error)
@@ -214,8 +216,8 @@ class StageBuilder:
             if result.reason == "TIMEOUT":
                 why = f"the command took longer than {self._timeout_s:g} s"
             has_network = self._network.allow or self._network.allow_dns
-            may_use_it = step.flag("network") != "none"
-            if not has_network and may_use_it and misses_network(_script(step), output):
+            may_use_network = step.flag("network") != "none"
+            if not has_network and may_use_network and misses_network(_script(step), output):
                 why += "; this build has no network"
             error = BuildError(f"line {step.line}: RUN: {why}")
             error.output, error.command, error.exit_code = output, command, result.exit_code
@@ -235,7 +237,7 @@ class StageBuilder:
         self, command: Sequence[str], environment: Mapping[str, str]
     ) -> tuple[Result, str]:
         """Run a command; return its result, and the end of its output."""
-        kept: deque[str] = deque(maxlen=_KEPT_PIECES)
+        tail: deque[str] = deque(maxlen=_OUTPUT_TAIL_CHUNKS)
         decoders = {
             name: codecs.getincrementaldecoder("utf-8")("replace") for name in ("stdout", "stderr")
         }
@@ -251,11 +253,11 @@ class StageBuilder:
             async for output in process:
                 decoded = decoders[output.stream].decode(output.data)
                 text = decoded or text
-                kept.append(decoded)
+                tail.append(decoded)
                 self._on_output(decoded)
             if not text.endswith("\n"):
                 self._on_output("\n")
-            return await process.wait(), "".join(kept)[-_KEPT_LENGTH:]
+            return await process.wait(), "".join(tail)[-_OUTPUT_TAIL_LENGTH:]
 
     # ── COPY and ADD ─────────────────────────────────────────────────────────────────────────────
 
@@ -264,7 +266,8 @@ class StageBuilder:
         *words, last = copy_words(step)
         chmod = expand(step.flag("chmod"), variables, step.escape)
         if chmod:
-            change_mode(chmod, 0)  # refuses it also if nothing is copied
+            # Validate the mode even if no file is copied.
+            change_mode(chmod, 0)
         chown = expand(step.flag("chown"), variables, step.escape)
         owner = (await self._find_owner(chown))._replace(mode=chmod)
         destination = expand(str(last), variables, step.escape)
@@ -275,16 +278,18 @@ class StageBuilder:
             expand(text, variables, step.escape) for name, text in step.flags if name == "exclude"
         ]
         exclude = Patterns(excluded)
-        rest = [expand(word, variables, step.escape) for word in words if isinstance(word, str)]
-        if rest and step.name == "ADD":
-            await self._add(step, rest, target, owner, exclude)
-        elif rest:
+        source_paths = [
+            expand(word, variables, step.escape) for word in words if isinstance(word, str)
+        ]
+        if source_paths and step.name == "ADD":
+            await self._add(step, source_paths, target, owner, exclude)
+        elif source_paths:
             other, parents = step.flag("from"), step.has_flag("parents")
-            if other and parents and any("**" in word for word in rest):
+            if other and parents and any("**" in word for word in source_paths):
                 raise step.error("--parents cannot find ** in another stage: name the directories")
             await self.files.copy_to(
                 step,
-                rest,
+                source_paths,
                 target,
                 owner,
                 other,

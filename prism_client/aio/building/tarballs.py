@@ -12,13 +12,13 @@ from prism_formats.archive.compressed import CompressedFile, TooLargeError
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
 
-#: Limit for the contents of an archive. Devices are left out, so the disk of the sandbox does not
-#: limit their size.
+#: Maximum decompressed size of an archive. Device entries are skipped, so the sandbox's disk limit
+#: does not bound their data.
 _CONTENT_BYTES_MAX: Final = 256 * GIB
 #: `tarfile` reads all headers of a file into memory, such as long names. They can have any size.
 _HEADERS_BYTES_MAX: Final = 1 * MIB
-#: Attributes for all files that follow, which `tarfile` collects.
-_COMMON_ATTRIBUTES_MAX: Final = 100
+#: Maximum number of global PAX headers, which `tarfile` keeps in memory.
+_GLOBAL_HEADERS_MAX: Final = 100
 _KINDS: Final = {
     tarfile.DIRTYPE: Kind.DIRECTORY,
     tarfile.SYMTYPE: Kind.SYMLINK,
@@ -32,7 +32,7 @@ class _Content:
     def __init__(self, file: CompressedFile) -> None:
         self._file = file
         self._position = 0
-        #: How much of the next headers, or of the next file, may be read.
+        #: The number of bytes that may still be read for the next headers or the next file.
         self.left_bytes = _HEADERS_BYTES_MAX
 
     def tell(self) -> int:
@@ -93,10 +93,12 @@ def unpack(path: Path) -> Generator[Part, None, None]:
     try:
         with _open(path) as (archive, content):
             while (member := archive.next()) is not None:
-                archive.members.clear()  # type: ignore[attr-defined]  # it would remember all
-                if len(archive.pax_headers) > _COMMON_ATTRIBUTES_MAX:
-                    raise ValueError("it has too many attributes that are for all files")
-                if member.size > _CONTENT_BYTES_MAX:  # most of which can be holes
+                # Otherwise `tarfile` would keep every member in memory.
+                archive.members.clear()  # type: ignore[attr-defined]
+                if len(archive.pax_headers) > _GLOBAL_HEADERS_MAX:
+                    raise ValueError("it has too many global PAX headers")
+                # A sparse file can be much larger than its data in the archive.
+                if member.size > _CONTENT_BYTES_MAX:
                     raise TooLargeError(f"it has a file of {member.size >> 30} GiB")
                 content.left_bytes = _HEADERS_BYTES_MAX + member.size
                 yield from _unpack(archive, member)

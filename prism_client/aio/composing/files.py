@@ -45,7 +45,7 @@ async def copy_files(sandbox: AsyncSandbox, service: Service) -> None:
 async def _copy_directory(
     sandbox: AsyncSandbox, source: Path, target: str, hidden: set[Path]
 ) -> None:
-    """Copy a directory without the files that other mounts hide, which they must not get."""
+    """Copy a directory, except the paths that other mounts cover: those must not get the files."""
     if not any(map(os.path.lexists, hidden)):
         await sandbox.files.upload(f"{source}/.", target)
         return

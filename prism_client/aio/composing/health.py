@@ -17,13 +17,13 @@ from prism_client.errors import ClientError
 
 #: A service is often ready long before the first interval of its check, so the first tries are
 #: closer together.
-_FIRST_S: Final = 0.25
+_FIRST_CHECK_DELAY_S: Final = 0.25
 _OUTPUT_MAX: Final = 2000
 #: Commands that only keep a container running.
-_IDLE: Final = re.compile(
+_KEEP_ALIVE_COMMAND: Final = re.compile(
     r"((/bin/)?(ba)?sh -c )?(sleep (infinity|\d+\w?)|tail -f /dev/null)|(/bin/)?(ba)?sh|"
 )
-#: Docker Compose needs about this time from the start of a container to the first commands in it.
+#: Docker Compose takes about this long from starting a container to running commands in it.
 _HEAD_START_S: Final = 1.5
 #: A service counts as idle if its CPU usage stays below this number of cores for some time. Some
 #: services never become idle.
@@ -68,13 +68,13 @@ async def wait_until_healthy(
         sandbox: The sandbox of the service.
         service: The service.
         check: Its check.
-        exec_id: Id of its command; empty: it has none.
+        exec_id: Id of the service's command, or empty if it has none.
 
     Raises:
         ClientError: No health check succeeded in the allowed time, or the command has failed.
     """
     loop = asyncio.get_running_loop()
-    start_s, delay_s = loop.time(), _FIRST_S
+    start_s, delay_s = loop.time(), _FIRST_CHECK_DELAY_S
     limit_s = check.start_period_s + max(1, check.retries) * check.interval_s
     while True:
         try:
@@ -95,7 +95,7 @@ async def wait_until_healthy(
                 f"{describe_failure(result)}",
                 reason="UNHEALTHY",
             )
-        await asyncio.sleep(min(delay_s, max(check.interval_s, _FIRST_S)))
+        await asyncio.sleep(min(delay_s, max(check.interval_s, _FIRST_CHECK_DELAY_S)))
         delay_s *= 1.5
 
 
@@ -107,13 +107,13 @@ async def wait_until_quiet(
     Many tasks start a server and have no health check. They work in Docker only because Docker is
     slow. So the command gets the same head start, and more while it uses the CPU.
     """
-    if _IDLE.fullmatch(" ".join(argv)):
+    if _KEEP_ALIVE_COMMAND.fullmatch(" ".join(argv)):
         return
 
     async def measure_s() -> float:
         request = pb.GetSandboxRequest(sandbox=sandbox.id, with_usage=True)
-        found = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-        return float(found.usage.cpu_time.ToNanoseconds() / 1e9)
+        record = await connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+        return float(record.usage.cpu_time.ToNanoseconds() / 1e9)
 
     loop = asyncio.get_running_loop()
     end_s = loop.time() + _QUIET_WAIT_MAX_S

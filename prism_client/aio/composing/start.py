@@ -45,7 +45,7 @@ from prism_contract.names import NODE_LABEL
 #: Labels of all sandboxes of a project.
 PROJECT_LABEL: Final = "compose"
 SERVICE_LABEL: Final = "compose-service"
-_SHARED: Final = frozenset({"labels", "ttl", "idle_timeout", "start_timeout"})
+_PROJECT_OPTIONS: Final = frozenset({"labels", "ttl", "idle_timeout", "start_timeout"})
 
 
 async def start_project(
@@ -65,16 +65,17 @@ async def start_project(
         options: Options of all sandboxes: `labels`, `ttl`, `idle_timeout`, `start_timeout`.
         on_output: Called with the output of builds.
         on_create: Called with each sandbox when it accepts commands.
-        before_command: Called with the name and the sandbox of each service, when it has its files.
+        before_command: Called with the name and the sandbox of each service, after its files are
+            copied and before its command starts.
         waits_for_quiet: Also wait for services without a health check; see `wait_until_quiet`.
 
     Returns:
         The sandbox of each service, in the order of the project.
 
     Raises:
-        ClientError: A service does not work. The message names it.
+        ClientError: A service failed to start or is not healthy. The message names the service.
     """
-    if unknown := options.keys() - _SHARED:
+    if unknown := options.keys() - _PROJECT_OPTIONS:
         raise TypeError(f"a project has no option {', '.join(sorted(unknown))}")
     start = _Start(connection, project, options, on_output, on_create)
     try:
@@ -114,8 +115,8 @@ async def run_all(work: Iterable[Coroutine[Any, Any, None]]) -> None:
 
 
 def _reserved_memory(limits: pb.Limits) -> int:
-    whole = limits.memory_bytes or MEMORY_BYTES_DEFAULT
-    return limits.reserved_memory_bytes or whole // RESERVED_MEMORY_DIVISOR
+    limit_bytes = limits.memory_bytes or MEMORY_BYTES_DEFAULT
+    return limits.reserved_memory_bytes or limit_bytes // RESERVED_MEMORY_DIVISOR
 
 
 def _command_of(service: Service, settings: dict[str, Any]) -> list[str]:
@@ -147,12 +148,12 @@ class _Start:
         self.sandboxes: dict[str, AsyncSandbox] = {}
         #: Image of each service that was built.
         self._built: dict[str, str] = {}
-        #: Id of the node that has the volumes or the built images; empty: there are none.
+        #: Id of the node that has the project's volumes or built images. Empty if there are none.
         self._node_id = ""
         self._started = {service.name: asyncio.Event() for service in project.services}
         self._healthy = {service.name: asyncio.Event() for service in project.services}
-        #: Id of the command of each service; empty: it has none.
-        self._process_ids: dict[str, str] = {}
+        #: The exec id of each service's command. Empty for a service without a command.
+        self._exec_ids: dict[str, str] = {}
         connected = [each for each in project.services if each.networks]
         names = dict.fromkeys(name for each in connected for name in each.networks)
         #: The segment of the private network for each network of the project.
@@ -162,7 +163,7 @@ class _Start:
     def _private_network(self, services: list[Service]) -> pb.PrivateNetwork:
         limits = [make_request("host", self._options_of(each)).spec.limits for each in services]
         return pb.PrivateNetwork(
-            # Another start of the project must not be connected with this one.
+            # The random suffix keeps two running instances of the project apart.
             name=f"{self._project.name}-{uuid.uuid4().hex[:12]}",
             cpu_millicores=sum(each.reserved_cpu_millicores for each in limits),
             memory_bytes=sum(map(_reserved_memory, limits)),
@@ -194,11 +195,11 @@ class _Start:
 
     async def _node_of_volume(self, name: str) -> str:
         request = volume_pb2.GetVolumeRequest(name=name)
-        found = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
-        return str(found.node_id)
+        volume = await self._connection.call(lambda stubs: stubs.volumes.GetVolume, request)
+        return str(volume.node_id)
 
     async def build_images(self) -> None:
-        """Build the images of all services that ask for it, on one node."""
+        """Build the images of all services that have a `build` section, on one node."""
         for service in self._project.services:
             build = service.build
             if build is None:
@@ -233,8 +234,8 @@ class _Start:
             self._built[service.name] = image
             if not self._node_id:
                 request = image_pb2.GetImageRequest(image=image)
-                found = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
-                copies = [each for each in found.copies if not each.is_unreachable]
+                stored = await self._connection.call(lambda stubs: stubs.images.GetImage, request)
+                copies = [each for each in stored.copies if not each.is_unreachable]
                 copies.sort(key=lambda each: each.create_time.ToNanoseconds())
                 self._node_id = copies[-1].node_id if copies else ""
 
@@ -258,7 +259,8 @@ class _Start:
         await copy_files(sandbox, service)
         if service.working_dir and not await sandbox.files.exists(service.working_dir):
             await sandbox.files.make_directory(service.working_dir)
-            if service.user:  # an image without this program leaves it to root
+            # If the image has no `chown`, the directory stays owned by root.
+            if service.user:
                 command = ["chown", service.user, service.working_dir]
                 await sandbox.exec(command, user="root", helper=True)
         if any(mount.seal for mount in request.spec.mounts):
@@ -274,13 +276,13 @@ class _Start:
             image = self._built.get(service.name, service.image)
             settings = await read_image(self._connection, image)
         argv = _command_of(service, settings)
-        self._process_ids[service.name] = await self._start_command(service, sandbox, argv)
+        self._exec_ids[service.name] = await self._start_command(service, sandbox, argv)
         self._started[service.name].set()
         check = service.healthcheck
         if check is None or check.command is None:
             check = image_check(settings, check)
         if check is not None and check.command:
-            exec_id = self._process_ids[service.name]
+            exec_id = self._exec_ids[service.name]
             await wait_until_healthy(sandbox, service, check, exec_id)
             self._healthy[service.name].set()
         elif any(
@@ -299,7 +301,7 @@ class _Start:
             await self._healthy[name].wait()
         elif condition == "service_completed_successfully":
             other = next(each for each in self._project.services if each.name == name)
-            await wait_until_completed(self.sandboxes[name], other, self._process_ids[name])
+            await wait_until_completed(self.sandboxes[name], other, self._exec_ids[name])
 
     async def _start_command(self, service: Service, sandbox: AsyncSandbox, argv: list[str]) -> str:
         """Start the command of a service, and return its id."""
@@ -320,7 +322,7 @@ class _Start:
 
     async def check(self, service: Service) -> None:
         """Check that the command of a service has not failed."""
-        exec_id = self._process_ids[service.name]
+        exec_id = self._exec_ids[service.name]
         await check_command(self.sandboxes[service.name], service, exec_id)
 
     async def delete(self) -> None:

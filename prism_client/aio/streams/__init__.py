@@ -1,1 +1,1 @@
-"""Calls that send or receive for a long time, and continue after a broken connection."""
+"""Streaming calls that resume after a broken connection."""

@@ -57,7 +57,8 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
         except RemoteError as error:
             delay_s = resume_delay_s(error, backoff)
             if error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED:
-                delay_s = error.retry_after_s  # too many file calls; None: the disk is full
+                # Retry if there are too many file calls. A full disk has no retry delay.
+                delay_s = error.retry_after_s
             deadline = deadline or Deadline(timeout_s)
             if delay_s is None or (number >= _ATTEMPTS and delay_s >= deadline.left_s):
                 raise
@@ -87,20 +88,20 @@ def receive(run: Run, connection: Connection, request: ReadRequest) -> Iterator[
 
 
 async def read_ahead(responses: Any) -> AsyncIterator[Any]:
-    """Yield responses, and read the next one while the caller uses one."""
+    """Yield responses, and prefetch the next one while the caller handles the current one."""
     loop = asyncio.get_running_loop()
 
     async def read() -> Any:
         return await anext(responses, None)
 
-    following = loop.create_task(read())
+    next_read = loop.create_task(read())
     try:
-        while (response := await following) is not None:
-            following = loop.create_task(read())
+        while (response := await next_read) is not None:
+            next_read = loop.create_task(read())
             yield response
     finally:
-        following.cancel()
-        await asyncio.gather(following, return_exceptions=True)
+        next_read.cancel()
+        await asyncio.gather(next_read, return_exceptions=True)
         await responses.aclose()
 
 
@@ -120,7 +121,7 @@ async def send(
 
     Raises:
         RemoteError: The node reported an error, or the connection broke.
-        ClientError: The node accepted nothing for the connection's timeout.
+        ClientError: The node accepted no data within the connection's timeout.
         Exception: Any error from reading the archive.
     """
     timeout_s = connection.timeout_s

@@ -21,12 +21,12 @@ from prism_contract.errors import PrismError, SandboxRestoredError, SandboxSaved
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_contract.rpc.status import RemoteError
 
-#: Input that was sent this long before the connection broke has arrived: a connection that does not
-#: answer keep-alive pings is closed sooner.
+#: Input that was sent at least this long before the connection broke is known to have arrived,
+#: because keep-alive pings detect a dead connection sooner.
 _INPUT_ARRIVED_S: Final = 30.0
 #: Bytes of input that are kept for retransmission: more than the buffers of all connections between
 #: the client and the command can hold.
-_KEPT_BYTES: Final = 16 * MIB
+_RETRANSMIT_BUFFER_BYTES: Final = 16 * MIB
 #: Time for the control plane to learn that a node has checkpointed a sandbox.
 _SAVED_PAUSE_S: Final = 0.1
 
@@ -38,9 +38,10 @@ class ExecStream:
     connection breaks, unless the client is disconnected for so long that the node has dropped it.
 
     Args:
-        connection: Its timeout limits the start, and the time that the connection may be broken.
+        connection: The connection. Its timeout limits the start, and how long a reconnection may
+            take.
         sandbox: Id or exact name of the sandbox.
-        start: What to run; None: attach to `exec_id`.
+        start: The command to run. If None, the stream attaches to `exec_id`.
         exec_id: The command to attach to.
         after_sequence: Skip this number of bytes of output.
         skips_unread: Whether the command keeps running if this client stops reading for 10 s.
@@ -48,7 +49,7 @@ class ExecStream:
         may_lose_input: Applies if the connection breaks while input is sent, and the node does not
             know how much has arrived. True: continue with a notice, because a person at a terminal
             sees what is missing. False: raise an error.
-        on_notice: Called with messages for people, for example when the connection stays broken.
+        on_notice: Called with messages for the user, for example when the connection stays broken.
 
     Attributes:
         exec_id: The command's id; empty until it has started.
@@ -92,17 +93,17 @@ class ExecStream:
         self._reconnecting = asyncio.Lock()
         self._input = InputLog()
         self._input_sent_at_s: float | None = None
-        #: Sends lost input again after a reconnection.
-        self._repetition: asyncio.Task[None] | None = None
-        #: Tells the node whether somebody reads.
-        self._telling: asyncio.Task[None] | None = None
-        # Each new stream sends these two again.
+        #: The task that sends lost input again after a reconnection.
+        self._retransmission: asyncio.Task[None] | None = None
+        #: The task that tells the node whether the output is being read.
+        self._reading_update: asyncio.Task[None] | None = None
+        # Each new stream sends the end of input and the window size again.
         self._is_input_at_end = False
         self._size: pb.WindowSize | None = None
 
     @property
     def takes_input(self) -> bool:
-        """Whether input can reach the command; True if another client has started it."""
+        """Whether input can reach the command. Assumed True if another client has started it."""
         return self._start is None or self._start.stdin
 
     async def open(self) -> None:
@@ -117,7 +118,8 @@ class ExecStream:
                 await self._open()
             except (RemoteError, UnreachableError) as error:
                 if isinstance(error, UnreachableError) and not self.exec_id:
-                    raise  # nothing has started, and the connection has searched long enough
+                    # No command has started, and the connection has already retried long enough.
+                    raise
                 await self._wait_to_resume(error)
 
     async def receive(self) -> pb.ExecOutput | pb.ExecExit:
@@ -142,7 +144,7 @@ class ExecStream:
                 self.is_connected = False
                 return response.exit  # type: ignore[no-any-return]
             if kind == "output":
-                output = self._without_known(response.output)
+                output = self._drop_duplicate_output(response.output)
                 if output is not None:
                     return output
 
@@ -156,7 +158,7 @@ class ExecStream:
         for begin in range(0, len(data), CHUNK_BYTES_MAX):
             piece = data[begin : begin + CHUNK_BYTES_MAX]
             self._input.add(piece)
-            await self._send(stdin=piece, stdin_sequence=self._numbered(self._input.sequence))
+            await self._send(stdin=piece, stdin_sequence=self._input_sequence(self._input.sequence))
 
     async def send_signal(self, number: int) -> None:
         """Send a signal to all processes of the command."""
@@ -175,25 +177,28 @@ class ExecStream:
     def set_reading(self, is_reading: bool) -> None:
         """Tell the node whether somebody reads the output. If not, the command does not wait.
 
-        This only matters with `skips_unread`. It does not block: a command may take no input, and
-        thus no requests, until its output is read.
+        This only matters with `skips_unread`. The method does not block, because a command may
+        accept no input, and so the stream no requests, until its output is read.
         """
         if self._skips_unread and is_reading != self._is_reading:
             self._is_reading = is_reading
-            if self.is_connected and (self._telling is None or self._telling.done()):
-                self._telling = asyncio.get_running_loop().create_task(self._tell_reading())
+            if self.is_connected and (self._reading_update is None or self._reading_update.done()):
+                self._reading_update = asyncio.get_running_loop().create_task(
+                    self._send_reading_state()
+                )
 
-    async def _tell_reading(self) -> None:
-        told: bool | None = None
-        with suppress(RemoteError):  # the next stream says it at its start
-            while told != self._is_reading and self.is_connected:
-                told = self._is_reading
-                await self._opened().write(self._request_type(reading=told))
+    async def _send_reading_state(self) -> None:
+        sent_state: bool | None = None
+        # After an error, the next stream sends the state in its first request.
+        with suppress(RemoteError):
+            while sent_state != self._is_reading and self.is_connected:
+                sent_state = self._is_reading
+                await self._opened().write(self._request_type(reading=sent_state))
 
     def close(self) -> None:
         """Close the stream. The command keeps running, unless it has ON_DISCONNECT_KILL."""
         self.is_connected = False
-        for task in filter(None, (self._repetition, self._telling)):
+        for task in filter(None, (self._retransmission, self._reading_update)):
             task.cancel()
         if self._call is not None:
             self._call.cancel()
@@ -242,16 +247,16 @@ class ExecStream:
             # Do not send the input in this task: a command that is blocked until its output is read
             # does not read its input.
             loop = asyncio.get_running_loop()
-            self._repetition = loop.create_task(self._repeat_input(call, lost))
+            self._retransmission = loop.create_task(self._repeat_input(call, lost))
 
     async def _first_response(self, call: RequestStream, link: Link) -> Any:
         """Return the first response. It comes when the sandbox runs.
 
         Raises:
-            ClientError: It did not come in time; mostly because the sandbox is not READY yet.
+            ClientError: No response came in time, usually because the sandbox is not READY yet.
         """
         timeout_s, had_more_time = self._connection.timeout_s, False
-        # The read continues while this task asks for the sandbox.
+        # The read continues while this task queries the state of the sandbox.
         reading = asyncio.gather(call.read())
         try:
             while not (await asyncio.wait((reading,), timeout=timeout_s))[0]:
@@ -275,7 +280,7 @@ class ExecStream:
                 await asyncio.gather(reading, return_exceptions=True)
 
     def _ended_early(self) -> RemoteError:
-        """Return the error of a stream that ended before the command; it is resumed."""
+        """Return the retryable error for a stream that ended before its command did."""
         return RemoteError(
             status_pb2.Status(
                 code=grpc.StatusCode.UNAVAILABLE.value[0],
@@ -284,12 +289,12 @@ class ExecStream:
         )
 
     async def _send(self, **field: Any) -> None:
-        """Send a request with one field; after a reconnection if the connection is broken."""
+        """Send a request with one field. If the connection is broken, reconnect first."""
         while True:
-            if self._repetition is not None:
-                await asyncio.wait((self._repetition,))
+            if self._retransmission is not None:
+                await asyncio.wait((self._retransmission,))
             call = self._opened()
-            # What was sent just before the connection broke may have arrived: do not repeat it.
+            # A request sent just before the connection broke may have arrived, so do not repeat it.
             is_repeated = call.has_ended and "stdin_eof" not in field
             if "stdin" in field and not call.has_ended:
                 self._input_sent_at_s = time.monotonic()
@@ -303,7 +308,7 @@ class ExecStream:
             if call is self._call:
                 raise ClientError(f"command {self.exec_id} has ended", reason="COMMAND_ENDED")
 
-    def _without_known(self, output: pb.ExecOutput) -> pb.ExecOutput | None:
+    def _drop_duplicate_output(self, output: pb.ExecOutput) -> pb.ExecOutput | None:
         """Return the part of the output that was not received before."""
         if output.sequence <= self._sequence:
             return None
@@ -312,13 +317,13 @@ class ExecStream:
             missed = begin - self._sequence
             self.missed_bytes += missed
             self._on_notice(f"{missed} bytes of older output are no longer stored")
-        known = max(0, self._sequence - begin)
+        duplicate_bytes = max(0, self._sequence - begin)
         self._sequence = output.sequence
         return (
             output
-            if not known
+            if not duplicate_bytes
             else pb.ExecOutput(
-                sequence=output.sequence, stream=output.stream, data=output.data[known:]
+                sequence=output.sequence, stream=output.stream, data=output.data[duplicate_bytes:]
             )
         )
 
@@ -336,8 +341,9 @@ class ExecStream:
                     error = failure
 
     async def _wait_to_resume(self, error: RemoteError | UnreachableError) -> None:
-        """Wait before the next attempt; raise an error if there must not be another."""
-        if error.reason == SandboxSavedError.reason:  # nothing is wrong with the connection
+        """Wait before the next attempt, or raise an error if the stream cannot be resumed."""
+        # The sandbox was checkpointed, and the connection itself is fine.
+        if error.reason == SandboxSavedError.reason:
             self._reconnection.reset()
             await asyncio.sleep(_SAVED_PAUSE_S)
             return
@@ -379,12 +385,12 @@ class ExecStream:
 
     # ── Input after a reconnection ───────────────────────────────────────────────────────────────
 
-    def _numbered(self, sequence: int) -> int:
+    def _input_sequence(self, sequence: int) -> int:
         """Return the sequence number for input; 0 unless this client has started the command."""
         return sequence if self._start is not None else 0
 
     def _find_lost_input(self, started: pb.ExecStarted) -> list[tuple[bytes, int]]:
-        """Return the input that did not reach the command, with its numbers.
+        """Return the pieces of input that did not reach the command, with their sequence numbers.
 
         Raises:
             ClientError: Some of the lost input is no longer buffered; the reason is
@@ -434,13 +440,13 @@ class InputLog:
         self.sequence += len(data)
         self._pieces.append(data)
         self._kept_bytes += len(data)
-        while self._kept_bytes - len(self._pieces[0]) >= _KEPT_BYTES:
+        while self._kept_bytes - len(self._pieces[0]) >= _RETRANSMIT_BUFFER_BYTES:
             self._kept_bytes -= len(self._pieces.popleft())
 
     def after(self, sequence: int) -> list[tuple[bytes, int]] | None:
-        """Return the pieces with input after a number of bytes; None if they are not kept.
+        """Return the input after byte `sequence` in pieces; None if it is no longer buffered.
 
-        Each has the number of bytes of all input up to its end.
+        Each piece comes with the offset of its end in the whole input.
         """
         end = self.sequence - self._kept_bytes
         if sequence < end:

@@ -1,4 +1,4 @@
-"""Reads what the commands in a sandbox have written."""
+"""Reads the logged output of the commands in a sandbox."""
 
 from collections.abc import AsyncIterator
 
@@ -14,8 +14,8 @@ async def stream_logs(
 ) -> AsyncIterator[pb.StreamLogsResponse]:
     """Yield the output of a sandbox in pieces. A broken stream is resumed without repetition.
 
-    The stream is resumed at the time of the last piece. The server then sends all pieces of that
-    time again, and as many as were seen are skipped.
+    The stream resumes at the timestamp of the last piece. The server then sends all pieces with
+    that timestamp again, and this function skips the ones that it has already yielded.
 
     Raises:
         RemoteError: The server reported an error, or the stream broke and could not be resumed
@@ -27,7 +27,8 @@ async def stream_logs(
     reconnection = Reconnection(connection)
     silence_s = None if request.follow else connection.timeout_s
     is_first_call = True
-    seen_at_time = 0  # pieces whose time is `request.since`
+    # The number of yielded pieces whose timestamp is `request.since`.
+    seen_at_time = 0
     while True:
         skip = seen_at_time
         try:

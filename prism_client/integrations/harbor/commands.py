@@ -59,11 +59,11 @@ async def run_command(
 
 async def _read(process: AsyncExec, on_output: OutputCallback | None) -> str:
     """Return the end of the output, and pass on each line when it is complete."""
-    kept, line = bytearray(), ""
+    tail, line = bytearray(), ""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     async for output in process:
-        kept += output.data
-        del kept[:-OUTPUT_LIMIT_BYTES]
+        tail += output.data
+        del tail[:-OUTPUT_LIMIT_BYTES]
         if on_output is not None:
             *ends, rest = decoder.decode(output.data).split("\n")
             for end in ends:
@@ -75,4 +75,4 @@ async def _read(process: AsyncExec, on_output: OutputCallback | None) -> str:
                 line = ""
     if on_output is not None and (line := line + decoder.decode(b"", final=True)):
         await on_output(line, "stdout")
-    return kept.decode(errors="replace")
+    return tail.decode(errors="replace")

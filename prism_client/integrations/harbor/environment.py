@@ -1,4 +1,4 @@
-"""Harbor's interface for environments. Its Docker environment is the model for each method."""
+"""Implements Harbor's environment interface. Each method behaves as in its Docker environment."""
 
 import asyncio
 import hashlib
@@ -46,8 +46,8 @@ from prism_contract.downloads import parse_downloads
 from prism_contract.limits import DISK_BYTES_DEFAULT
 
 _MIB: Final = 1 << 20
-#: How much of a build's output an error has.
-_KEPT_PIECES: Final = 200
+#: Number of chunks of a build's output that are kept for an error message.
+_OUTPUT_TAIL_CHUNKS: Final = 200
 #: In a full cluster, a trial waits for capacity until Harbor's own limit for the start has passed.
 _START_TIMEOUT_S: Final = 24 * 3600.0
 #: Docker's exit status of a command that it cannot start.
@@ -92,12 +92,12 @@ class PrismOptions(EnvironmentOptions):
 
     @field_validator("history")
     @classmethod
-    def _check_history(cls, kept: float | str | None) -> float | str | None:
+    def _check_history(cls, retention: float | str | None) -> float | str | None:
         try:
-            history_option(kept)
+            history_option(retention)
         except PrismError as error:
             raise ValueError(error.message.removeprefix("history: ")) from None
-        return kept
+        return retention
 
 
 def _read_modes(root: Path) -> list[tuple[str, int, str]]:
@@ -125,8 +125,8 @@ class PrismEnvironment(BaseEnvironment):
         #: Ids of all sandboxes, also of those whose start has failed.
         self._created: list[str] = []
         self._volumes: list[str] = []
-        #: The services whose rules change with the phase of the trial.
-        self._followers: list[str] = []
+        #: The services whose network rules follow the policy of the trial's current phase.
+        self._policy_services: list[str] = []
         self._known_faults: Faults | None = None
         #: Whether a start has begun, and its services have not come up.
         self._is_start_unfinished = False
@@ -169,8 +169,8 @@ class PrismEnvironment(BaseEnvironment):
 
     @property
     def _compose_files(self) -> list[Path]:
-        own = self.environment_dir / COMPOSE_FILE_NAME
-        return [*([own] if own.exists() else []), *self.extra_docker_compose_paths]
+        task_file = self.environment_dir / COMPOSE_FILE_NAME
+        return [*([task_file] if task_file.exists() else []), *self.extra_docker_compose_paths]
 
     @property
     def _uses_compose(self) -> bool:
@@ -191,9 +191,9 @@ class PrismEnvironment(BaseEnvironment):
     def _sandbox_of(self, service: str | None) -> AsyncSandbox:
         if not self._sandboxes:
             raise RuntimeError("there is no sandbox: start() was not called, or has failed")
-        if (found := self._sandboxes.get(service or MAIN)) is None:
+        if (sandbox := self._sandboxes.get(service or MAIN)) is None:
             raise RuntimeError(f"no service {service}; there are {', '.join(self._sandboxes)}")
-        return found
+        return sandbox
 
     # ── Start and stop ───────────────────────────────────────────────────────────────────────────
 
@@ -213,7 +213,7 @@ class PrismEnvironment(BaseEnvironment):
             project = await self._build_images(project, force_build)
             name = f"{project.name[:24].strip('-')}-{uuid.uuid4().hex[:10]}"
             project, self._volumes = own_volumes(project, name)
-            self._followers = [each.name for each in project.services if follows_policy(each)]
+            self._policy_services = [each.name for each in project.services if follows_policy(each)]
             self._services = {each.name: self._complete(each) for each in project.services}
             await self._start_services(Project(name, tuple(self._services.values())))
             self._is_start_unfinished = False
@@ -233,17 +233,17 @@ class PrismEnvironment(BaseEnvironment):
             self.environment_dir, docker_image=image, force_build=force_build
         )
         # The command replaces CMD. The image's ENTRYPOINT still runs, and gets it as arguments.
-        below: dict[str, Any] = {"command": ["sh", "-c", "sleep infinity"]}
-        below |= {"image": "${PREBUILT_IMAGE_NAME}"} if is_prebuilt else {"build": {"context": "."}}
-        above = {
+        base: dict[str, Any] = {"command": ["sh", "-c", "sleep infinity"]}
+        base |= {"image": "${PREBUILT_IMAGE_NAME}"} if is_prebuilt else {"build": {"context": "."}}
+        override = {
             "environment": self._startup_env(),
             "volumes": [each for each in self._host_mounts if each["type"] != "bind"],
         }
         first, last = (
-            json.dumps({"services": {MAIN: each}}, ensure_ascii=False) for each in (below, above)
+            json.dumps({"services": {MAIN: each}}, ensure_ascii=False) for each in (base, override)
         )
         memory_mib = self._effective_memory_mb
-        of_harbor = ComposeInfraEnvVars(
+        harbor_variables = ComposeInfraEnvVars(
             main_image_name=f"hb__{self.environment_id}",
             context_dir=str(self.environment_dir.resolve()),
             prebuilt_image_name=image if is_prebuilt else None,
@@ -253,7 +253,7 @@ class PrismEnvironment(BaseEnvironment):
         variables = {
             **os.environ,
             **self._startup_env(),
-            **of_harbor.to_env_dict(),
+            **harbor_variables.to_env_dict(),
             **legacy_log_mount_env_vars(self._mounts, host_value="source"),
         }
         texts = [first, *map(read_limited, self._compose_files), last]
@@ -270,8 +270,8 @@ class PrismEnvironment(BaseEnvironment):
         images: dict[str, str] = {}
         root = await asyncio.to_thread(self.environment_dir.resolve)
 
-        async def build(service: str, how: Build) -> None:
-            images[service] = await self._build(how, root, force_build)
+        async def build(service: str, definition: Build) -> None:
+            images[service] = await self._build(definition, root, force_build)
 
         try:
             await run_all(build(each.name, each.build) for each in project.services if each.build)
@@ -294,7 +294,7 @@ class PrismEnvironment(BaseEnvironment):
         modes = await asyncio.to_thread(_read_modes, root)
         # An image from an earlier build downloads nothing, so a new recording would lack its files.
         recording = parse_downloads(self.options.downloads).recording
-        what = [
+        inputs = [
             self.environment_id,
             modes,
             recording,
@@ -303,9 +303,9 @@ class PrismEnvironment(BaseEnvironment):
             sorted(build.args.items()),
         ]
         image = (
-            f"localhost/harbor/task:{hashlib.sha256(json.dumps(what).encode()).hexdigest()[:32]}"
+            f"localhost/harbor/task:{hashlib.sha256(json.dumps(inputs).encode()).hexdigest()[:32]}"
         )
-        output: deque[str] = deque(maxlen=_KEPT_PIECES)
+        output: deque[str] = deque(maxlen=_OUTPUT_TAIL_CHUNKS)
         options = self._common_options()
         options["cpu"] = self.options.build_cpu
         options["memory"] = self.options.build_memory
@@ -345,13 +345,13 @@ class PrismEnvironment(BaseEnvironment):
         return options
 
     def _complete(self, service: Service) -> Service:
-        """Return a service with the settings of the task and the job. The compose file wins."""
+        """Add the task's and the job's settings to a service. The compose file takes precedence."""
         options: dict[str, Any] = dict(self._common_options())
         if service.name == MAIN:
             options |= self._main_options()
             service = replace(service, files=(*service.files, *self._bound_files()))
         options |= service.options
-        # A task cannot choose a weaker isolation than the job, or leave its recording.
+        # A task cannot override the job's runtime or its download recording.
         options |= {
             key: chosen
             for key in ("runtime", "downloads")
@@ -359,13 +359,14 @@ class PrismEnvironment(BaseEnvironment):
         }
         if self.options.history is not None:
             options["history"] = self.options.history
-        if service.name in self._followers:
+        if service.name in self._policy_services:
             options |= network_options(self.network_policy)
             service = replace(service, may_get_rules=self._has_network)
         elif service.name == MAIN:
             options |= {"allow": [], "allow_dns": []}
         if not (service.may_get_rules or options.get("allow") or options.get("allow_dns")):
-            options["downloads"] = "direct"  # without rules, a replay has the answers of all hosts
+            # Without network rules, a replay would serve the responses of all hosts.
+            options["downloads"] = "direct"
         return replace(service, options=options)
 
     def _main_options(self) -> SandboxOptions:
@@ -383,7 +384,7 @@ class PrismEnvironment(BaseEnvironment):
         return options
 
     def _bound_files(self) -> list[CopiedFile]:
-        """Return the mounts of the job. Unlike those of a task, they can be anywhere."""
+        """Return the job's bind mounts. Unlike a task's mounts, they can have any source path."""
         binds = [each for each in self._host_mounts if each["type"] == "bind"]
         for each in binds:
             self.logger.warning("%s is copied, and changes stay in the sandbox", each["source"])
@@ -396,7 +397,7 @@ class PrismEnvironment(BaseEnvironment):
         return any(each.network_mode != NetworkMode.NO_NETWORK for each in policies)
 
     async def _start_services(self, project: Project) -> None:
-        def keep(sandbox: AsyncSandbox) -> None:
+        def register(sandbox: AsyncSandbox) -> None:
             self._created.append(sandbox.id)
             _leases.add(sandbox.id)
 
@@ -407,7 +408,7 @@ class PrismEnvironment(BaseEnvironment):
             Connection.shared(),
             project,
             {"labels": labels, "ttl": LEASE_S, "start_timeout": _START_TIMEOUT_S},
-            on_create=keep,
+            on_create=register,
             before_command=self._faults.watch,
             waits_for_quiet=True,
         )
@@ -444,7 +445,7 @@ class PrismEnvironment(BaseEnvironment):
             self.logger.warning("The cluster deletes the sandboxes later: %s", error)
 
     async def _log_unrecorded(self, sandboxes: dict[str, AsyncSandbox]) -> None:
-        """Name the downloads that the recording lacks. In a replay, the reward would only be 0."""
+        """Log the downloads that the recording lacks. Otherwise a replay just scores 0."""
         for service, sandbox in sandboxes.items():
             try:
                 log = (await sandbox.connections()).connections
@@ -464,7 +465,7 @@ class PrismEnvironment(BaseEnvironment):
     async def _apply_network_policy(self, network_policy: NetworkPolicy) -> None:
         rules = network_options(network_policy)
         async with self._faults.guard():
-            for name in self._followers:
+            for name in self._policy_services:
                 await self._sandbox_of(name).update(
                     allow=rules["allow"], allow_dns=rules["allow_dns"]
                 )
@@ -553,8 +554,8 @@ class PrismEnvironment(BaseEnvironment):
     async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
         """Copy the contents of a directory of `main` into a directory.
 
-        Harbor asks for the logs after a failed start too. There are none, and an error here would
-        be printed in place of that of the start.
+        Harbor also asks for the logs after a failed start. There are no logs then, and an error
+        here would hide the error of the start.
         """
         if not self._is_start_unfinished:
             await self.service_download_dir(source_dir, target_dir)

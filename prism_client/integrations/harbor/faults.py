@@ -13,7 +13,7 @@ from prism_client.aio.watching import READY, condition_of
 from prism_client.errors import UnreachableError
 from prism_contract.causes import DATA_UNAVAILABLE
 
-#: Errors that are faults of a node, although they do not say that a retry helps.
+#: Errors that are faults of a node, although they are not marked as retryable.
 _NODE_FAULTS: Final = frozenset(
     {"INTERNAL", "UNKNOWN", "DISK_FULL", "SANDBOX_RESTORED", DATA_UNAVAILABLE}
 )
@@ -24,8 +24,8 @@ _faults: Final[dict[object, str]] = {}
 class RuntimeRequestError(RuntimeError):
     """A fault of the cluster has affected a trial, so its result says nothing about the agent.
 
-    Harbor decides by the name of an exception. With this name, it does not grade the trial, and
-    repeats it. With a name that it does not know, it would grade the trial and accept the reward.
+    Harbor handles an exception according to its class name. With this name, it repeats the trial
+    without grading it. With an unknown name, it would grade the trial and accept the reward.
     """
 
 
@@ -47,7 +47,8 @@ class Faults:
 
     async def watch(self, service: str, sandbox: AsyncSandbox) -> None:
         """Record the initial state of a service's sandbox."""
-        await sandbox.info()  # waits for its start
+        # This waits until the sandbox has started.
+        await sandbox.info()
         self._watched[service] = await self._get(sandbox.id)
 
     def forget(self, service: str) -> None:
@@ -90,19 +91,19 @@ class Faults:
         """
         self.raise_earlier()
         watched = list(self._watched.items())
-        found = await asyncio.gather(*(self._find(begin) for _, begin in watched))
-        for (service, _), fault in zip(watched, found, strict=True):
+        faults = await asyncio.gather(*(self._find(initial) for _, initial in watched))
+        for (service, _), fault in zip(watched, faults, strict=True):
             if fault:
                 raise self.record(f"service {service}: {fault}")
 
-    async def _find(self, begin: pb.Sandbox) -> str:
+    async def _find(self, initial: pb.Sandbox) -> str:
         """Return the fault that has affected a sandbox; empty if there is none."""
         try:
-            now = await self._get(begin.id)
+            now = await self._get(initial.id)
             if now.state != READY:
                 condition = condition_of(now)
                 return f"its sandbox is {condition.state} ({condition.cause}) {now.message}".strip()
-            if now.ready_time != begin.ready_time:
+            if now.ready_time != initial.ready_time:
                 return "its sandbox was started again, or its node was lost for a while"
             request = pb.ListExecsRequest(sandbox=now.id)
             listed = await self._connection.to(now).call(
@@ -111,10 +112,10 @@ class Faults:
             if DATA_UNAVAILABLE in (now.reason, *(each.exit.reason for each in listed.execs)):
                 return "files of its image could not be read"
             # Commands survive a restart of `prism-agent`, but its DNS server does not. A command
-            # that has failed for this reason looks like any other.
+            # that has failed for this reason looks like an ordinary failure.
             network = now.spec.network
             has_dns = network.mode == pb.NETWORK_MODE_EGRESS or network.HasField("private")
-            if has_dns and now.usage.agent_start_time != begin.usage.agent_start_time:
+            if has_dns and now.usage.agent_start_time != initial.usage.agent_start_time:
                 return "prism-agent was restarted on its node, and DNS did not work meanwhile"
         except PrismError as error:
             return error.message
@@ -125,7 +126,7 @@ class Faults:
         request = pb.GetSandboxRequest(sandbox=sandbox_id, with_usage=True)
         reconnection = Reconnection(self._connection)
         while True:
-            found = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
-            if found.state != READY or found.HasField("usage"):
-                return found
-            await reconnection.wait(UnreachableError(f"node {found.node_name} does not answer"))
+            record = await self._connection.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
+            if record.state != READY or record.HasField("usage"):
+                return record
+            await reconnection.wait(UnreachableError(f"node {record.node_name} does not answer"))

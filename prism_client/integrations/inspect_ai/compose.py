@@ -18,7 +18,7 @@ from prism_client.integrations.task_images import ensure_image
 logger = logging.getLogger(__name__)
 
 _METADATA: Final = "SAMPLE_METADATA_"
-#: Options of a service that the sandboxes of its build have too.
+#: Service options that also apply to the service's build sandboxes.
 _BUILD_OPTIONS: Final = ("allow", "allow_dns", "cpu", "memory", "disk", "node_selector", "runtime")
 
 
@@ -36,13 +36,14 @@ def read_services(config: Any, metadata: Mapping[str, Any]) -> Project:
         metadata: The sample's metadata, for variables such as ${SAMPLE_METADATA_IMAGE}.
 
     Raises:
-        PrerequisiteError: The configuration is invalid, or asks for what Prism does not support.
+        PrerequisiteError: The configuration is invalid, or uses a feature that Prism does not
+            support.
     """
     if config is None:
-        return _of_image("host")
+        return _single_service_project("host")
     if is_dockerfile(config):
         file = Path(config)
-        return _of_image("", Build(file.parent, file))
+        return _single_service_project("", Build(file.parent, file))
     variables = dict(os.environ)
     for name, value in metadata.items():
         variables[_METADATA + name.replace(" ", "_").upper()] = str(value)
@@ -52,11 +53,11 @@ def read_services(config: Any, metadata: Mapping[str, Any]) -> Project:
             project = parse_project([text], Path.cwd(), variables)
         elif not isinstance(config, str):
             kind = type(config).__name__
-            raise PrerequisiteError(f"prism: {kind} is no configuration of a sandbox")
+            raise PrerequisiteError(f"prism: {kind} is not a valid sandbox configuration")
         elif is_compose_yaml(config) or config.endswith((".yaml", ".yml")):
             project = read_project(config, variables=variables)
         else:
-            return _of_image(config)
+            return _single_service_project(config)
     except ComposeError as error:
         raise PrerequisiteError(error.message) from error
     for warning in project.warnings:
@@ -75,8 +76,8 @@ async def build_images(project: Project) -> Project:
     for service in project.services:
         if (build := service.build) is not None:
             arguments = sorted(build.args.items())
-            what = repr((build.directory.resolve(), build.dockerfile, build.target, arguments))
-            digest = hashlib.sha256(what.encode()).hexdigest()[:24]
+            inputs = repr((build.directory.resolve(), build.dockerfile, build.target, arguments))
+            digest = hashlib.sha256(inputs.encode()).hexdigest()[:24]
             image = f"localhost/inspect/{digest}:latest"
             options: Any = {
                 name: service.options[name] for name in _BUILD_OPTIONS if name in service.options
@@ -93,7 +94,7 @@ async def build_images(project: Project) -> Project:
     return replace(project, services=tuple(services))
 
 
-def _of_image(image: str, build: Build | None = None) -> Project:
+def _single_service_project(image: str, build: Build | None = None) -> Project:
     """Return a project with one sandbox. As with Docker, the ENTRYPOINT gets an idle command."""
     command = [] if image == "host" else ["tail", "-f", "/dev/null"]
     return Project("inspect", (Service("default", image, build, command=command),))
@@ -106,9 +107,11 @@ def default_service(project: Project) -> str:
         PrerequisiteError: There are several services, and none is the default.
     """
     services = project.services
-    found = [each.name for each in services if each.is_default]
-    if not found:
-        found = [each.name for each in services if len(services) == 1 or each.name == "default"]
-    if len(found) != 1:
+    candidates = [each.name for each in services if each.is_default]
+    if not candidates:
+        candidates = [
+            each.name for each in services if len(services) == 1 or each.name == "default"
+        ]
+    if len(candidates) != 1:
         raise PrerequisiteError("name one service `default`, or give one the key `x-default: true`")
-    return found[0]
+    return candidates[0]

@@ -50,9 +50,9 @@ from prism_client.integrations.leases import KEPT_S, LEASE_S, Leases
 from prism_client.integrations.results import with_usage
 from prism_client.integrations.task_volumes import own_volumes, remove_volumes
 
-#: In a full cluster, a sample waits for this time until another one ends.
+#: In a full cluster, a sample waits up to this long for another sample to end.
 _START_TIMEOUT_S: Final = 600.0
-#: The sandbox has ended, so it accepts no commands.
+#: Error reasons that mean that the sandbox has ended and accepts no commands.
 _ENDED: Final = frozenset({"NOT_FOUND", "SANDBOX_GONE", "SANDBOX_LOST", "NODE_LOST", "WRONG_STATE"})
 #: Label with the user and the machine that run the evaluation.
 _OWNER: Final = "inspect-owner"
@@ -66,7 +66,7 @@ _leases = Leases()
 
 @sandboxenv(name="prism")
 class PrismSandboxEnvironment(SandboxEnvironment):
-    """A sandbox of a sample. Each service of a compose file is one."""
+    """A sandbox of a sample. Each service of a compose file gets one."""
 
     def __init__(
         self,
@@ -106,7 +106,8 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             except PrismError as error:
                 raise PrerequisiteError(f"prism: {error}") from error
         if uses_metadata(config):
-            return  # only the samples know the values
+            # Only the samples know the values of the variables.
+            return
         read_services(config, {})
 
     @classmethod
@@ -128,7 +129,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         }
         created: list[str] = []
 
-        def keep(sandbox: AsyncSandbox) -> None:
+        def register(sandbox: AsyncSandbox) -> None:
             created.append(sandbox.id)
             _leases.add(sandbox.id)
 
@@ -140,7 +141,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
                 Connection.shared(),
                 replace(project, name=name),
                 options,
-                on_create=keep,
+                on_create=register,
                 waits_for_quiet=True,
             )
             for service in sorted(project.services, key=lambda each: each.name != default):
@@ -148,7 +149,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
             for service in project.services:
                 sandbox = sandboxes[service.name]
                 environments[service.name] = cls(
-                    sandbox, service, await _enter(sandbox, service), volumes
+                    sandbox, service, await _find_working_dir(sandbox, service), volumes
                 )
         except BaseException:
             with anyio.CancelScope(shield=True):
@@ -168,9 +169,9 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         interrupted: bool,
     ) -> None:
         """Delete the sandboxes of a sample, also if somebody presses Ctrl-C again meanwhile."""
-        own = [each for each in environments.values() if isinstance(each, cls)]
-        await complete(lambda: asyncio.gather(*(each._delete() for each in own)))
-        await remove_volumes({name for each in own for name in each._volumes})
+        prism_environments = [each for each in environments.values() if isinstance(each, cls)]
+        await complete(lambda: asyncio.gather(*(each._delete() for each in prism_environments)))
+        await remove_volumes({name for each in prism_environments for name in each._volumes})
 
     async def _delete(self) -> None:
         try:
@@ -188,28 +189,29 @@ class PrismSandboxEnvironment(SandboxEnvironment):
     async def task_cleanup(cls, task_name: str, config: Any, cleanup: bool) -> None:
         """Report the sandboxes that --no-sandbox-cleanup keeps."""
         if cleanup:
-            return  # each sample has deleted its own
+            # Each sample has already deleted its sandboxes.
+            return
         async with AsyncPrism() as prism:
             for sandbox in _leases.clear():
                 try:
-                    kept = await prism.connect(sandbox)
-                    await kept.update(ttl=KEPT_S)
+                    retained = await prism.connect(sandbox)
+                    await retained.update(ttl=KEPT_S)
                 except PrismError:
                     continue  # it does not exist any more
                 print(
-                    f"Prism: {kept.name} stays for a day: prismctl exec -it {kept.name} "
-                    f"-- sh; to delete it: inspect sandbox cleanup prism {kept.name}"
+                    f"Prism: {retained.name} stays for a day: prismctl exec -it {retained.name} "
+                    f"-- sh; to delete it: inspect sandbox cleanup prism {retained.name}"
                 )
 
     @classmethod
     async def cli_cleanup(cls, id: str | None) -> None:
-        """Delete one sandbox, or all that evaluations of this user on this machine have left.
+        """Delete one sandbox, or all sandboxes left by this user's evaluations on this machine.
 
         The volumes of their samples are deleted too.
         """
         async with AsyncPrism() as prism:
-            found = await prism.sandboxes(labels=None if id else {_OWNER: _owner()})
-            chosen = [each for each in found if id in (None, each.id, each.name)]
+            sandboxes = await prism.sandboxes(labels=None if id else {_OWNER: _owner()})
+            chosen = [each for each in sandboxes if id in (None, each.id, each.name)]
             if not chosen:
                 print(f"Prism: there is no sandbox {id}" if id else "Prism: no sandbox is left")
             names = {each.name for each in chosen}
@@ -239,7 +241,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
     ) -> ExecResult[str]:
         """Run a command. If it writes more than the limit, the beginning of the output is missing.
 
-        It is never run twice: `timeout_retry` and `concurrency` have no effect.
+        The command is never run twice: `timeout_retry` and `concurrency` have no effect.
         """
         result = await self._run(cmd, input=input, cwd=cwd, env=env, user=user, timeout=timeout)
         if result.reason == "NOT_EXECUTABLE":
@@ -357,7 +359,7 @@ class PrismSandboxEnvironment(SandboxEnvironment):
         return 0.5
 
 
-async def _enter(sandbox: AsyncSandbox, service: Service) -> str:
+async def _find_working_dir(sandbox: AsyncSandbox, service: Service) -> str:
     """Return the working directory of a new sandbox."""
     if service.working_dir:
         return service.working_dir

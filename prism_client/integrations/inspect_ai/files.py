@@ -1,6 +1,6 @@
 """Commands that read and write files as a certain user, who may lack the permission.
 
-Prism's own calls for files act as root of the sandbox.
+Prism's own file calls act as root in the sandbox, so they would ignore permissions.
 """
 
 import errno
@@ -38,8 +38,9 @@ def write_command(path: str) -> list[str]:
 
 
 def to_error(message: str, file: str) -> OSError:
-    """Return the exception for a failed command, from what it wrote to standard error."""
+    """Return the exception for a failed command, based on its standard error."""
     text = message.strip().rpartition(": ")[2]
     if text in _ERRORS:
-        return OSError(_ERRORS[text], text, file)  # makes a PermissionError and so on
+        # OSError selects the subclass for the code, such as PermissionError.
+        return OSError(_ERRORS[text], text, file)
     return OSError(f"{file}: {message.strip()}")

@@ -10,10 +10,10 @@ from prism_client import AsyncExec, Usage
 
 #: Bytes of output in one response: about 5,000 tokens.
 PAGE_BYTES: Final = 16 * 1024
-#: If there is more, the response has this much of the beginning. The rest is from the end, where
-#: most programs write what went wrong.
+#: If there is more output, the response has this much of its beginning. The rest comes from its
+#: end, where most programs print their errors.
 _BEGINNING_BYTES: Final = 4 * 1024
-#: Smaller commands have no usage in their responses, where it would only cost tokens.
+#: A command that used less CPU time gets no usage in its response, to save tokens.
 _NOTABLE_CPU_S: Final = 1.0
 
 
@@ -22,13 +22,13 @@ class Page:
     """A part of the output of a command.
 
     Attributes:
-        beginning: Output from `start` on.
-        end: The last output, if something was left out between the two.
+        beginning: The output that begins at `start`.
+        end: The end of the output, if bytes were left out after `beginning`.
         start: Position of the first byte in the whole output.
         omitted: Bytes that were left out.
         exit_code: Exit status; None if the command still runs, or has more output.
         reason: Why the command failed, such as OUT_OF_MEMORY; often empty.
-        usage: What the sandbox has used during the command, once that has ended.
+        usage: The sandbox's resource usage during the command, once the command has ended.
     """
 
     beginning: bytes = b""
@@ -85,10 +85,10 @@ async def read_summary(process: AsyncExec, seconds: float) -> Page:
 
 
 def _add(page: Page, data: bytes) -> None:
-    room = _BEGINNING_BYTES - len(page.beginning)
-    if room > 0 and not page.end:
-        page.beginning += data[:room]
-        data = data[room:]
+    free_bytes = _BEGINNING_BYTES - len(page.beginning)
+    if free_bytes > 0 and not page.end:
+        page.beginning += data[:free_bytes]
+        data = data[free_bytes:]
     page.end += data
     excess = len(page.end) - (PAGE_BYTES - _BEGINNING_BYTES)
     if excess > 0:

@@ -30,8 +30,8 @@ _DESTROYS: Final = ToolAnnotations(read_only_hint=False, destructive_hint=True)
 class _Server(MCPServer[Any]):
     """Refuses wrong arguments with a one-line message that a model can act on.
 
-    The library ignores unknown arguments, so a model that has mistaken the name of an option would
-    believe that it has an effect.
+    The library ignores unknown arguments, so a model that uses a wrong option name would believe
+    that the option has an effect.
     """
 
     async def call_tool(
@@ -61,10 +61,10 @@ class _Server(MCPServer[Any]):
 
 
 def _describe(problem: ErrorDetails, known: Mapping[str, Any]) -> str:
-    """Return which argument is wrong, and what to give.
+    """Return a message that says which argument is wrong, and which value it needs.
 
     Args:
-        problem: What is wrong, as pydantic says it.
+        problem: The validation error from pydantic.
         known: The JSON schema of each argument of the tool.
     """
     argument = ".".join(map(str, problem["loc"]))

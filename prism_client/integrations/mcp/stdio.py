@@ -18,7 +18,7 @@ async def serve_stdio(config: ClientConfig) -> None:
     """Serve until standard input ends.
 
     Args:
-        config: Where the cluster is, and who the user is.
+        config: The addresses of the cluster and the user's credentials.
     """
     connection = Connection(config)
     try:
@@ -32,7 +32,7 @@ async def serve_stdio(config: ClientConfig) -> None:
 async def _exposed_ports() -> AsyncIterator[Expose]:
     """Yield a function that returns the URL of a port.
 
-    With a gateway, other people can open the URL too. Without one, it is that of a local port,
+    With a gateway, other people can open the URL too. Without one, the URL points to a local port,
     which is forwarded until the block ends.
     """
     async with TaskGroup() as tasks:
@@ -47,12 +47,12 @@ async def _exposed_ports() -> AsyncIterator[Expose]:
                 if not address.done():
                     address.set_exception(error)
 
-        async def expose(connection: Connection, found: pb.Sandbox, port: int) -> str:
+        async def expose(connection: Connection, record: pb.Sandbox, port: int) -> str:
             if connection.config.gateway != DEFAULT_GATEWAY:
-                return await expose_at_gateway(connection, found, port)
-            key = found.id, port
+                return await expose_at_gateway(connection, record, port)
+            key = record.id, port
             if key not in running or running[key][0].done():
-                sandbox = AsyncSandbox(connection, found)
+                sandbox = AsyncSandbox(connection, record)
                 address = asyncio.get_running_loop().create_future()
                 running[key] = tasks.create_task(forward(sandbox, port, address)), address
             return await asyncio.shield(running[key][1])

@@ -27,16 +27,16 @@ from prism_contract.causes import REQUESTED
 Expose = Callable[[Connection, pb.Sandbox, int], Awaitable[str]]
 
 #: How long the signed URL of a port is valid: a day, because the user may open it later.
-_URL_S: Final = 86_400
+_URL_TTL_S: Final = 86_400
 #: Files that are larger cannot be read or edited as a whole.
 _FILE_BYTES_MAX: Final = 4 * 1024 * 1024
-#: Limit for the characters of a program that are also sent as its listed command. A history keeps
-#: no more.
+#: Maximum length of the code shown in command listings. The history has the same limit.
 _LISTED_CODE_MAX: Final = 16_384
 _ENTRIES_MAX: Final = 200
 _MATCHES_PER_FILE_MAX: Final = 20
 _SEARCH_SECONDS: Final = 30.0
-#: Many clients give up after 60 s. Until then, the model must know why no node takes its sandbox.
+#: Many clients give up after 60 s. Time out earlier, so that the model learns why its sandbox was
+#: not scheduled.
 _START_SECONDS: Final = 45.0
 #: How long a server that was just started may take until it listens.
 _LISTEN_SECONDS: Final = 10.0
@@ -70,7 +70,7 @@ Seconds = Annotated[
 
 async def expose_at_gateway(connection: Connection, sandbox: pb.Sandbox, port: int) -> str:
     """Return a signed URL for a port, which leads through the gateway."""
-    return await create_url(connection, sandbox, port, _URL_S, None)
+    return await create_url(connection, sandbox, port, _URL_TTL_S, None)
 
 
 class Tools:
@@ -123,12 +123,14 @@ class Tools:
 
     async def list_sandboxes(self) -> str:
         """List the sandboxes that exist."""
-        found, silent = await list_everywhere(self._connect(), pb.ListSandboxesRequest())
-        infos = [(full_name(each), SandboxInfo.from_proto(each)) for each in found[:_ENTRIES_MAX]]
+        sandboxes, unreachable = await list_everywhere(self._connect(), pb.ListSandboxesRequest())
+        infos = [
+            (full_name(each), SandboxInfo.from_proto(each)) for each in sandboxes[:_ENTRIES_MAX]
+        ]
         lines = [f"{name}  {each.state}  {each.image}" for name, each in infos]
-        if len(found) > _ENTRIES_MAX:
-            lines.append(f"[{len(found) - _ENTRIES_MAX} more]")
-        lines += [f"[{describe_unreachable(region)}]" for region in silent]
+        if len(sandboxes) > _ENTRIES_MAX:
+            lines.append(f"[{len(sandboxes) - _ENTRIES_MAX} more]")
+        lines += [f"[{describe_unreachable(region)}]" for region in unreachable]
         return "\n".join(lines) or "There are no sandboxes. Create one with create_sandbox."
 
     async def delete_sandbox(self, sandbox: SandboxName) -> str:
@@ -139,15 +141,17 @@ class Tools:
     async def snapshot_sandbox(
         self,
         sandbox: SandboxName,
-        name: Annotated[str, Field(description="Of a-z, 0-9 and -. Default: a new name")] = "",
+        name: Annotated[
+            str, Field(description="May contain a-z, 0-9 and -. Default: a new name")
+        ] = "",
         ttl_minutes: Annotated[
             float, Field(ge=0, le=1440, description="Remove it after this time; 0: never")
         ] = 1440,
         labels: dict[str, str] | None = None,
     ) -> str:
         """Save the files of a sandbox, so that restore_sandbox can go back to them."""
-        found = await self._find(sandbox)
-        saved = await found.snapshot(
+        target = await self._find(sandbox)
+        saved = await target.snapshot(
             name,
             ttl=ttl_minutes * 60 or None,
             labels={**_LABELS, **(labels or {})},
@@ -168,9 +172,9 @@ class Tools:
         self, sandbox: SandboxName, port: Annotated[int, Field(ge=1, le=65535)]
     ) -> str:
         """Make a server in the sandbox reachable for the user, and return a URL to open."""
-        connection, found = await self._locate(sandbox)
-        url = await self._expose(connection, found, port)
-        if await PortForwarder(connection, found).wait_for_program(port, _LISTEN_SECONDS):
+        connection, record = await self._locate(sandbox)
+        url = await self._expose(connection, record, port)
+        if await PortForwarder(connection, record).wait_for_program(port, _LISTEN_SECONDS):
             return url
         return f"{url}\n[Nothing listens on port {port} yet. Start the server with run_command.]"
 
@@ -221,7 +225,7 @@ class Tools:
     async def read_output(
         self,
         sandbox: SandboxName,
-        command_id: Annotated[str, Field(description="As an earlier result gave it")],
+        command_id: Annotated[str, Field(description="Command id from run_command or run_code")],
         start: Annotated[int, Field(ge=0, description="Position of the first byte")] = 0,
         wait_seconds: Seconds = 10,
     ) -> str:
@@ -249,22 +253,22 @@ class Tools:
         path: FilePath,
         first_line: Annotated[int, Field(ge=1)] = 1,
     ) -> str | Image:
-        """Return a text file from a line on, or an image such as a chart."""
-        found = await self._find(sandbox)
-        data = await found.files.read_bytes(path, limit=_FILE_BYTES_MAX)
+        """Return a text file starting at first_line, or an image such as a chart."""
+        target = await self._find(sandbox)
+        data = await target.files.read_bytes(path, limit=_FILE_BYTES_MAX)
         image_type = _IMAGE_TYPES.get(PurePosixPath(path).suffix.lower())
         if image_type:
             return Image(data=data, format=image_type)
         lines = _decode(data, path).splitlines(keepends=True)
-        text, following = _take_lines(lines, first_line)
-        if following <= len(lines):
-            text += f"\n[{len(lines)} lines in total; go on with first_line={following}]"
+        text, next_line = _take_lines(lines, first_line)
+        if next_line <= len(lines):
+            text += f"\n[{len(lines)} lines in total; go on with first_line={next_line}]"
         return text or f"[{path} has {len(lines)} lines]"
 
     async def write_file(self, sandbox: SandboxName, path: FilePath, content: str) -> str:
         """Write a text file. An existing file is replaced, and missing directories are created."""
-        found = await self._find(sandbox)
-        await found.files.write(path, content)
+        target = await self._find(sandbox)
+        await target.files.write(path, content)
         return f"Wrote {path}."
 
     async def edit_file(
@@ -275,21 +279,21 @@ class Tools:
         new: Annotated[str, Field(description="What replaces it")],
     ) -> str:
         """Replace a part of a text file."""
-        found = await self._find(sandbox)
-        text = _decode(await found.files.read_bytes(path, limit=_FILE_BYTES_MAX), path)
+        target = await self._find(sandbox)
+        text = _decode(await target.files.read_bytes(path, limit=_FILE_BYTES_MAX), path)
         count = text.count(old)
         if count != 1:
             raise ToolError(
                 f"the old text occurs {count} times in {path}; it must occur exactly once"
             )
-        mode = (await found.files.stat(path)).mode
-        await found.files.write(path, text.replace(old, new), mode=mode)
+        mode = (await target.files.stat(path)).mode
+        await target.files.write(path, text.replace(old, new), mode=mode)
         return f"Changed {path}."
 
     async def list_files(self, sandbox: SandboxName, path: FilePath = ".") -> str:
         """List a directory."""
-        found = await self._find(sandbox)
-        entries = await found.files.list(path)
+        target = await self._find(sandbox)
+        entries = await target.files.list(path)
         lines = [
             f"{each.name}/"
             if each.type == "directory"
@@ -309,8 +313,8 @@ class Tools:
     ) -> str:
         """Search the text files below a directory, and return the lines that match."""
         argv = ["grep", "-rnIE", f"-m{_MATCHES_PER_FILE_MAX}", f"--include={files}"]
-        found = await self._find(sandbox)
-        process = await found.start_exec([*argv, "-e", pattern, "--", path])
+        target = await self._find(sandbox)
+        process = await target.start_exec([*argv, "-e", pattern, "--", path])
         async with _killed_when_cancelled(process):
             page = await read_page(process, 0, _SEARCH_SECONDS)
         if page.exit_code is None:
@@ -329,17 +333,17 @@ class Tools:
         first_line: Annotated[int, Field(ge=1)] = 1,
     ) -> str:
         """List the files that were added (A), changed (C) or deleted (D) since the start."""
-        connection, found = await self._locate(sandbox)
-        connection = connection.to(found)
+        connection, record = await self._locate(sandbox)
+        connection = connection.to(record)
         if patch:
-            lines = await _read_patch(connection, found.id, path)
+            lines = await _read_patch(connection, record.id, path)
         else:
-            request = files_pb2.ListChangesRequest(sandbox=found.id, path=path)
+            request = files_pb2.ListChangesRequest(sandbox=record.id, path=path)
             changes = await list_changes(connection, request, _FILE_BYTES_MAX)
             lines = [f"{LETTERS.get(each.type, 'C')} {each.path}\n" for each in changes]
-        text, following = _take_lines(lines, first_line)
-        if following <= len(lines):
-            text += f"\n[{len(lines)} lines in total; go on with first_line={following}]"
+        text, next_line = _take_lines(lines, first_line)
+        if next_line <= len(lines):
+            text += f"\n[{len(lines)} lines in total; go on with first_line={next_line}]"
         return text or (f"[There are {len(lines)} lines]" if lines else "Nothing has changed.")
 
     async def _find(self, sandbox: str) -> AsyncSandbox:

@@ -82,7 +82,7 @@ class PrismSandboxClient(BaseSandboxClient[PrismSandboxClientOptions]):
         return self._wrap(PrismSandboxSession(state, await self._create_sandbox(state)))
 
     async def resume(self, state: SandboxSessionState) -> SandboxSession:
-        """Return a session with the sandbox of an earlier one, which is not started yet.
+        """Return a session that is not started yet, with the sandbox of an earlier session.
 
         If that sandbox does not exist any more, a new one gets the files of the snapshot.
 
@@ -122,7 +122,9 @@ class PrismSandboxClient(BaseSandboxClient[PrismSandboxClientOptions]):
     async def _find_sandbox(self, state: PrismSandboxSessionState) -> AsyncSandbox | None:
         """Return the sandbox of an earlier session, if it can still be used."""
         if state.mount_authority_rebound:
-            return None  # it must not get at credentials that were taken from its mounts
+            # The session must not reuse a sandbox with credentials that were revoked from its
+            # mounts.
+            return None
         connect = AsyncSandbox.connect if self._prism is None else self._prism.connect
         try:
             sandbox = await connect(state.sandbox_id)

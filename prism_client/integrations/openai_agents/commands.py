@@ -19,12 +19,12 @@ from prism_client.aio.exec import AsyncExec
 from prism_client.compat import wait_for
 from prism_contract.errors import PrismError
 
-#: Output that is kept for the model: this much of the beginning, and of the end. A model cannot
-#: read more, and counting the tokens takes the SDK a second for each MiB.
+#: Bytes that are kept for the model from the beginning of the output, and from its end. A model
+#: cannot read more, and the SDK needs a second per MiB to count the tokens.
 _KEPT_BYTES: Final = 256 << 10
 #: Exit status of a command whose end is unknown, because its sandbox is gone.
 _LOST: Final = 255
-#: Limit for the last output of a killed command.
+#: How long to wait for the last output of a killed command.
 _KILL_TIMEOUT_S: Final = 5.0
 
 
@@ -35,7 +35,7 @@ class NewOutput:
         self._begin = bytearray()
         self._end = bytearray()
         self._left_out = 0
-        #: A part can end in the middle of a character.
+        #: The decoder is incremental, because a chunk can end in the middle of a character.
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def add(self, data: bytes) -> None:
@@ -43,12 +43,13 @@ class NewOutput:
         free = _KEPT_BYTES - len(self._begin)
         self._begin += data[:free]
         self._end += data[free:]
-        if len(self._end) > 2 * _KEPT_BYTES:  # seldom, because this copies the rest
+        # Trim only rarely, because trimming copies the rest.
+        if len(self._end) > 2 * _KEPT_BYTES:
             self._left_out += len(self._end) - _KEPT_BYTES
             del self._end[:-_KEPT_BYTES]
 
     def take(self, *, is_last: bool) -> str:
-        """Return the output, and forget it."""
+        """Return the buffered output, and clear the buffer."""
         note = f"\n… {self._left_out} bytes left out …\n".encode() if self._left_out else b""
         text = self._decoder.decode(self._begin + note + self._end, is_last)
         self._begin.clear()

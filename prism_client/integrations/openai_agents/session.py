@@ -51,7 +51,7 @@ _is_checking_path: Final = ContextVar("is_checking_path", default=False)
 _TERMINAL: Final = (24, 80)
 _COPY_BYTES: Final = 1 << 20
 _SEND_ATTEMPTS: Final = 5
-#: The end of a command's error messages that is kept.
+#: Number of bytes that are kept from the end of a command's standard error.
 _ERRORS_BYTES: Final = 4096
 #: The file keeps its owner and permissions. A named pipe would block the command.
 _WRITE_SCRIPT: Final = """
@@ -59,7 +59,7 @@ _WRITE_SCRIPT: Final = """
 mkdir -p -- "${1%/*}/" && cat > "$1"
 """
 _READ_SCRIPT: Final = '[ -f "$1" ] && exec head -c "$2" "$1"'
-#: What tar says about a file that a running program changes. The archive is complete nevertheless.
+#: The messages of tar for a file that a running program changes. The archive is still complete.
 _HARMLESS_TAR_ERRORS: Final = ("file changed as we read it", "File removed before we read it")
 
 
@@ -171,7 +171,7 @@ class PrismSandboxSession(BaseSandboxSession):
                     env=environment,
                     user=_name(user),
                     input=input,
-                    timeout=_limit(timeout),
+                    timeout=_prism_timeout(timeout),
                     listed_argv=listed_argv,
                     helper=_is_checking_path.get(),
                 )
@@ -222,7 +222,7 @@ class PrismSandboxSession(BaseSandboxSession):
                 env=await self.state.manifest.environment.resolve(),
                 user=_name(user),
                 terminal=_TERMINAL if tty else None,
-                timeout=_limit(timeout),
+                timeout=_prism_timeout(timeout),
                 on_disconnect="kill",
                 listed_argv=argv,
             )
@@ -257,7 +257,8 @@ class PrismSandboxSession(BaseSandboxSession):
             if not command.has_terminal:
                 # The SDK's tool looks for this text, and tells the model what to do.
                 raise RuntimeError("stdin is not available for this process")
-            with suppress(PrismError):  # if the command has ended, the output says how
+            # If the command has ended, the collected result shows that.
+            with suppress(PrismError):
                 await command.process.write(chars)
         time_ms = resolve_pty_write_yield_time_ms(
             yield_time_ms=250 if yield_time_s is None else int(yield_time_s * 1000),
@@ -325,7 +326,7 @@ class PrismSandboxSession(BaseSandboxSession):
         result = await self._run(
             ["sh", "-c", _READ_SCRIPT, "sh", target, str(max_bytes)], listed_argv=["read", target]
         )
-        # `read` finds out what is wrong.
+        # After a failure, the base class calls `read`, which raises the specific error.
         return (
             result.stdout if result.ok() else await super()._read_bounded(path, max_bytes=max_bytes)
         )
@@ -392,7 +393,7 @@ class PrismSandboxSession(BaseSandboxSession):
         """Write the files of a tar archive into the workspace.
 
         Args:
-            data: What `persist_workspace` has returned.
+            data: An archive from `persist_workspace`.
 
         Raises:
             WorkspaceArchiveWriteError: The archive is damaged, or would write files elsewhere.
@@ -450,7 +451,8 @@ async def _send(process: AsyncExec, file: IO[bytes]) -> None:
             await process.write(chunk)
         await process.close_stdin()
     except PrismError as error:
-        if error.reason != "COMMAND_ENDED":  # its exit status and output say why
+        # If the command has ended, its exit status and output say why.
+        if error.reason != "COMMAND_ENDED":
             raise
 
 
@@ -476,8 +478,8 @@ def _name(user: str | User | None) -> str:
     return user.name if isinstance(user, User) else user or ""
 
 
-def _limit(timeout: float | None) -> float | None:
-    """Return a limit for Prism, where 0 means no limit."""
+def _prism_timeout(timeout: float | None) -> float | None:
+    """Convert a timeout for Prism, which does not accept 0."""
     return None if timeout is None else max(timeout, 0.001)
 
 

@@ -16,7 +16,7 @@ from prism_client import Sandbox
 from prism_client.aio.options import to_seconds
 from prism_client.integrations.smolagents.session import PythonSession, SessionEndedError
 
-#: Output that an agent gets of one step, as with the local executor of smolagents.
+#: Maximum output that an agent gets from one step, as with the local executor of smolagents.
 _OUTPUT_CHARACTERS_MAX: Final = 50_000
 _PIP: Final = ["python3", "-m", "pip", "install", "--no-compile", "-q", "--"]
 #: Some images protect the packages of their system. In a sandbox there is nothing to protect.
@@ -25,9 +25,11 @@ _PIP_SETTINGS: Final = {
     "PIP_DISABLE_PIP_VERSION_CHECK": "1",
     "PIP_ROOT_USER_ACTION": "ignore",
 }
-#: Deletes the sandbox of a program that has crashed. While the program runs, a command runs too.
+#: This idle timeout deletes the sandbox of a crashed program. While the program runs, its Python
+#: session keeps the sandbox busy.
 _IDLE_TIMEOUT_S: Final = 3600
-#: smolagents imports these for each agent, though it uses them only for answers of their types.
+#: smolagents imports these packages for each agent, but needs them only for images and arrays in
+#: answers.
 _OPTIONAL_PACKAGES: Final = frozenset({"PIL", "numpy"})
 
 
@@ -92,7 +94,7 @@ class PrismExecutor(RemotePythonExecutor):
 
     def send_tools(self, tools: dict[str, Any]) -> None:
         """Define tools for the code, and install the packages that they need."""
-        # The patch lets `final_answer` end the code. A tool that has it needs nothing more.
+        # The patch lets `final_answer` end the code. A tool with `_forward` is already patched.
         new = [tool for tool in tools.values() if not hasattr(tool, "_forward")]
         needed = {package for tool in new for package in tool.to_dict()["requirements"]}
         if tools.get("final_answer") in new:
@@ -117,7 +119,8 @@ class PrismExecutor(RemotePythonExecutor):
         """
         if self._session is None:
             self._session = PythonSession(self.sandbox)
-            if self._tools:  # an earlier process has ended
+            # An earlier process has ended, so restore its variables and tools.
+            if self._tools:
                 self.send_variables(self._variables)
                 self.send_tools(self._tools)
         try:

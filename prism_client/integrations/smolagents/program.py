@@ -2,9 +2,9 @@
 
 It uses only the standard library, and works with Python 3.8 and later.
 
-Each line of standard input is a JSON object with the `code` to run and an `end`. What the code
-writes goes to standard error, followed by the `end`. Standard output then gets a JSON object: the
-`text` and perhaps the `image` of the last expression, or the `error` with its `message` and
+Each line of standard input is a JSON object with the `code` to run and an `end` marker. The output
+of the code goes to standard error, followed by the marker. Standard output then gets a JSON object:
+the `text` and perhaps the `image` of the last expression, or the `error` with its `message` and
 `traceback`.
 """
 
@@ -74,7 +74,7 @@ def _describe_error(error: BaseException) -> dict[str, str | None]:
 
 def main() -> None:
     """Run code until standard input ends."""
-    # The code and its child processes cannot disturb these, because they get new descriptors.
+    # Use duplicated descriptors, so that the code and its children cannot disturb the protocol.
     requests = os.fdopen(os.dup(0), encoding="utf-8")
     results = os.fdopen(os.dup(1), "w", encoding="utf-8")
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)

@@ -13,9 +13,9 @@ _PROGRAM: Final = Path(__file__).with_name("program.py")
 _SIGINT: Final = 2
 #: Time that interrupted code has to end. Afterwards the process is killed.
 _GRACE_S: Final = 5.0
-#: Output that is kept of one piece of code. If there is more, the beginning is missing.
+#: Maximum output that is kept for one piece of code. Beyond it, the beginning is dropped.
 _OUTPUT_BYTES_MAX: Final = 1 << 20
-#: Size of a result, such as an image. A larger one could fill the memory of this program.
+#: Maximum size of a result, such as an image. A larger one could fill this program's memory.
 _RESULT_BYTES_MAX: Final = 64 << 20
 
 
@@ -61,18 +61,20 @@ class PythonSession:
                 if not ended.wait(_GRACE_S):
                     self._process.kill()
 
-        watch = Thread(target=stop_late_code, daemon=True)
-        watch.start()
+        watchdog = Thread(target=stop_late_code, daemon=True)
+        watchdog.start()
         try:
             result, written = self._run(code)
         except SessionEndedError as error:
             raise SessionEndedError("\n".join([error.message, *notes])) from None
         except BaseException:
-            self._process.kill()  # a later call must not get the result of this one
+            # Otherwise a later call would get the result of this one.
+            self._process.kill()
             raise
         finally:
             ended.set()
-            watch.join()  # its signal must not reach the next piece of code
+            # The watchdog's signal must not reach the next piece of code.
+            watchdog.join()
         if "error" in result:
             result["traceback"] += "".join(notes)
         return result, written
@@ -92,7 +94,7 @@ class PythonSession:
                 self._process.kill()
                 raise SessionEndedError(f"The result is larger than {_RESULT_BYTES_MAX >> 20} MiB")
             if result.endswith(b"\n") and end.encode() in self._output:
-                # What threads of the code write afterwards belongs to the next piece.
+                # Later output, from threads that the code has started, belongs to the next piece.
                 written, _, self._output = self._output.partition(end.encode())
                 return json.loads(result), written.decode(errors="replace")
         ended = self._process.wait()
