@@ -178,8 +178,9 @@ def mount_points_below(directory: Path) -> list[Path]:
     """Return the mount points below a directory, deepest first."""
     prefix = f"{directory}/"
     found = []
-    for line in Path("/proc/self/mountinfo").read_text(encoding="utf-8").splitlines():
-        point = line.split()[4].encode().decode("unicode_escape")
+    for line in Path("/proc/self/mountinfo").read_bytes().split(b"\n")[:-1]:
+        # The kernel writes white space and backslashes as octal escapes (proc_pid_mountinfo(5)).
+        point = os.fsdecode(line.split(b" ")[4].decode("unicode_escape").encode("latin-1"))
         if point.startswith(prefix):
             found.append(Path(point))
     return sorted(found, key=lambda path: len(path.parts), reverse=True)

@@ -151,7 +151,7 @@ class ExecFiles:
     has_terminal: bool
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Usage:
     """Resource usage of a sandbox."""
 

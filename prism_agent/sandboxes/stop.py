@@ -83,6 +83,8 @@ class StopHandler:
         retry_s = limits.DELETE_RETRY_S
         while True:
             try:
+                if not delete:
+                    usage.count_before_stop(state, handle)
                 await self._terminate(handle, grace)
                 if runtime is not None:
                     usage.count_end(state, handle)

@@ -59,7 +59,7 @@ def _samples(handle: SandboxHandle) -> Iterator[sandbox_pb2.UsageSample]:
 def _add_sample(handle: SandboxHandle, reading: Reading) -> None:
     """Add the current usage of a sandbox to its usage history."""
     history = handle.usage_history
-    sample = (time.time(), reading.cpu_s, reading.memory_mib * MIB, reading.disk_mib * MIB)
+    sample = (time.time(), reading.cpu_s, reading.memory_mib * MIB, (reading.disk_mib or 0) * MIB)
     history.extend(sample)
     del history[: -_HISTORY_SAMPLES_MAX * _SAMPLE_LENGTH]
 
@@ -92,6 +92,14 @@ def _to_proto(
 def count_start(state: AgentState, handle: SandboxHandle) -> None:
     """Count the start of a sandbox."""
     state.ledger.start(handle.record.sandbox_id, state.project_of(handle.record.sandbox_id))
+
+
+def count_before_stop(state: AgentState, handle: SandboxHandle) -> None:
+    """Record the usage of a sandbox while it still runs: its disk cannot be measured afterwards."""
+    sandbox_id = handle.record.sandbox_id
+    if handle.running is not None and state.ledger.runs(sandbox_id):
+        reading = _reading(handle.running.guest.usage(), handle.spec.limits)
+        state.ledger.count(sandbox_id, state.project_of(sandbox_id), reading)
 
 
 def count_end(state: AgentState, handle: SandboxHandle) -> None:
@@ -146,7 +154,7 @@ def _reading(usage: Usage, limits: sandbox_pb2.Limits) -> Reading:
     return Reading(
         cpu_s=(usage.cpu_ns or 0) / 1e9,
         memory_mib=usage.memory_bytes / MIB,
-        disk_mib=(disk_bytes or 0) / MIB,
+        disk_mib=None if disk_bytes is None else disk_bytes / MIB,
         cpu_cores=limits.cpu_millicores / 1000,
         memory_limit_mib=limits.memory_bytes / MIB,
     )

@@ -41,12 +41,13 @@ class Reading(msgspec.Struct, frozen=True):
 
     Attributes:
         cpu_s: Its CPU time since its start; 0 if nothing counts it.
+        disk_mib: Its disk space; None if it cannot be measured now. Then the last value stays.
         cpu_cores: Its CPU limit.
     """
 
     cpu_s: float
     memory_mib: float
-    disk_mib: float
+    disk_mib: float | None
     cpu_cores: float
     memory_limit_mib: float
 
@@ -147,7 +148,8 @@ class UsageLedger:
             sums.cpu_limit_s += reading.cpu_cores * elapsed_s
             sums.memory_limit_mib_s += reading.memory_limit_mib * elapsed_s
             counted.cpu_s, counted.memory_mib = reading.cpu_s, reading.memory_mib
-            counted.disk_mib = reading.disk_mib
+            if reading.disk_mib is not None:
+                counted.disk_mib = reading.disk_mib
         sums.disk_mib_s += counted.disk_mib * elapsed_s
         self.has_changes = True
 

@@ -364,14 +364,14 @@ class NamespaceRuntime(CgroupRuntime):
         usage = self._cgroups.usage(RuntimeState(record).cgroup)
         helpers = 2 if record.device == DEVICE else 1  # the supervisor, and the relay of a network
         return Usage(
-            True,
-            usage.memory_bytes,
-            max(0, usage.processes - helpers),
-            usage.oom_kills,
-            usage.cpu_ns,
-            usage.memory_limit_bytes,
-            disk_bytes,
-            open_files,
+            is_counted=True,
+            memory_bytes=usage.memory_bytes,
+            processes=max(0, usage.processes - helpers),
+            oom_kills=usage.oom_kills,
+            cpu_ns=usage.cpu_ns,
+            memory_limit_bytes=usage.memory_limit_bytes,
+            disk_bytes=disk_bytes,
+            open_files_max=open_files,
         )
 
     # ── sweep ──

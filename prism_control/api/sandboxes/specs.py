@@ -429,7 +429,7 @@ def _parse_path(path: str, field: str) -> str:
     path = posixpath.normpath("/" + path.lstrip("/"))
     if path == "/" or f"/{path.split('/')[1]}" in _KERNEL_DIRECTORIES:
         raise InvalidArgumentError(
-            f"{field}: {path} cannot be a volume: use a directory outside "
+            f"{field}: {path} cannot be a mount point: use a directory outside "
             f"{', '.join(_KERNEL_DIRECTORIES)}, such as /data",
             field=field,
         )

@@ -2,8 +2,10 @@
 
 import itertools
 
+from msgspec import msgpack
 from prism.sandbox.v1 import sandbox_pb2
 
+from prism_agent.sandboxes.state import LEDGER
 from prism_contract.limits import MIB
 from prism_daemon_base.capabilities import Capability
 from tests.integration.agent.control_plane import FakeControlPlane
@@ -11,6 +13,7 @@ from tests.integration.agent.process import AgentProcess
 from tests.integration.agent.shared_fixtures import SHARED_LOOP
 from tests.integration.agent.steps import limited
 from tests.integration.agent.suite import needs
+from tests.integration.harness import until
 
 pytestmark = [SHARED_LOOP, needs(Capability.LIMITS)]
 _numbers = itertools.count(1)
@@ -72,3 +75,19 @@ async def test_execs_that_overlap_say_so(
     assert (first.overlaps, second.overlaps) == (True, True)
     assert first.peak_memory_bytes > 100 * MIB
     assert not (await used(agent, sandbox, "true")).overlaps
+
+
+@needs(Capability.DISK)
+async def test_the_ledger_for_bills_has_the_disk_space_of_a_stopped_sandbox(
+    agent: AgentProcess, control_plane: FakeControlPlane
+) -> None:
+    sandbox = await begin(control_plane)
+    await used(agent, sandbox, "head -c 40000000 /dev/urandom > f; sync f")
+    await control_plane.halt(sandbox)
+
+    async def is_recorded() -> bool:
+        path = agent.data_dir / LEDGER
+        counted = msgpack.decode(path.read_bytes())["sandboxes"] if path.exists() else {}
+        return bool(counted.get(sandbox, {}).get("disk_mib", 0) >= 38)
+
+    await until(is_recorded)

@@ -1,0 +1,20 @@
+"""The list of mount points."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from prism_agent.linux.mounts import mount_points_below
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_mount_points_are_found_in_a_directory_with_any_name(tmp_path: Path) -> None:
+    directory = tmp_path / "dätä \\n"
+    (point := directory / "a b").mkdir(parents=True)
+    subprocess.run(["mount", "-t", "tmpfs", "test", point], check=True)
+    try:
+        assert mount_points_below(directory) == [point]
+    finally:
+        subprocess.run(["umount", point], check=True)
