@@ -303,7 +303,7 @@ def restore(backup: str, name: str, data_dir: str, raft: str, api: str) -> int:
     to the new one, start it with a new --data-dir.
     """
     settings.check_private_paths()
-    made = restoring.restore(
+    restored = restoring.restore(
         Path(backup),
         Path(data_dir),
         validate_name(name, "--name"),
@@ -311,13 +311,15 @@ def restore(backup: str, name: str, data_dir: str, raft: str, api: str) -> int:
         str(parse_address(api, "--api", API_PORT)),
     )
     click.echo(
-        f"Created cluster {made.cluster_id} with {made.sandboxes} sandboxes and {made.nodes} nodes "
-        f"from the backup. Start it with: prismd --name={name} --data-dir={data_dir}"
+        f"Created cluster {restored.cluster_id} with {restored.sandboxes} sandboxes and "
+        f"{restored.nodes} nodes from the backup. Start it with: "
+        f"prismd --name={name} --data-dir={data_dir}"
     )
-    if made.saved:
+    if restored.saved:
         click.echo(
-            f"The backup lists {made.saved} snapshots and saved images, but does not have their "
-            "data: `prismctl snapshot ls` and `prismctl image ls` show which ones lack a copy."
+            f"The backup lists {restored.saved} snapshots and saved images, but does not have "
+            "their data: `prismctl snapshot ls` and `prismctl image ls` show which ones lack a "
+            "copy."
         )
     return 0
 
@@ -342,11 +344,11 @@ def recover(name: str, data_dir: str, yes: bool) -> int:
             f"recover: would make {name} the only control node of its cluster. Do this only if a "
             "majority is permanently lost and no other survivor has a newer log; then add --yes"
         )
-    found = restoring.recover(Path(data_dir), name)
-    others = [m.name for m in found.before.members if m not in found.after.members]
+    result = restoring.recover(Path(data_dir), name)
+    others = [m.name for m in result.before.members if m not in result.after.members]
     click.echo(
         f"{name} is now the only control node (removed: {', '.join(others) or 'none'}). Its log "
-        f"ends at term {found.last[0]}, index {found.last[1]}; {found.uncommitted_entries} "
+        f"ends at term {result.last[0]}, index {result.last[1]}; {result.uncommitted_entries} "
         "entries were not known to be committed"
     )
     return 0

@@ -1,13 +1,13 @@
 """How a new control node gets the certificate authority of its cluster (docs/adr/0122).
 
-Each new control node begins with an authority of its own. It asks the addresses in --join for
-theirs, and proves in one of three ways that it may have it:
+Each new control node begins with an authority of its own. It asks the addresses in --join for their
+authority, and proves in one of three ways that it may receive that authority:
 
 - With a join token. The fingerprint in the token also authenticates the server.
 - With the secret in --join-secret. The server proves that it has the secret too.
 - By its address. The server connects to the addresses that it expects, and looks for the caller's
-  certificate there. While it has no cluster, it expects those in its own --join. After that it
-  expects only those of `prismctl control-node add`.
+  certificate there. While the server has no cluster, it expects the addresses in its own --join.
+  After that it expects only addresses from `prismctl control-node add`.
 
 Among control nodes without a cluster, the authority with the smallest fingerprint wins.
 """
@@ -51,7 +51,7 @@ _CONNECT_TIMEOUT_S: Final = 2.0
 _CALL_TIMEOUT_S: Final = 5.0
 #: Rate limit: unauthenticated callers can make a server connect to the expected addresses only once
 #: in this time.
-_LOOK_AGAIN_S: Final = 0.2
+_PROBE_INTERVAL_S: Final = 0.2
 _SIGNATURE: Final = ec.ECDSA(hashes.SHA256())
 
 
@@ -60,14 +60,14 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
 
     Args:
         own: The authority of this control node.
-        settings: Has the addresses of the others, and the proofs.
+        settings: Contains the addresses of the other control nodes, and the join token or secret.
         has_cluster: Returns whether this control node belongs to a cluster.
         machine: Returns the replicated state.
         confirm: Returns when the state has all writes that were acknowledged before.
 
     Attributes:
-        problem: Why this control node does not get the authority of the others; empty: it has it,
-            or they do not answer.
+        problem: Why this control node cannot get the authority from its peers. Empty if it has the
+            authority, or if the peers do not answer.
     """
 
     def __init__(
@@ -84,11 +84,11 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         self._machine = machine
         self._confirm = confirm
         self.problem = ""
-        self._looking = asyncio.Lock()
+        self._probe_lock = asyncio.Lock()
         #: The certificates at the expected addresses, and the monotonic time at which they were
         #: fetched.
-        self._shown: list[bytes] = []
-        self._shown_s = float("-inf")
+        self._peer_certificates: list[bytes] = []
+        self._probed_s = float("-inf")
 
     @property
     def _is_final(self) -> bool:
@@ -96,7 +96,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
 
     @property
     def _is_founder(self) -> bool:
-        """Whether this control node may still agree on an authority with others like itself."""
+        """Whether this control node is forming a new cluster, and can still change authority."""
         settings = self._settings
         return bool(settings.bootstrap_expect) and not settings.join_token and not self._is_final
 
@@ -106,14 +106,14 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         """Ask the others, until this control node has the authority of a cluster.
 
         Args:
-            own_address: Its Raft address, for the advice to operators.
+            own_address: The Raft address of this control node, for messages to operators.
 
         Raises:
             StartupError: The cluster refuses the join token.
         """
         while not self._is_final:
-            found = await asyncio.gather(*map(self._ask, self._settings.join))
-            problem = next(filter(None, found), "").replace("{address}", own_address)
+            problems = await asyncio.gather(*map(self._ask, self._settings.join))
+            problem = next(filter(None, problems), "").replace("{address}", own_address)
             if problem and problem != self.problem and not self._is_final:
                 logger.warning("no certificate of the cluster yet: %s", problem)
             self.problem = problem
@@ -188,11 +188,12 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
     async def GetAuthority(  # noqa: N802
         self, request: pb.GetAuthorityRequest, context: Context
     ) -> pb.GetAuthorityResponse:
-        """Return the authority to a control node that may have it."""
+        """Return the authority to a control node that proves that it is authorized."""
         mine, theirs = tls.fingerprint(), request.fingerprint
         answer, was_founder = pb.GetAuthorityResponse(), self._is_founder
         if not was_founder and not self._has_cluster():
-            return answer  # it waits to join, so it has nothing to give
+            # This node is waiting to join, so it has no cluster authority to send.
+            return answer
         match request.WhichOneof("proof"):
             case "token":
                 await self._check_token(request.token)
@@ -226,11 +227,13 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         )
 
     async def _check_address(self, signature: bytes, message: bytes) -> None:
-        async with self._looking:
-            if time.monotonic() - self._shown_s > _LOOK_AGAIN_S:
-                self._shown = await asyncio.gather(*map(_certificate_at, self._expected()))
-                self._shown_s = time.monotonic()
-        if any(_has_signed(each, signature, message) for each in self._shown):
+        async with self._probe_lock:
+            if time.monotonic() - self._probed_s > _PROBE_INTERVAL_S:
+                self._peer_certificates = await asyncio.gather(
+                    *map(_certificate_at, self._expected_addresses())
+                )
+                self._probed_s = time.monotonic()
+        if any(_has_signed(each, signature, message) for each in self._peer_certificates):
             return
         if self._has_cluster():
             raise PermissionDeniedError(
@@ -245,7 +248,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
             "it does not reach this control node at an address in its --join"
         )
 
-    def _expected(self) -> list[str]:
+    def _expected_addresses(self) -> list[str]:
         """Return the Raft addresses of the control nodes that need no other proof."""
         if not self._has_cluster():
             return [] if self._settings.join_secret else list(self._settings.join)
@@ -254,7 +257,7 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
 
 
 def _message(kind: str, server: str, caller: str) -> bytes:
-    """Return what a proof signs. It names the server's authority, so no other server accepts it."""
+    """Return the message to sign. It names the server's authority, to prevent replays."""
     return f"prism authority {kind} {server} {caller}".encode()
 
 

@@ -55,7 +55,7 @@ class CatalogueKeeper:
                 HistoryKeeper(api, is_replicating),
             )  # fmt: skip
             tasks = [group.create_task(each.run()) for each in duties]
-            while api.forwarder.leads:  # noqa: ASYNC110 - nothing signals the end
+            while api.forwarder.leads:  # noqa: ASYNC110 - no event signals the loss of leadership
                 await asyncio.sleep(_INTERVAL_S)
             for task in tasks:
                 task.cancel()

@@ -45,15 +45,15 @@ _INTERVAL_S: Final = 0.25
 #: A node is told again to delete an object after this time, if it still reports it.
 _AGAIN_S: Final = 2.0
 #: Interval between two listings of a node whose inventory is incomplete.
-_CROWDED_S: Final = 30.0
+_FULL_LISTING_INTERVAL_S: Final = 30.0
 #: Interval between two searches for expired names, and the maximum items in one command.
 _NAMES_S, _ITEMS_MAX = 5.0, 1000
-#: Time in which a node reports what it has stored.
-_REPORT_MS: Final = 10_000
+#: Maximum time that a node needs to report an object that it has stored.
+_REPORT_TIMEOUT_MS: Final = 10_000
 #: Interval between two sweeps of the object store. It doubles while no folder can be removed.
 _STORE_MIN_S, _STORE_MAX_S = 1.0, 300.0
 #: Maximum folders that are removed at the same time, and the timeout for one removal.
-_FOLDERS_MAX, _REMOVE_S = 16, 600.0
+_FOLDERS_MAX, _REMOVE_TIMEOUT_S = 16, 600.0
 
 
 class Collector:
@@ -68,7 +68,7 @@ class Collector:
         self._api = api
         self._is_replicating = is_replicating
         #: By node id and reference: the loop time before which the delete is not repeated.
-        self._again_s: dict[tuple[str, str], float] = {}
+        self._retry_at_s: dict[tuple[str, str], float] = {}
 
     async def run(self) -> None:
         """Work until cancelled."""
@@ -76,8 +76,8 @@ class Collector:
         deleting: dict[str, asyncio.Task[None]] = {}
         has_garbage = self._api.memory.has_garbage
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._end_names())
-            group.create_task(self._sweep_crowded())
+            group.create_task(self._remove_expired_names())
+            group.create_task(self._sweep_unlisted())
             group.create_task(self._sweep_store())
             while True:
                 has_garbage.clear()
@@ -93,7 +93,8 @@ class Collector:
 
     async def _propose(self, kind: Callable[[tuple[str, ...]], Command], items: list[str]) -> None:
         if items := items[:_ITEMS_MAX]:
-            with contextlib.suppress(PrismError):  # the next pass finds them again
+            with contextlib.suppress(PrismError):
+                # After a failure, the next pass finds the items again.
                 await commit(self._api, kind(tuple(items)), 128 * len(items))
 
     # ── references ──
@@ -103,7 +104,7 @@ class Collector:
         leases, holders = self._api.machine().catalogue.leases.values(), self._api.memory.holders
         await self._propose(EndLeases, [it.id for it in leases if it.holder not in holders])
 
-    async def _end_names(self) -> None:
+    async def _remove_expired_names(self) -> None:
         while True:
             await asyncio.sleep(_NAMES_S)
             machine, now_ms = self._api.machine(), time.time_ns() // 1_000_000
@@ -124,43 +125,49 @@ class Collector:
         if not (row.is_cache or row.expire_ms):
             return False
         catalogue = self._api.machine().catalogue
-        is_there = catalogue.reporters(row.reference) or catalogue.unlisted(row.node_id)
-        return 0 < row.expire_ms <= now_ms or (not is_there and now_ms > row.create_ms + _REPORT_MS)
+        may_exist = catalogue.reporters(row.reference) or catalogue.unlisted(row.node_id)
+        return 0 < row.expire_ms <= now_ms or (
+            not may_exist and now_ms > row.create_ms + _REPORT_TIMEOUT_MS
+        )
 
     # ── nodes ──
 
     def _garbage_on_nodes(self) -> dict[str, list[str]]:
         """Return the references to delete now, by the ids of the nodes."""
         catalogue, now_s = self._api.machine().catalogue, asyncio.get_running_loop().time()
-        self._again_s = {key: at_s for key, at_s in self._again_s.items() if at_s > now_s}
-        found: dict[str, list[str]] = {}
+        self._retry_at_s = {key: at_s for key, at_s in self._retry_at_s.items() if at_s > now_s}
+        by_node: dict[str, list[str]] = {}
         for reference in catalogue.reported_as(Status.TOMBSTONE):
             for node_id in catalogue.reporters(reference):
-                if (node_id, reference) not in self._again_s:
-                    found.setdefault(node_id, []).append(reference)
-        return found
+                if (node_id, reference) not in self._retry_at_s:
+                    by_node.setdefault(node_id, []).append(reference)
+        return by_node
 
-    async def _sweep_crowded(self) -> None:
+    async def _sweep_unlisted(self) -> None:
         """Look for garbage on the nodes that have more objects than fit into their inventories."""
 
         async def sweep(node: NodeRow) -> None:
             options = call_options(AGENT_TIMEOUT_S)
             images = agent_of(self._api, node).ListImages(ListImagesRequest(), **options)
-            found = [
+            references = [
                 it
                 for each in (await call_agent(images, node.name)).images
                 for it in each.references
             ]
             disks = snapshots_of(self._api, node).ListSnapshots(ListSnapshotsRequest(), **options)
-            found += (SNAPSHOT + it.name for it in (await call_agent(disks, node.name)).snapshots)
+            references += (
+                SNAPSHOT + it.name for it in (await call_agent(disks, node.name)).snapshots
+            )
             status = self._api.machine().catalogue.status
-            await self._delete(node, [it for it in found if status(it) is Status.TOMBSTONE])
+            await self._delete(node, [it for it in references if status(it) is Status.TOMBSTONE])
 
         while True:
-            await asyncio.sleep(_CROWDED_S)
+            await asyncio.sleep(_FULL_LISTING_INTERVAL_S)
             machine = self._api.machine()
-            crowded = [node for node in ready_nodes(machine) if machine.catalogue.unlisted(node.id)]
-            await ask_some(crowded, sweep)
+            incomplete = [
+                node for node in ready_nodes(machine) if machine.catalogue.unlisted(node.id)
+            ]
+            await ask_some(incomplete, sweep)
 
     async def _delete(self, node: NodeRow, references: list[str]) -> None:
         for reference in references:
@@ -169,8 +176,9 @@ class Collector:
             except PrismError as error:
                 logger.info("node %s still has %s: %s", node.name, reference, error)
         again_s = asyncio.get_running_loop().time() + _AGAIN_S
-        self._again_s.update(((node.id, each), again_s) for each in references)
-        self._api.memory.has_garbage.set()  # more may have come meanwhile
+        self._retry_at_s.update(((node.id, each), again_s) for each in references)
+        # More garbage may have appeared during the deletion.
+        self._api.memory.has_garbage.set()
 
     # ── the object store ──
 
@@ -181,14 +189,14 @@ class Collector:
             async with asyncio.TaskGroup() as group:
                 tasks = {
                     each.name: group.create_task(self._remove(each, node))
-                    for each, node in self._due()
+                    for each, node in self._choose_garbage_folders()
                 }
             removed = [name for name, task in tasks.items() if task.result()]
             await self._propose(ForgetFolders, removed)
             has_failed = bool(tasks) and not removed
             pause_s = min(2 * pause_s, _STORE_MAX_S) if has_failed else _STORE_MIN_S
 
-    def _due(self) -> list[tuple[Folder, NodeRow]]:
+    def _choose_garbage_folders(self) -> list[tuple[Folder, NodeRow]]:
         """Return some garbage, each with a node that can remove it."""
         machine = self._api.machine()
         garbage = machine.catalogue.stored.garbage
@@ -207,7 +215,7 @@ class Collector:
         agent: agent_pb2_grpc.ObjectStoreServiceAsyncStub
         agent = agent_pb2_grpc.ObjectStoreServiceStub(self._api.channel_to(node))
         try:
-            call = agent.RemoveFolder(request, **call_options(_REMOVE_S))
+            call = agent.RemoveFolder(request, **call_options(_REMOVE_TIMEOUT_S))
             await call_agent(call, node.name)
         except PrismError as error:
             logger.warning("node %s has removed nothing in the object store: %s", node.name, error)

@@ -1,7 +1,7 @@
 """Forms a new cluster with other nodes, or joins a running one.
 
 `raft.membership.formation` makes the decisions. This module does the I/O for it: it asks the peers
-and saves what this node has accepted.
+and saves the configuration that this node has accepted.
 """
 
 import asyncio
@@ -200,7 +200,7 @@ class ClusterFormation:
                 accepted = self._store.formation
                 known = accepted is not None and accepted.cluster_id == decision.cluster_id
                 # All members must write the same first entry. The peers may have changed their
-                # configuration since then, so the accepted one is right.
+                # configuration since then, so use the configuration that this node has accepted.
                 first = self._accepted() if known else decision.configuration
                 self._start(decision.cluster_id, first)
                 return True
@@ -256,8 +256,8 @@ class ClusterFormation:
         accepted = self._store.formation
         encoded = msgspec.msgpack.encode(configuration)
         # An interrupted proposal continues with the same cluster id.
-        same = accepted is not None and accepted.configuration == encoded
-        cluster_id = accepted.cluster_id if accepted and same else new_cluster_id()
+        is_same_proposal = accepted is not None and accepted.configuration == encoded
+        cluster_id = accepted.cluster_id if accepted and is_same_proposal else new_cluster_id()
         self._accept(cluster_id, configuration)
         request = raft_pb2.FormRequest(
             cluster_id=cluster_id,
@@ -278,7 +278,8 @@ class ClusterFormation:
                 return False
         current = self._store.formation
         if current is None or current.cluster_id != cluster_id:
-            return False  # Meanwhile this member has accepted another member's proposal.
+            # Meanwhile this member has accepted another member's proposal.
+            return False
         self._start(cluster_id, configuration)
         return True
 

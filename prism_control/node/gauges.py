@@ -98,13 +98,13 @@ def _sandboxes_and_nodes(machine: Machine) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "prism_scheduler_pending", "Sandboxes that wait for a node.", counts[SandboxState.PENDING]
     )
-    found = Counter(row.state for row in machine.nodes())
-    nodes = {state.name: found[state] for state in NodeState}
+    by_state = Counter(row.state for row in machine.nodes())
+    nodes = {state.name: by_state[state] for state in NodeState}
     yield _gauge("prism_nodes", "Number of worker nodes.", "state", nodes)
 
 
 def _projects(machine: Machine) -> Iterator[Metric]:
-    """Yield what the sandboxes and volumes of each project hold, also while they are stopped."""
+    """Yield the resource usage of each project, including its stopped sandboxes."""
     sandboxes, cpu, memory, disk = (
         GaugeMetricFamily(f"prism_project_{name}", text, labels=["project"])
         for name, text in (

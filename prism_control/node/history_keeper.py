@@ -39,13 +39,13 @@ logger = logging.getLogger(__name__)
 #: Maximum histories in one commit, and the maximum size of their specs.
 _BATCH_MAX, _BATCH_BYTES_MAX = 200, MIB
 #: Timeout for a save, for which the node syncs its disk.
-_SAVE_S: Final = 120.0
+_SAVE_TIMEOUT_S: Final = 120.0
 #: Pause after a failure.
 _RETRY_S: Final = 1.0
 #: A history gets no new version while the last one waits for its replica, at most for this time.
-_HELD_MS: Final = 30_000
+_REPLICA_WAIT_MS: Final = 30_000
 #: Interval between two searches for old versions, and how long the remaining quota is cached.
-_TIDY_S, _ROOM_S = 1.0, 5.0
+_PRUNE_INTERVAL_S, _QUOTA_CACHE_S = 1.0, 5.0
 #: Maximum size of a node's description of one version, without the spec.
 _ANSWER_BYTES_MAX: Final = 16 * 1024
 
@@ -63,15 +63,15 @@ class HistoryKeeper:
         self._is_replicating = is_replicating
         self._quota = StoredQuota(api)
         #: Ids of the sandboxes whose histories may have old versions.
-        self._untidy = set(api.machine().catalogue.history_ids())
+        self._to_prune = set(api.machine().catalogue.history_ids())
         #: By project: the monotonic time of the measurement, and the room in its quota.
-        self._rooms: dict[str, tuple[float, int]] = {}
+        self._remaining_quotas: dict[str, tuple[float, int]] = {}
 
     async def run(self) -> None:
         """Work until cancelled."""
         memory, saving = self._api.memory, dict[str, asyncio.Task[None]]()
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._tidy())
+            group.create_task(self._prune())
             while True:
                 await memory.has_due_histories.wait()
                 memory.has_due_histories.clear()
@@ -91,7 +91,9 @@ class HistoryKeeper:
 
     async def _save(self, node: NodeRow, urgent: Sequence[str], others: Sequence[str]) -> None:
         api, refusals, chosen, size = self._api, dict[str, str](), list[SandboxRow](), 0
-        for key in dict.fromkeys((*urgent, *(each for each in others if not self._is_held(each)))):
+        for key in dict.fromkeys(
+            (*urgent, *(each for each in others if not self._awaits_replica(each)))
+        ):
             row = api.machine().sandbox_by_id(key)
             if (
                 row is None
@@ -105,23 +107,24 @@ class HistoryKeeper:
         if chosen:
             refusals |= await self._commit(node, chosen)
         if refusals:
-            api.memory.due_histories.pop(node.id, None)  # the node answers with a new list
+            # Discard the old list, because the node answers with a new one.
+            api.memory.due_histories.pop(node.id, None)
             request = steps_pb2.ConfirmHistoriesRequest(refusals=refusals)
             call = steps_of(api, node).ConfirmHistories(request, **call_options(AGENT_TIMEOUT_S))
             await call_agent(call, node.name)
 
-    def _is_held(self, sandbox_id: str) -> bool:
+    def _awaits_replica(self, sandbox_id: str) -> bool:
         """Return whether a new version should wait, because the last one is still replicating."""
         machine = self._api.machine()
         for last in machine.catalogue.versions(sandbox_id)[-1:]:
-            is_young = time.time_ns() // 1_000_000 < last.create_ms + _HELD_MS
-            return is_young and machine.replica_count(last) < last.copies
+            is_recent = time.time_ns() // 1_000_000 < last.create_ms + _REPLICA_WAIT_MS
+            return is_recent and machine.replica_count(last) < last.copies
         return False
 
     async def _commit(self, node: NodeRow, sandboxes: list[SandboxRow]) -> dict[str, str]:
         """Add a version of some histories. Return `ConfirmHistoriesRequest.refusals`."""
         api, machine = self._api, self._api.machine()
-        rooms = await self._measure_rooms({row.project for row in sandboxes})
+        rooms = await self._measure_remaining_quotas({row.project for row in sandboxes})
         async with records.leased(api) as lease:
             request = steps_pb2.SaveHistoriesRequest(room_bytes=rooms)
             places = {row.id: (2 * number, row) for number, row in enumerate(sandboxes)}
@@ -130,7 +133,7 @@ class HistoryKeeper:
                     machine.image_owner(row.project), lease, part, is_snapshot=True
                 )
                 request.names[key] = name.removeprefix(SNAPSHOT)
-            call = steps_of(api, node).SaveHistories(request, **call_options(_SAVE_S))
+            call = steps_of(api, node).SaveHistories(request, **call_options(_SAVE_TIMEOUT_S))
             versions = []
             for saved in (await call_agent(call, node.name)).histories:
                 key = saved.snapshot.sandbox_id
@@ -142,7 +145,7 @@ class HistoryKeeper:
         rows = api.machine().catalogue.rows
         for added in filter(None, (rows.get(each.row.reference) for each in versions)):
             api.memory.notice((added.reference, added.parent))
-            self._untidy.add(added.sandbox_id)
+            self._to_prune.add(added.sandbox_id)
         outcomes = zip(versions, cast("HistoriesSaved", result).refusals, strict=True)
         return {it.row.sandbox_id: why for it, why in outcomes if why != HistoriesSaved.AGAIN}
 
@@ -157,14 +160,15 @@ class HistoryKeeper:
         snapshot.ClearField("expire_time")
         snapshot.spec.CopyFrom(assignment_proto(row, with_spec=True).spec)
         name_origin(machine, row, snapshot)
-        # No client can write this name, so none can take it or remove it.
-        owner, told = machine.image_owner(row.project), snapshot.history
+        # No client can write this name, so no client can take it over or remove it.
+        owner, history = machine.image_owner(row.project), snapshot.history
         name = add_owner(owner, f"{SNAPSHOT}{row.id}.{lease}")
         save = records.snapshot_save(self._api, lease, name, snapshot, node, part)
-        files = told.files_step if told.HasField("files_step") else -1
+        files = history.files_step if history.HasField("files_step") else -1
         steps = Steps(
-            told.first_step, told.last_step, files, told.commands, told.failed_commands,
-            told.steps_with_files, told.last_exit_code if told.HasField("last_exit_code") else None,
+            history.first_step, history.last_step, files, history.commands, history.failed_commands,
+            history.steps_with_files,
+            history.last_exit_code if history.HasField("last_exit_code") else None,
             row.name, snapshot.image, row.spec.labels, row.create_ms, row.spec.history_ms,
         )  # fmt: skip
         earlier = machine.catalogue.versions(row.id)
@@ -176,45 +180,51 @@ class HistoryKeeper:
         )  # fmt: skip
         return HistoryVersion(saved.generation, version, save.base)
 
-    async def _measure_rooms(self, projects: Iterable[str]) -> dict[str, int]:
+    async def _measure_remaining_quotas(self, projects: Iterable[str]) -> dict[str, int]:
         """Return the remaining snapshot quota of each of these projects that has such a quota."""
-        machine, now_s, found = self._api.machine(), time.monotonic(), {}
-        self._rooms = {key: it for key, it in self._rooms.items() if now_s < it[0] + _ROOM_S}
+        machine, now_s, remaining = self._api.machine(), time.monotonic(), {}
+        self._remaining_quotas = {
+            key: it for key, it in self._remaining_quotas.items() if now_s < it[0] + _QUOTA_CACHE_S
+        }
         for project in projects:
             row = machine.project(project)
             if row is not None and row.quota.snapshot_bytes:
-                if project not in self._rooms:
+                if project not in self._remaining_quotas:
                     used = await self._quota.measure(machine, project, images=False)
-                    self._rooms[project] = now_s, row.quota.snapshot_bytes - used.snapshot_bytes
-                found[project] = max(0, self._rooms[project][1])
-        return found
+                    self._remaining_quotas[project] = (
+                        now_s,
+                        row.quota.snapshot_bytes - used.snapshot_bytes,
+                    )
+                remaining[project] = max(0, self._remaining_quotas[project][1])
+        return remaining
 
-    async def _tidy(self) -> None:
+    async def _prune(self) -> None:
         """Remove the names of the versions that later ones have replaced."""
         while True:
-            await asyncio.sleep(_TIDY_S)
+            await asyncio.sleep(_PRUNE_INTERVAL_S)
             machine, old = self._api.machine(), list[str]()
-            for key in tuple(self._untidy):
+            for key in tuple(self._to_prune):
                 versions = machine.catalogue.versions(key)
                 if len({row.steps.first for row in versions}) == len(versions):
-                    self._untidy.remove(key)
+                    self._to_prune.remove(key)
                 # Skip versions that are being replicated. Otherwise a history that grows fast would
                 # never get its second replica.
-                found = (row.reference for row in machine.superseded_versions(key))
-                old += (each for each in found if not self._is_replicating(each))
+                references = (row.reference for row in machine.superseded_versions(key))
+                old += (each for each in references if not self._is_replicating(each))
             if old := old[: 5 * _BATCH_MAX]:
-                with contextlib.suppress(PrismError):  # the next pass finds them again
+                with contextlib.suppress(PrismError):
+                    # After a failure, the next pass finds these versions again.
                     await commit(self._api, RemoveNames(tuple(old)), 128 * len(old))
                 self._api.memory.has_garbage.set()
 
 
 def _check(node: NodeRow, snapshot: snapshot_pb2.Snapshot) -> None:
-    told = snapshot.history
-    counts = told.commands, told.failed_commands, told.steps_with_files
-    files = told.files_step if told.HasField("files_step") else told.last_step
+    history = snapshot.history
+    counts = history.commands, history.failed_commands, history.steps_with_files
+    files = history.files_step if history.HasField("files_step") else history.last_step
     is_valid = (
-        0 <= told.first_step <= files <= told.last_step <= AMOUNT_MAX
-        and all(0 <= each <= told.last_step - told.first_step + 1 for each in counts)
+        0 <= history.first_step <= files <= history.last_step <= AMOUNT_MAX
+        and all(0 <= each <= history.last_step - history.first_step + 1 for each in counts)
         and 0 <= snapshot.data_bytes <= AMOUNT_MAX
         and len(snapshot.layers) <= SNAPSHOT_BLOBS_MAX
         and snapshot.ByteSize() <= _ANSWER_BYTES_MAX

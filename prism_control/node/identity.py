@@ -24,7 +24,8 @@ def load_identity(settings: NodeSettings, store: LogStore) -> Identity:
     if identity is None:
         identity = Identity(secrets.randbits(63) or 1, settings.name or generate_name(digits=0))
     elif settings.name and not identity.cluster_id and store.formation is None:
-        identity = replace(identity, name=settings.name)  # nobody knows the earlier one
+        # No other node knows the earlier name yet, so it can change.
+        identity = replace(identity, name=settings.name)
     elif settings.name and settings.name != identity.name:
         raise StartupError(
             f"--name: --data-dir {settings.data_dir} belongs to node {identity.name!r}; use "
@@ -53,9 +54,9 @@ def _find_host(settings: NodeSettings, identity: Identity) -> str:
     join = [parse_address(each, "--join") for each in settings.join]
     # The members know each other by their addresses, so these must not change without need.
     if identity.cluster_id and identity.host:
-        is_local = Address(identity.host, 0).is_loopback
+        is_loopback = Address(identity.host, 0).is_loopback
         if identity.host in (each.host for each in join) or (
-            not is_local and is_this_machine(identity.host)
+            not is_loopback and is_this_machine(identity.host)
         ):
             return identity.host
     candidates = [each.host for each in join if each.port == settings.raft.port]

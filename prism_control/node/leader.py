@@ -78,8 +78,8 @@ class LeaderDuties:
         cipher: Encrypts secrets.
         providers: Start and stop nodes.
         peers: Channels to control nodes of other regions.
-        region_api: The addresses at which other regions reach this cluster; empty: those of its
-            control nodes.
+        region_api: The addresses at which other regions reach this cluster; if empty, they use the
+            addresses of its control nodes.
     """
 
     def __init__(
@@ -202,7 +202,8 @@ class LeaderDuties:
             if leader is not None and leader.id != self._me.id:
                 error.metadata["leader"] = leader.api_address
             self._dispatcher.step_down(error)
-            self._replica.changed.notify()  # creates that wait for a quota go to the next leader
+            # Wake the creates that wait for a quota, so that they go to the next leader.
+            self._replica.changed.notify()
 
     def _api_addresses(self) -> list[str]:
         return [member.api_address for member in self._driver.configuration.members]
@@ -229,7 +230,7 @@ class LeaderDuties:
         self._deadlines.observe(events)
         self._dispatcher.observe(events)
         self._note_starts(events)
-        # Later, so that the callers that wait for this entry are answered first.
+        # Defer the placement, so that the callers that wait for this entry are answered first.
         asyncio.get_running_loop().call_soon(placements.wake)
 
     def _note_starts(self, events: list[Event]) -> None:
@@ -256,7 +257,7 @@ class LeaderDuties:
                 self._next_version(),
             ]
             # Propose all of them at once. If the loss of a node had to wait for another proposal,
-            # a heartbeat of that node could arrive before.
+            # a heartbeat of that node could arrive in between.
             await self._propose([command for command in due if command is not None])
             await asyncio.sleep(_CHECK_INTERVAL_S)
 
@@ -299,7 +300,7 @@ class LeaderDuties:
             await self._propose(due)
 
     async def _record_usage(self, usage: UsageQueue) -> None:
-        """Propose what sandboxes have used, once a minute."""
+        """Propose the resource usage of sandboxes, once a minute."""
         while True:
             await asyncio.sleep(USAGE_INTERVAL_S)
             while totals := usage.take():

@@ -29,7 +29,7 @@ _POLL_S: Final = 0.5
 #: Backoff between restarts, for an agent that cannot work on this machine.
 _PAUSE_MIN_S, _PAUSE_MAX_S = 1.0, 300.0
 #: With --on-exit=delete, an agent needs up to 30 s.
-_STOP_S: Final = 40.0
+_STOP_TIMEOUT_S: Final = 40.0
 
 
 class LocalAgent:
@@ -48,11 +48,12 @@ class LocalAgent:
         self._child: subprocess.Popen[bytes] | None = None
 
     async def run(self, has_token: asyncio.Event) -> None:
-        """Start the agent, and again whenever it ends, until cancelled.
+        """Start the agent, and restart it whenever it exits, until cancelled.
 
         Args:
-            has_token: Set when its join token is there. An agent that has run before does not wait
-                for this, because its sandboxes need it also while there is no leader.
+            has_token: Set when the agent's join token has been written. An agent that has run
+                before does not wait for this, because its sandboxes need the agent even while there
+                is no leader.
         """
         if not self._data_dir.exists():
             await has_token.wait()
@@ -60,11 +61,11 @@ class LocalAgent:
         while True:
             started_s = time.monotonic()
             try:
-                if self._find() is None:
+                if self._find_process() is None:
                     self._start()
             except OSError as error:
                 logger.error("cannot start an agent: %s", error)
-            while self._find() is not None:  # noqa: ASYNC110 - it may be no child
+            while self._find_process() is not None:  # noqa: ASYNC110 - may not be our child
                 await asyncio.sleep(_POLL_S)
             if time.monotonic() - started_s > _PAUSE_MAX_S:
                 pause_s = _PAUSE_MIN_S
@@ -78,13 +79,13 @@ class LocalAgent:
 
     async def stop(self) -> None:
         """End the agent. Its sandboxes keep running, unless it has --on-exit=delete."""
-        process = self._find()
+        process = self._find_process()
         if process is None:
             return
-        end_s = time.monotonic() + _STOP_S
+        end_s = time.monotonic() + _STOP_TIMEOUT_S
         with suppress(psutil.Error):
             process.terminate()
-            while self._find() is not None:
+            while self._find_process() is not None:
                 if time.monotonic() > end_s:
                     process.kill()
                     break
@@ -102,11 +103,12 @@ class LocalAgent:
         self._child = child = subprocess.Popen(  # noqa: S603
             self._command, stdin=subprocess.DEVNULL, env=environment, start_new_session=True
         )
-        with suppress(OSError):  # sandboxes must not inherit the priority of a control node
+        with suppress(OSError):
+            # Sandboxes must not inherit the raised priority of a control node.
             os.setpriority(os.PRIO_PROCESS, child.pid, max(0, os.getpriority(os.PRIO_PROCESS, 0)))
         self._pid_file.write_text(str(child.pid), encoding="ascii")
 
-    def _find(self) -> psutil.Process | None:
+    def _find_process(self) -> psutil.Process | None:
         """Return the agent; None if it does not run."""
         with suppress(OSError, ValueError, psutil.Error):
             if self._child is not None:
@@ -121,7 +123,7 @@ class LocalAgent:
 def _flags(settings: NodeSettings, me: Member) -> list[str]:
     """Return the flags with which an agent is reachable wherever its control node is."""
     api, listen = parse_address(me.api_address, "--api"), settings.api
-    # Several control nodes on one machine have other ports than the usual ones.
+    # Several control nodes on one machine use non-default ports, so their agents pick free ports.
     port, metrics_port = (7117, 9421) if api.port == API_PORT else (0, 0)
     control = Address("127.0.0.1", api.port) if listen.host == "0.0.0.0" else api  # noqa: S104
     return [

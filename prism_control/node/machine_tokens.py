@@ -75,7 +75,7 @@ class MachineTokens:
                 self.are_stored.set()
                 await asyncio.sleep(_UPDATE_S)
             except (PrismError, OSError) as error:
-                # The log says already that there is no leader.
+                # A missing leader is already logged elsewhere.
                 if str(error) != reported and getattr(error, "reason", "") != "NO_LEADER":
                     logger.warning("the tokens for this machine are not stored yet: %s", error)
                 reported = str(error)
@@ -87,7 +87,8 @@ class MachineTokens:
         if not settings.insecure:
             table, known = await self._confirm(), operator_file.read(self._file)
             if known is not None and split_token(known.token)[1] != tls.fingerprint():
-                known = None  # whoever had the earlier authority may have this token too
+                # Whoever had the earlier authority may have this token too.
+                known = None
             is_valid = known is not None and bool(table.with_digest(tokens.digest(known.token)))
             operator = known.token if known and is_valid else tokens.create_token()
             agent = tokens.create_token() if tls.is_enabled() else ""
@@ -96,7 +97,8 @@ class MachineTokens:
                 for each in ("" if is_valid else operator, agent, settings.operator_token)
             )
             await self._store(*digests)
-            # A given token has no checksum, so a follower refuses it until its own copy has it.
+            # A token from --operator-token-file has no checksum, so a follower refuses it until the
+            # follower's own state contains it.
             await self._confirm()
             self._write(operator)
             self._link()

@@ -61,7 +61,7 @@ class ClusterMember:
         changed: Notified when role, leader, term or configuration change.
         cipher: Encrypts secrets.
         providers: Start and stop nodes.
-        region_api: Where other regions reach this cluster; none: at its control nodes.
+        region_api: Where other regions reach this cluster; if empty, at its control nodes.
     """
 
     def __init__(

@@ -114,7 +114,7 @@ class Membership:
         With other members this is not possible: they only know the old addresses, so this member
         must keep them.
         """
-        while (known := self._own()) is not None and known != me:
+        while (known := self._own_entry()) is not None and known != me:
             if len(self._driver.configuration.members) > 1:
                 logger.warning(
                     "the cluster knows this control node as --raft %s and --api %s, but it now "
@@ -139,7 +139,7 @@ class Membership:
                     me.name, me.raft_address, me.api_address,
                 )  # fmt: skip
 
-    def _own(self) -> Member | None:
+    def _own_entry(self) -> Member | None:
         """Return this member's entry in the configuration, or None if it has none."""
         own = self._driver.core.config.id
         members = self._driver.configuration.members
@@ -155,7 +155,7 @@ class Membership:
         """
         stub = raft_pb2_grpc.RaftServiceStub(self._pool.get(raft_address))
         request = raft_pb2.DiscoverRequest()
-        if (own := self._own()) is not None:
+        if (own := self._own_entry()) is not None:
             request.member.CopyFrom(wire.encode_member(own))
             request.cluster_id = self._cluster_id
         try:
@@ -248,7 +248,7 @@ class Membership:
 def common_version(core: Core) -> int:
     """Return the highest command version that all members can apply.
 
-    0 if this member is not the leader, or until all others have reported theirs.
+    0 if this member is not the leader, or until all other members have reported their versions.
     """
     if core.replication is None:
         return 0

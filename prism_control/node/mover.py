@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 #: Time between two passes, unless a move ends earlier.
 _INTERVAL_S: Final = 0.5
 #: Timeout for each step of a move, plus one second for each MiB that the disks can hold.
-_STEP_S: Final = 600.0
+_STEP_TIMEOUT_S: Final = 600.0
 #: Maximum characters of an agent's error that operators see.
 _PROBLEM_LENGTH_MAX: Final = 300
 
@@ -52,7 +52,7 @@ class Mover:
         self._metrics = metrics
         #: Set when a move has ended.
         self._wake = asyncio.Event()
-        #: Ids of the moves for which agents work now.
+        #: Ids of the moves whose data agents are copying now.
         self._copying: set[str] = set()
 
     async def run(self) -> None:
@@ -71,7 +71,8 @@ class Mover:
                 running = {move: task for move, task in running.items() if not task.done()}
                 # Cancel the moves that have failed, and the moves of earlier leaders.
                 for move in set(api.machine().moves()) - running.keys():
-                    with contextlib.suppress(PrismError):  # the next pass finds it again
+                    with contextlib.suppress(PrismError):
+                        # After a failure, the next pass finds the move again.
                         await api.submit(CancelMove(move.id), 64)
                 machine = api.machine()
                 for move, task in running.items():
@@ -114,7 +115,7 @@ class Mover:
         rows = [row for row in map(machine.sandbox_by_id, move.sandbox_ids) if row is not None]
         volumes = [row for row in map(machine.volume, move.volumes) if row is not None]
         size_bytes = sum(it.spec.disk_bytes for it in rows) + sum(it.size_bytes for it in volumes)
-        options = call_options(_STEP_S + size_bytes / MIB)
+        options = call_options(_STEP_TIMEOUT_S + size_bytes / MIB)
         offer = agent_pb2.OfferMoveRequest(
             move_id=move.id, sandbox_ids=move.sandbox_ids, volume_ids=(row.id for row in volumes)
         )
@@ -124,7 +125,7 @@ class Mover:
         self._copying.add(move.id)
         try:
             data = await call_agent(agents[0].OfferMove(offer, **options), source.name)
-            # A node must not choose which files of another one are written.
+            # The source node must not be able to choose which files the target node writes.
             if set(data.disks) != {*offer.sandbox_ids, *offer.volume_ids}:
                 raise WrongAnswerError(f"node {source.name} has offered other disks")
             request = agent_pb2.ReceiveMoveRequest(

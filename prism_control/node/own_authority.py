@@ -25,8 +25,8 @@ logger = logging.getLogger(__name__)
 #: All tokens contain the fingerprint of the authority, so it must outlive the cluster.
 _AUTHORITY_DAYS: Final = 30 * 365
 #: First line of the file of an authority that a running cluster has given to this control node.
-_FINAL: Final = b"# of a cluster\n"
-_CHECK_S: Final = 3600.0
+_FINAL_MARKER: Final = b"# of a cluster\n"
+_RENEWAL_CHECK_INTERVAL_S: Final = 3600.0
 
 
 class OwnAuthority:
@@ -37,7 +37,8 @@ class OwnAuthority:
         hosts: Names and addresses of this machine. Only gRPC clients other than Prism's need them.
 
     Attributes:
-        file: Has the key and the certificate of the authority. The other files are derived from it.
+        file: Contains the key and the certificate of the authority. The other files are derived
+            from it.
 
     Raises:
         StartupError: The files cannot be read or written.
@@ -66,11 +67,11 @@ class OwnAuthority:
     @property
     def is_final(self) -> bool:
         """Whether a running cluster has given this authority to this control node."""
-        return self.file.read_bytes().startswith(_FINAL)
+        return self.file.read_bytes().startswith(_FINAL_MARKER)
 
     def export(self) -> bytes:
         """Return the key and the certificate, for another control node."""
-        return self.file.read_bytes().removeprefix(_FINAL)
+        return self.file.read_bytes().removeprefix(_FINAL_MARKER)
 
     def adopt(self, exported: bytes, *, is_final: bool) -> None:
         """Replace the authority by that of another control node.
@@ -81,14 +82,14 @@ class OwnAuthority:
         """
         pair = certificates.read_authority(exported, exported)
         content = pair.key_pem() + pair.certificate_pem()
-        write_atomically(self.file, _FINAL + content if is_final else content, durable=True)
+        write_atomically(self.file, _FINAL_MARKER + content if is_final else content, durable=True)
         self._issue()
         self._identity.reload()
 
     async def keep_renewed(self) -> None:
         """Replace the certificate of this control node before it expires, until cancelled."""
         while True:
-            await asyncio.sleep(_CHECK_S)
+            await asyncio.sleep(_RENEWAL_CHECK_INTERVAL_S)
             self.renew_if_due()
 
     def renew_if_due(self) -> None:
@@ -113,4 +114,5 @@ class OwnAuthority:
             (self._files.key, own.key_pem()),
             (self._files.certificate, own.certificate_pem()),
         ):
-            write_atomically(Path(path), text, durable=False)  # each start writes them again
+            # These files need no fsync, because each start writes them again.
+            write_atomically(Path(path), text, durable=False)

@@ -44,7 +44,9 @@ async def keep_encrypted(cipher: SecretCipher, replica: Replica, batcher: Batche
         # An unreadable secret becomes readable when somebody stores it again.
         if key_id != finished or cipher.unreadable:
             stored = list(_stored(replica.machine))
-            _check(cipher, [each for each in stored if not cipher.can_decrypt(each.value)])
+            _report_unreadable(
+                cipher, [each for each in stored if not cipher.can_decrypt(each.value)]
+            )
             due = [each for each in stored if cipher.needs_key(each.value, key_id)]
             if not due:
                 finished = key_id
@@ -53,8 +55,8 @@ async def keep_encrypted(cipher: SecretCipher, replica: Replica, batcher: Batche
         await asyncio.sleep(_INTERVAL_S)
 
 
-def _check(cipher: SecretCipher, unreadable: list[_Stored]) -> None:
-    """Record which texts cannot be decrypted, and log their names if the number has changed."""
+def _report_unreadable(cipher: SecretCipher, unreadable: list[_Stored]) -> None:
+    """Record which values cannot be decrypted, and log their names if the number has changed."""
     if len(unreadable) == cipher.unreadable:
         return
     cipher.record_unreadable([each.value for each in unreadable])
@@ -64,14 +66,14 @@ def _check(cipher: SecretCipher, unreadable: list[_Stored]) -> None:
 
 
 def _describe(stored: _Stored) -> str:
-    """Return what a text is, such as `secret evals/API_KEY`, for the log."""
+    """Describe a stored value, such as `secret evals/API_KEY`, for the log."""
     if not stored.registry:
         return f"secret {stored.name}"
     return f"login for {stored.registry}" + (f" of project {stored.name}" if stored.name else "")
 
 
 async def _reencrypt(cipher: SecretCipher, due: list[_Stored], batcher: Batcher) -> int:
-    """Encrypt some texts again; return how many."""
+    """Re-encrypt these values, and return how many were changed."""
     old = [each for each in due if batcher.clock.now_ms() - each.update_ms >= _AGE_MIN_MS]
     count = 0
     for each in old:
@@ -81,7 +83,8 @@ async def _reencrypt(cipher: SecretCipher, due: list[_Stored], batcher: Batcher)
             command = ReencryptSecret(each.name, each.registry, each.update_ms, value)
             await batcher.submit(command, len(value))
             count += 1
-        except WrongStateError as error:  # a damaged one does not hold up the others
+        except WrongStateError as error:
+            # A corrupt secret must not block the other secrets.
             logger.warning("%s is not encrypted again: %s", each.name, error)
         except PrismError as error:
             logger.warning("%s is not encrypted again yet: %s", each.name, error)

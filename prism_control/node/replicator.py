@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 #: Time between two passes, unless a task ends earlier.
 _INTERVAL_S: Final = 0.25
 #: Timeouts for a copy to a node and for an upload, each plus one second for each MiB.
-_COPY_S, _UPLOAD_S = 600.0, 3600.0
+_COPY_TIMEOUT_S, _UPLOAD_TIMEOUT_S = 600.0, 3600.0
 #: Maximum layers in the fingerprints of one copy. Related images share their lowest layers, so the
 #: first ones are enough.
 _LAYER_FINGERPRINTS_MAX: Final = 32
@@ -67,11 +67,11 @@ class Replicator:
         self._short_nodes = short_nodes
         self._metrics = metrics
         self._running: dict[ReplicaTask, asyncio.Task[bool]] = {}
-        #: Set also when a task has ended.
+        #: Set when the catalogue has new rows, or when a task has ended.
         self._wake = api.memory.has_new_rows
 
     def is_replicating(self, reference: str) -> bool:
-        """Return whether a replica of an object is being made, also from another region."""
+        """Return whether a replica of an object is being made, or imported from another region."""
         is_planned = any(task.row.reference == reference for task in self._running)
         return is_planned or self._copies.imports.is_arriving(reference)
 
@@ -91,7 +91,7 @@ class Replicator:
                 planner.notice(sorted(api.memory.new_rows))
                 api.memory.new_rows.clear()
                 for task in planner.plan(api.machine(), now_ms, self._short_nodes()):
-                    self._running[task] = group.create_task(self._try(task))
+                    self._running[task] = group.create_task(self._replicate(task))
                 self._metrics.copies_missing.set(planner.wanting_count)
                 self._wake.clear()
                 with contextlib.suppress(TimeoutError):
@@ -101,10 +101,10 @@ class Replicator:
     def _is_wanted(self, task: ReplicaTask) -> bool:
         machine = self._api.machine()
         node = machine.node(task.node_id)
-        is_there = node is not None and node.state is not NodeState.LOST
-        return is_there and task.row.reference in machine.catalogue.rows
+        is_alive = node is not None and node.state is not NodeState.LOST
+        return is_alive and task.row.reference in machine.catalogue.rows
 
-    async def _try(self, task: ReplicaTask) -> bool:
+    async def _replicate(self, task: ReplicaTask) -> bool:
         """Make a replica, and return whether that has worked."""
         counter = self._metrics.uploads if task.store else self._metrics.copies
         try:
@@ -122,7 +122,7 @@ class Replicator:
 
     async def _pull(self, row: SavedRow, node: NodeRow) -> None:
         parent = self._api.machine().catalogue.rows.get(row.parent)
-        timeout_s = _COPY_S + (row.size_bytes + (parent.size_bytes if parent else 0)) / MIB
+        timeout_s = _COPY_TIMEOUT_S + (row.size_bytes + (parent.size_bytes if parent else 0)) / MIB
         request, image = image_pb2.PullImageRequest(image=row.reference), image_pb2.Image()
         with self._copies.pulling(node.id, row.reference):
             call = agent_of(self._api, node).PullImage(request, **call_options(timeout_s))
@@ -146,7 +146,7 @@ class Replicator:
         await commit(api, BeginUpload(folder), 512)
         agent: agent_pb2_grpc.ObjectStoreServiceAsyncStub
         agent = agent_pb2_grpc.ObjectStoreServiceStub(api.channel_to(node))
-        call = agent.WriteFolder(request, **call_options(_UPLOAD_S + row.size_bytes / MIB))
+        call = agent.WriteFolder(request, **call_options(_UPLOAD_TIMEOUT_S + row.size_bytes / MIB))
         needs = tuple(sorted(set((await call_agent(call, node.name)).needs)))
         records.check_ids(node.name, *needs)
         if len(needs) > STORED_NEEDS_MAX:

@@ -141,20 +141,20 @@ def recover(data_dir: Path, member: str) -> recovery.Recovery:
             )
         stored = store.load()
         try:
-            found = recovery.recover(
+            result = recovery.recover(
                 stored.hard_state, stored.snapshot, stored.entries, identity.member_id
             )
         except (InvalidRequestError, CorruptEntryError) as error:
             raise StartupError(f"--data-dir: {data_dir}: {error}") from None
-        last = found.entries[-1]
+        last = result.entries[-1]
         notice = Entry(last.index + 1, last.term, EntryKind.NORMAL, _WRITES_LOST)
-        lost = {each.id for each in found.before.members} - {identity.member_id}
+        lost = {each.id for each in result.before.members} - {identity.member_id}
         # Save this before the new log: from then on, messages of a lost member must be refused.
         given_up = tuple(sorted(lost.union(identity.given_up)))
         store.set_identity(replace(identity, given_up=given_up))
         try:
-            store.persist(found.hard_state, None, (*found.entries, notice))
+            store.persist(result.hard_state, None, (*result.entries, notice))
         except DiskFullError:
             store.set_identity(identity)
             raise
-        return found
+        return result

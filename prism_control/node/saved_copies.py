@@ -27,7 +27,7 @@ _INTERVAL_S: Final = 1.0
 #: Maximum concurrent copies, at most one on each node. They share the disks with sandboxes.
 _COPIES_MAX: Final = 8
 #: Timeout for a copy, plus one second for each MiB; and the delay before a retry.
-_COPY_S, _RETRY_S = 600.0, 30.0
+_COPY_TIMEOUT_S, _RETRY_S = 600.0, 30.0
 
 
 class SavedCopies:
@@ -51,14 +51,15 @@ class SavedCopies:
                 for row in needing_copy(self._api.machine(), time.time_ns() // 1_000_000):
                     is_free = row.node_id not in copying and len(copying) < _COPIES_MAX
                     if is_free and row.id not in self._retry_s:
-                        copying[row.node_id] = group.create_task(self._try(row))
+                        copying[row.node_id] = group.create_task(self._try_copy(row))
 
-    async def _try(self, row: SandboxRow) -> None:
+    async def _try_copy(self, row: SandboxRow) -> None:
         try:
             await self._copy(row)
         except PrismError as error:
             latest = self._api.machine().sandbox_by_id(row.id)
-            if latest is not None and latest.revision == row.revision:  # otherwise it has woken
+            if latest is not None and latest.revision == row.revision:
+                # The sandbox is unchanged, so the copy did not fail because of a resume.
                 self._retry_s[row.id] = time.monotonic() + _RETRY_S
                 logger.warning("saved sandbox %s has got no copy: %s", row.id, error)
 
@@ -68,7 +69,7 @@ class SavedCopies:
         request = snapshot_pb2.CreateSnapshotRequest(
             name=paused_copy_name(row.name), kind=snapshot_pb2.SNAPSHOT_KIND_PAUSED
         )
-        timeout_s = _COPY_S + (row.spec.disk_bytes + row.spec.memory_bytes) / MIB
+        timeout_s = _COPY_TIMEOUT_S + (row.spec.disk_bytes + row.spec.memory_bytes) / MIB
         async with records.leased(api, row.id) as lease:
             snapshot, save = await save_disk(api, lease, row, request, timeout_s)
             if snapshot.memory_format != row.memory_format:

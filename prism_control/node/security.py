@@ -34,7 +34,7 @@ _PEER: Final = Caller("(control node)")
 
 
 class Security:
-    """Enables TLS with an authority of the cluster's own, unless the flags say something else.
+    """Enables TLS with the cluster's own certificate authority, unless flags override that.
 
     Args:
         settings: The flags.
@@ -61,7 +61,7 @@ class Security:
         self._replica = replica
         self._raft = settings.raft
         self._own: OwnAuthority | None = None
-        self._contact: AuthorityExchange | None = None
+        self._exchange: AuthorityExchange | None = None
         self.signer = NodeAuthority(settings.authority_key) if settings.authority_key else None
         if settings.makes_authority:
             listen = (each.host for each in (settings.raft, settings.api) if not each.is_wildcard)
@@ -74,7 +74,7 @@ class Security:
             hosts = (identity.host, identity.name, *listen, own_host())
             self._own = OwnAuthority(settings.data_dir, hosts)
             self.signer = NodeAuthority(self._own.file, is_own=True)
-            self._contact = AuthorityExchange(
+            self._exchange = AuthorityExchange(
                 self._own,
                 settings,
                 lambda: bool(store.identity and store.identity.cluster_id),
@@ -85,7 +85,7 @@ class Security:
     @property
     def problem(self) -> str:
         """Why this node has no certificate of its cluster yet; empty if nothing is wrong."""
-        return "" if self._contact is None else self._contact.problem
+        return "" if self._exchange is None else self._exchange.problem
 
     def add_services(self, server: RpcServer, raft: RaftServicer) -> None:
         """Add the services of the Raft port to its server, after it is bound."""
@@ -93,8 +93,8 @@ class Security:
         # Raft gets its own limiter, because unauthenticated clients can call the other services.
         register = raft_pb2_grpc.add_RaftServiceServicer_to_server
         server.add(register, raft, PeerRole.CONTROL, limiter=CallLimiter())
-        if self._contact is not None:
-            server.add(join_pb2_grpc.add_AuthorityServiceServicer_to_server, self._contact)
+        if self._exchange is not None:
+            server.add(join_pb2_grpc.add_AuthorityServiceServicer_to_server, self._exchange)
 
     async def identify_peer(self, method: str, context: ServerCall) -> Caller:
         """Return who calls the Raft port. With TLS, the certificate was checked already.
@@ -113,7 +113,7 @@ class Security:
     async def during(self, entering: Coroutine[None, None, None], me: Member) -> None:
         """Enter a cluster, and meanwhile ask its members for their authority."""
         async with asyncio.TaskGroup() as tasks:
-            asking = self._contact and tasks.create_task(self._contact.run(me.raft_address))
+            asking = self._exchange and tasks.create_task(self._exchange.run(me.raft_address))
             await entering
             if asking:
                 asking.cancel()

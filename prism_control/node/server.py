@@ -251,7 +251,7 @@ class ControlNode:
     ) -> int:
         """Run the member until SIGTERM or a fatal error; return the exit code."""
         self._machine_tokens = tokens = MachineTokens(
-            self._settings, self._me, authority.confirmed, self._apis
+            self._settings, self._me, authority.confirmed, self._api_addresses
         )
         agent = None if self._settings.agent_flags is None else LocalAgent(self._settings, self._me)
         try:
@@ -265,11 +265,12 @@ class ControlNode:
                     tasks.create_task(tokens.run()),
                     *(tasks.create_task(each.run()) for each in duties),
                 )
-                keeper = agent and tasks.create_task(agent.run(tokens.are_stored))
+                agent_task = agent and tasks.create_task(agent.run(tokens.are_stored))
                 await self._stopping.wait()
                 logger.info("stopping")
-                if agent and keeper:  # first, so that it can still report
-                    keeper.cancel()
+                if agent and agent_task:
+                    # Stop the agent first, so that it can still report to this control node.
+                    agent_task.cancel()
                     await agent.stop()
                 # The member keeps running while the calls in progress finish: they may need it.
                 batcher.close()
@@ -292,7 +293,7 @@ class ControlNode:
                 task.cancel()
                 stop.cancel()
         except BaseExceptionGroup as group:
-            raise _first(group) from None
+            raise _first_error(group) from None
         return done
 
     async def _report_serving(self, api_server: RpcServer) -> None:
@@ -393,7 +394,7 @@ class ControlNode:
             server,
             context,
             view,
-            AccessServicer(context, authority, self._peers, self._other_apis),
+            AccessServicer(context, authority, self._peers, self._other_api_addresses),
             LoginServicer(context, self._settings.login),
             joining,
             NodeServicer(context, dispatcher.add_reported),
@@ -417,10 +418,10 @@ class ControlNode:
     def _regions(self) -> RegionExchange | None:
         return self._member.leader_duties.regions if self._member is not None else None
 
-    def _other_apis(self) -> list[str]:
-        return [each for each in self._apis() if each != self._me.api_address]
+    def _other_api_addresses(self) -> list[str]:
+        return [each for each in self._api_addresses() if each != self._me.api_address]
 
-    def _apis(self) -> list[str]:
+    def _api_addresses(self) -> list[str]:
         members = self._member.driver.configuration.members if self._member is not None else ()
         return [each.api_address for each in members]
 
@@ -472,11 +473,11 @@ def _log_fatal(group: BaseExceptionGroup[BaseException]) -> int:
     known = group.subgroup((*_FATAL, PrismError))
     if known is None:
         raise group
-    logger.critical("this control node stops: %s", _first(known))
+    logger.critical("this control node stops: %s", _first_error(known))
     return 1
 
 
-def _first(error: BaseException) -> BaseException:
+def _first_error(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

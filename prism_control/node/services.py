@@ -107,7 +107,8 @@ def add_services(
         (region_pb2_grpc.add_RegionServiceServicer_to_server, regions),
         (join_pb2_grpc.add_JoinServiceServicer_to_server, joining),
     ):
-        server.add(register, servicer)  # the token decides
+        # These services need no peer role: the caller's token decides access.
+        server.add(register, servicer)
     _add_services_for_daemons(server, context, copies, gateway, regions)
     server.add(
         downloads_pb2_grpc.add_DownloadServiceServicer_to_server,
@@ -128,7 +129,8 @@ def _add_services_for_daemons(
     regions: RegionServicer,
 ) -> None:
     """Add the services that only agents and other regions may call."""
-    # It needs a token, but no certificate: a region that joins has none that is known here.
+    # This service needs a token but no certificate, because this cluster does not trust the
+    # certificate of a joining region yet.
     server.add(
         region_pb2_grpc.add_RegionExchangeServiceServicer_to_server,
         regions,

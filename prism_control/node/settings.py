@@ -36,7 +36,7 @@ class NodeSettings:
         raft: Listen address for the other control nodes.
         api: Listen address for clients and agents.
         metrics: Listen address for metrics and health checks.
-        advertise: Host at which others reach this node; empty to find it out.
+        advertise: Host at which others reach this node; empty to detect it.
         bootstrap: Whether to start a new cluster with this node as its only member.
         bootstrap_expect: Number of members that form a new cluster together; 0 to form none.
         join: Raft addresses of the other members.
@@ -46,15 +46,15 @@ class NodeSettings:
         audit: Records the calls of the API; None: they are not recorded.
         login: The identity provider with which people log in; None: they need a token.
         providers: Directory with the programs that start and stop nodes.
-        region_api: The addresses at which other regions reach this cluster; empty: those of its
-            control nodes.
+        region_api: The addresses at which other regions reach this cluster; if empty, they use the
+            addresses of its control nodes.
         copies: How many nodes keep each new snapshot and saved image.
         cost_max: Maximum hourly cost of the nodes of all node groups; 0: no limit.
         authority_key: Key of the authority in --tls-ca; None: there is none.
         insecure: Whether to work without TLS, and without tokens until there is one.
         join_token: Admits this node to a running cluster; empty: it has none.
         join_secret: Admits the control nodes that have the same one; empty: there is none.
-        operator_token: A token that is to have the role of an operator; empty: there is none.
+        operator_token: A token that gets the operator role; empty: there is none.
         agent_flags: Further flags for the agent beside this node; None: it starts no agent.
         secrets_keys: The keys that encrypt secrets; none: secrets are not encrypted.
     """
@@ -89,8 +89,8 @@ class NodeSettings:
     def makes_authority(self) -> bool:
         """Whether this node needs TLS, and has no certificate from its flags."""
         is_local = self.raft.is_loopback and self.api.is_loopback
-        is_asked = bool(self.join_token or self.join_secret)
-        return not (self.insecure or tls.is_enabled()) and (is_asked or not is_local)
+        has_join_credential = bool(self.join_token or self.join_secret)
+        return not (self.insecure or tls.is_enabled()) and (has_join_credential or not is_local)
 
 
 def make_settings(flags: Mapping[str, Any], audit: AuditLog | None) -> NodeSettings:
@@ -178,17 +178,17 @@ def _agent_flags(flags: Mapping[str, Any]) -> tuple[str, ...] | None:
     if not flags["agent"]:
         return None
     try:
-        own = shlex.split(flags["agent_flags"])
+        agent_flags = shlex.split(flags["agent_flags"])
     except ValueError as error:
         raise InvalidArgumentError(f"--agent-flags: {error}", field="--agent-flags") from None
-    has_certificate = any(each.startswith(("--tls-cert", "--config")) for each in own)
+    has_certificate = any(each.startswith(("--tls-cert", "--config")) for each in agent_flags)
     if tls.is_enabled() and not flags["tls_ca_key"] and not has_certificate:
         raise InvalidArgumentError(
             "--agent: the agent of this machine needs a certificate: add --tls-ca-key, or its own "
             "--tls-… flags in --agent-flags; or use --agent=false",
             field="--agent",
         )
-    return tuple(own)
+    return tuple(agent_flags)
 
 
 def _advertised_host(text: str) -> str:
@@ -202,7 +202,7 @@ def _advertised_host(text: str) -> str:
 
 
 def _addresses(text: str, flag: str, port: int) -> tuple[str, ...]:
-    """Return the addresses in a list with commas, each one once."""
+    """Parse a comma-separated list of addresses, and remove duplicates."""
     parts = filter(None, map(str.strip, text.split(",")))
     return tuple(dict.fromkeys(str(parse_address(part, flag, port)) for part in parts))
 

@@ -248,7 +248,7 @@ class NodeStatus:
 
 
 def _to_time(monotonic_s: float | None) -> timestamp_pb2.Timestamp | None:
-    """Return a monotonic time as the time of day."""
+    """Convert a monotonic time to a wall-clock timestamp."""
     if monotonic_s is None:
         return None
     proto = timestamp_pb2.Timestamp()

@@ -1,7 +1,7 @@
 """The shell script of a job that runs an agent, for schedulers such as Slurm and Ray.
 
-Clients of the API choose the options, but must not choose what runs, or which files it uses. They
-could let a sandbox write a program with the name of the agent, so the path of the agent is a
+Clients of the API choose the options, but must not choose what runs, or which files it uses. A
+client could let a sandbox write a program with the name of the agent, so the path of the agent is a
 setting of the control node.
 """
 
@@ -65,7 +65,7 @@ def flags(options: Mapping[str, str], known: Set[str]) -> list[str]:
 
 
 def script(given: Mapping[str, Any], name: str, options: Mapping[str, str], host: str) -> str:
-    """Return a script that runs an agent until SIGTERM, and then removes all that it has created.
+    """Return a script that runs an agent until SIGTERM, and then removes the agent's data.
 
     Whoever can read the script gets the certificate of the node.
 
@@ -73,7 +73,7 @@ def script(given: Mapping[str, Any], name: str, options: Mapping[str, str], host
         given: The provider's input; see `scaling.provider`.
         name: The name of the node.
         options: From `read_options`.
-        host: An expression of the shell for the address at which control nodes reach the machine.
+        host: A shell expression for the address at which control nodes reach the machine.
     """
     tls = given.get("tls", {}).get(name, {})
     program = os.environ.get(_PROGRAM) or "prism-agent"

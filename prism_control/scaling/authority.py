@@ -1,8 +1,8 @@
 """Issues certificates to the agents of a cluster (docs/adr/0116).
 
-A new machine of a node group gets one for an hour. With it, its agent asks for a longer one, whose
-key never leaves the machine. Other agents get their first one with a join token. All agents renew
-theirs before it expires.
+A new machine of a node group gets a certificate that is valid for an hour. Its agent uses that
+certificate to request a long-lived one, whose key never leaves the machine. Other agents get their
+first certificate with a join token. All agents renew their certificates before expiry.
 """
 
 import hashlib
@@ -31,7 +31,7 @@ from prism_daemon_base.certificates import (
     Validity,
 )
 
-_FIRST: Final = timedelta(hours=1)
+_INITIAL_VALIDITY: Final = timedelta(hours=1)
 _USAGES: Final = (SERVER, CLIENT)
 
 
@@ -39,8 +39,8 @@ class NodeAuthority:
     """Signs with the key of the authority that this process trusts. It follows changes of the key.
 
     Args:
-        key_file: Has the key in PEM.
-        is_own: The control nodes have made the authority themselves.
+        key_file: The file with the key, in PEM format.
+        is_own: Whether the control nodes have made the authority themselves.
 
     Raises:
         StartupError: The file cannot be read, or --tls-ca has no certificate for it.
@@ -70,7 +70,7 @@ class NodeAuthority:
             node: The name of the node.
             start_ms: The time within which the machine must start.
         """
-        validity = Validity(max(_FIRST, timedelta(milliseconds=start_ms)), CLOCK_SKEW)
+        validity = Validity(max(_INITIAL_VALIDITY, timedelta(milliseconds=start_ms)), CLOCK_SKEW)
         names = _names([node], GROUP_ADMISSION)
         issued = certificates.issue(self._read(), "agent", names, validity, _USAGES)
         return {
@@ -83,7 +83,7 @@ class NodeAuthority:
         """Return a certificate for the key of a signing request.
 
         Args:
-            request: The request in PEM. Only its key counts.
+            request: The request in PEM. Only its public key is used.
             nodes: The names of the node.
             admission: See `JoinTable.admits`.
 

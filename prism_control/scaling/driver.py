@@ -44,7 +44,7 @@ _LIST_S: Final = 10.0
 #: runs at a time. Clouds announce two minutes in advance that they will reclaim a machine.
 _LIST_S_MAX: Final = 60.0
 #: How often the node counts of groups are recorded, if nothing was decided.
-_NOTE_S: Final = 10.0
+_NOTE_INTERVAL_S: Final = 10.0
 #: After a failure, a group gets no new machines for this time. It doubles with each failure.
 _BACKOFF_S: Final = 5.0
 _BACKOFF_S_MAX: Final = 300.0
@@ -87,7 +87,7 @@ class NodeGroups:
         """Change the groups until cancelled. A provider that hangs delays only its own group."""
         noted_s = 0.0
         async with asyncio.TaskGroup() as tasks:
-            keepers: dict[str, asyncio.Task[None]] = {}
+            reconcilers: dict[str, asyncio.Task[None]] = {}
             groups: dict[str, NodeGroupRow] = {}
             while True:
                 removed = groups
@@ -98,28 +98,28 @@ class NodeGroups:
                         self._machine(), waiting, self._now_ms(), self._failing
                     )
                     is_new = bool(plan.changes or plan.limits)
-                    if is_new or time.monotonic() - noted_s >= _NOTE_S:
+                    if is_new or time.monotonic() - noted_s >= _NOTE_INTERVAL_S:
                         plan = replace(plan, waiting=sum(count for _, count in waiting))
-                        if is_new or self._has_news(plan.waiting):
+                        if is_new or self._counts_changed(plan.waiting):
                             await self._change(plan)
                         self._planned.notify_each(each.group for each in plan.changes)
                         noted_s = time.monotonic()
-                for name in groups.keys() - keepers.keys():
-                    keepers[name] = tasks.create_task(self._keep(name))
-                for name in keepers.keys() - groups.keys():
-                    keepers.pop(name).cancel()
-                    tasks.create_task(self._stop_rest(removed[name]))
+                for name in groups.keys() - reconcilers.keys():
+                    reconcilers[name] = tasks.create_task(self._reconcile_loop(name))
+                for name in reconcilers.keys() - groups.keys():
+                    reconcilers.pop(name).cancel()
+                    tasks.create_task(self._stop_remaining(removed[name]))
                 await asyncio.sleep(_PLAN_S)
 
     def forecast(self) -> Outlook:
-        """Return what the next decision does for the sandboxes that wait."""
+        """Return a forecast of how the groups will scale for the waiting sandboxes."""
         if not self._machine().node_groups():
             return lambda _: Diagnosis()
         return self._scaler.forecast(
             self._machine(), self._waiting(), self._now_ms(), self._failing
         )
 
-    def _has_news(self, waiting: int) -> bool:
+    def _counts_changed(self, waiting: int) -> bool:
         """Whether the numbers of a group have changed since they were last noted."""
         counts = self._machine().instance_counts()
         return any(
@@ -131,17 +131,18 @@ class NodeGroups:
     async def _change(self, command: ChangeInstances) -> None:
         try:
             await self._submit(command, 128 * (1 + len(command.changes) + len(command.gone)))
-        except PrismError as error:  # the next plan repeats it
+        except PrismError as error:
+            # The next plan repeats the change.
             logger.warning("a change of node groups was not committed: %s", error)
 
-    async def _stop_rest(self, removed: NodeGroupRow) -> None:
+    async def _stop_remaining(self, removed: NodeGroupRow) -> None:
         """Stop the remaining machines of a removed group, which never registered."""
         try:
             await self._reconcile(removed)
         except (PrismError, OSError) as error:
             logger.warning("a removed node group may have machines: %s: %s", removed.name, error)
 
-    async def _keep(self, name: str) -> None:
+    async def _reconcile_loop(self, name: str) -> None:
         """Keep reconciling the provider's machines of a group with the desired machines."""
         backoff_s, list_s = _BACKOFF_S, 0.0
         while True:
@@ -191,22 +192,24 @@ class NodeGroups:
 
     def _may_start(self, name: str) -> bool:
         """Whether to start a machine now. Repeated starts of one machine back off."""
-        count, again_s = self._starts.get(name, (0, 0.0))
-        if time.monotonic() < again_s:
+        count, retry_at_s = self._starts.get(name, (0, 0.0))
+        if time.monotonic() < retry_at_s:
             return False
         delay_s = min(_BACKOFF_S * 2**count, _BACKOFF_S_MAX)
         self._starts[name] = count + 1, time.monotonic() + delay_s
         return True
 
-    def _warn(self, names: Iterable[str]) -> None:
-        """Log the data that is lost with machines that their provider takes away."""
+    def _warn_of_data_loss(self, names: Iterable[str]) -> None:
+        """Log the data that is lost with machines that their provider reclaims."""
         machine = self._machine()
         nodes = [node for name in names if (node := machine.node(name)) is not None]
         if nodes:
             copies = machine.only_copies()
             for node in nodes:
-                if only := copies.on(node):
-                    logger.warning("node %s is taken away with %s", node.name, only_copy_of(only))
+                if only_copies := copies.on(node):
+                    logger.warning(
+                        "node %s is taken away with %s", node.name, only_copy_of(only_copies)
+                    )
 
     async def _reconcile(self, group: NodeGroupRow) -> str:
         """Start and stop machines once, and return why one cannot start."""
@@ -221,7 +224,7 @@ class NodeGroups:
         ]
         if ending:
             await self._change(ChangeInstances(tuple(ending)))
-            self._warn(each.name for each in ending)
+            self._warn_of_data_loss(each.name for each in ending)
         alive = {node.name: node for node in machine.nodes() if node.state is not NodeState.LOST}
         # A node that has registered, but is now silent and not listed, was reclaimed. It does not
         # come back.
@@ -232,7 +235,7 @@ class NodeGroups:
         }
         gone = lost | {name for name in rows.keys() - wanted if name not in existing.names}
         if gone:
-            self._warn(lost)
+            self._warn_of_data_loss(lost)
             await self._change(ChangeInstances(gone=tuple(sorted(gone))))
             # The provider can clean up these machines now, if the change was committed.
             wanted -= {name for name in lost if machine.instance(name) is None}

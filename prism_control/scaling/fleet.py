@@ -1,4 +1,4 @@
-"""The machines of all node groups during one decision of `policy`, and its steps. Pure."""
+"""The steps of one scaling decision of `policy`, on the machines of all node groups. No I/O."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple, TypeAlias
 from prism_control.scaling.schedules import scheduled_minimum
 from prism_control.scheduler.pending import Diagnosis
 from prism_control.scheduler.placement import Uniform
-from prism_control.scheduler.views import NodeView, Shape, shape_of_resting, view_of_group
+from prism_control.scheduler.views import NodeView, Shape, shape_of_stopped, view_of_group
 from prism_control.state.machine import Machine
 from prism_control.state.model import NODE_GROUP_CANNOT_GROW, SandboxState
 from prism_control.state.node_groups import (
@@ -25,11 +25,11 @@ from prism_daemon_base.capabilities import Capability
 
 #: Sandboxes wait for a starting machine for this time, or for three times as long as the last
 #: machine needed.
-_PATIENCE_MS: Final = 90_000
+_BOOT_WAIT_MS: Final = 90_000
 #: Saved sandboxes wait this long for a node that has room, if no move to it begins. The node may be
 #: short of disk space or memory, or its moves may fail.
-_MOVE_PATIENCE_MS: Final = 30_000
-#: Machines in these states count for the largest size of a group.
+_MOVE_WAIT_MS: Final = 30_000
+#: Machines in these states count towards the maximum size of a group.
 _RUNNING: Final = (InstanceState.WANTED, InstanceState.LEAVING)
 #: By the shape of saved sandboxes and the id of a node: since when the node has had room for them
 #: without receiving a move.
@@ -37,7 +37,7 @@ Unmoved: TypeAlias = dict[tuple[Shape, str], int]
 
 
 class Amounts(NamedTuple):
-    """CPU, memory, disk and slots, to calculate with."""
+    """Amounts of CPU, memory, disk and slots, with arithmetic."""
 
     cpu: int = 0
     memory: int = 0
@@ -57,7 +57,7 @@ class Amounts(NamedTuple):
         return all(a >= b for a, b in zip(self, other, strict=True))
 
 
-def _of(amounts: ResourceAmounts) -> Amounts:
+def _to_amounts(amounts: ResourceAmounts) -> Amounts:
     return Amounts(amounts.cpu_millicores, amounts.memory_bytes, amounts.disk_bytes, amounts.slots)
 
 
@@ -69,13 +69,13 @@ def _free(view: NodeView) -> Amounts:
 def _count_saved(machine: Machine) -> dict[Shape, Counter[Shape]]:
     """Count the saved sandboxes that wait on their nodes.
 
-    The outer key is what they need there. The inner key is what they need on another node, which
-    includes disk space.
+    The outer key is their shape on their own node. The inner key is their shape on another node,
+    which includes disk space.
     """
     saved: dict[Shape, Counter[Shape]] = {}
     for row in machine.in_state(SandboxState.QUEUED):
         if row.saved is not None:
-            whole = shape_of_resting(row)
+            whole = shape_of_stopped(row)
             saved.setdefault(whole._replace(disk_bytes=0, gang=None), Counter())[whole] += 1
     return saved
 
@@ -97,8 +97,8 @@ class Fleet:
         self._cost_limit = f"all groups together would cost more than {cost_max} an hour"
         self.groups = {group.name: group for group in machine.node_groups()}
         self.changes: dict[str, InstanceChange] = {}
-        #: Names of the nodes whose free room a group needs as soon as its other machines are there,
-        #: or a saved sandbox as soon as it has moved.
+        #: Names of the nodes whose free room is needed soon: by a gang when its other machines have
+        #: started, or by a saved sandbox when it has moved.
         self._awaited: set[str] = set()
         self._saved = _count_saved(machine)
         self._unmoved_before = unmoved
@@ -108,7 +108,7 @@ class Fleet:
         self.limits: dict[str, str] = {}
         #: The decision for each waiting shape, as a message for users.
         self._outlooks: dict[Shape, Diagnosis] = {}
-        #: The same by the names of their volumes, which have no node yet.
+        #: The decisions by volume name, for the volumes of waiting shapes that have no node yet.
         self._volume_outlooks: dict[str, Diagnosis] = {}
         self._copies = machine.only_copies()
         self._instances = {row.name: row for row in machine.instances()}
@@ -116,23 +116,23 @@ class Fleet:
             row.group for row in self._instances.values() if row.state in _RUNNING
         )
         #: An empty node of each group whose nodes are known.
-        self._examples = {
+        self._empty_nodes = {
             group.name: view_of_group(group) for group in self.groups.values() if group.is_known
         }
         self._cost = sum(self.groups[row.group].price for row in self._instances.values())
-        #: The registered nodes that take part in the work, by name.
+        #: The registered nodes that are not LOST, by name.
         self._views = {
             row.name: NodeView(row, machine.allocated(row.id), "")
             for row in machine.nodes()
             if row.state is not NodeState.LOST
         }
-        coming = [
+        booting = [
             row
             for row in self._instances.values()
             if row.state is InstanceState.WANTED and machine.node(row.name) is None
         ]
         late = Counter(
-            row.group for row in coming if self._is_late(row) or self.groups[row.group].problem
+            row.group for row in booting if self._is_late(row) or self.groups[row.group].problem
         )
         #: Groups that get no new machines: their provider fails, or most of their machines never
         #: register.
@@ -145,13 +145,13 @@ class Fleet:
         #: wait for machines that are late, or whose provider fails.
         self._starting = {
             row.name: view_of_group(self.groups[row.group])
-            for row in coming
+            for row in booting
             if not (row.group in unavailable or self.groups[row.group].problem)
             and not self._is_late(row)
         }
 
     def _is_late(self, row: InstanceRow) -> bool:
-        patience_ms = max(_PATIENCE_MS, 3 * self.groups[row.group].boot_ms)
+        patience_ms = max(_BOOT_WAIT_MS, 3 * self.groups[row.group].boot_ms)
         return self._now_ms - row.create_ms > patience_ms
 
     def set(self, row: InstanceRow, state: InstanceState, reason: str) -> None:
@@ -160,7 +160,8 @@ class Fleet:
         was_running = known is not None and known.state in _RUNNING
         self._running[row.group] += (state in _RUNNING) - was_running
         self._instances[row.name] = InstanceRow(row.name, row.group, state, row.create_ms)
-        before = self.changes.get(row.name)  # one that is empty leaves and stops at once
+        # An empty machine leaves and stops in the same decision; keep the first reason.
+        before = self.changes.get(row.name)
         reason = reason if before is None else before.reason
         self.changes[row.name] = InstanceChange(row.name, row.group, state, reason)
 
@@ -175,19 +176,19 @@ class Fleet:
         """Stop the machines that are leaving and empty, that never registered, or that are lost."""
         for row in list(self._instances.values()):
             view = self._views.get(row.name)
-            leaves = row.state is not InstanceState.WANTED
+            is_leaving = row.state is not InstanceState.WANTED
             if row.state is InstanceState.STOPPING:
                 continue
-            if not leaves and (view is not None or not self._is_silent(row)):
+            if not is_leaving and (view is not None or not self._is_silent(row)):
                 continue
-            if not self._let_go(row):
+            if not self._try_release(row):
                 self._keep_for_data(row)
             elif view is None:
                 self._starting.pop(row.name, None)
                 self.set(
                     row,
                     InstanceState.STOPPING,
-                    "not needed" if leaves else "the node does not answer",
+                    "not needed" if is_leaving else "the node does not answer",
                 )
             elif not self._machine.sandboxes_on(view.row.id):
                 self.set(row, InstanceState.STOPPING, "no sandboxes are left")
@@ -196,12 +197,12 @@ class Fleet:
         node = self._machine.node(row.name)
         return node is not None and bool(self._copies.on(node))
 
-    def _let_go(self, row: InstanceRow) -> bool:
+    def _try_release(self, row: InstanceRow) -> bool:
         """Return whether a machine can stop without data loss; then its replicas stop counting."""
         if self._has_only_copies(row):
             return False
         if (node := self._machine.node(row.name)) is not None:
-            self._copies.let_go(node)
+            self._copies.exclude_node(node)
         return True
 
     def _keep_for_data(self, row: InstanceRow) -> None:
@@ -223,18 +224,19 @@ class Fleet:
         """Find room for waiting sandboxes on starting, leaving or new machines."""
         earlier = (self._volume_outlooks.get(name, Diagnosis()) for name in shape.volumes)
         if (first := next((it for it in earlier if it.message), None)) and self._suitable(shape):
-            self._outlooks[shape] = first  # all sandboxes of a volume are on one node
+            # All sandboxes that use a volume must be on one node.
+            self._outlooks[shape] = first
             return
         together = shape.gang is not None and shape.gang.together
-        text = self._why_not_all(shape, count) if together else None
-        coming: list[str] = []
+        text = self._explain_gang_shortage(shape, count) if together else None
+        awaited: list[str] = []
         if text is None:
-            left = self._place(shape, max(0, count - self._expect_moves(shape)), coming)
-            texts = [self._describe_wait(coming[0])] if coming else []
-            if left and (limit := self._describe_limit(shape)):
+            unplaced = self._place(shape, max(0, count - self._expect_moves(shape)), awaited)
+            texts = [self._describe_wait(awaited[0])] if awaited else []
+            if unplaced and (limit := self._describe_limit(shape)):
                 texts.append(limit)
             text = ", but not all that wait get one: ".join(texts)
-        outlook = Diagnosis(text, reason=NODE_GROUP_CANNOT_GROW if text and not coming else "")
+        outlook = Diagnosis(text, reason=NODE_GROUP_CANNOT_GROW if text and not awaited else "")
         self._outlooks[shape] = outlook
         self._volume_outlooks.update(dict.fromkeys(shape.volumes, outlook))
 
@@ -246,25 +248,30 @@ class Fleet:
         """
         count = 0
         for whole, waiting in self._saved.get(shape, Counter()).items():
-            left = waiting
+            remaining = waiting
             for name, view in self._active():
-                takes = name in self._views and offers(view.row, Capability.VOLUMES)
-                if takes and left and _room(view, whole) and not self._is_move_overdue(whole, view):
+                accepts_moves = name in self._views and offers(view.row, Capability.VOLUMES)
+                if (
+                    accepts_moves
+                    and remaining
+                    and _room(view, whole)
+                    and not self._is_move_overdue(whole, view)
+                ):
                     self._awaited.add(name)
-                    left -= _fill(view, whole, left)
-            count += waiting - left
+                    remaining -= _fill(view, whole, remaining)
+            count += waiting - remaining
         return count
 
     def _is_move_overdue(self, shape: Shape, target: NodeView) -> bool:
-        """Note that saved sandboxes wait for a node. Return whether no move has begun for long."""
+        """Note that saved sandboxes wait for a node. Return whether their move is overdue."""
         if target.row.id in self._move_targets:
             return False
         key = shape, target.row.id
         since_ms = self.unmoved[key] = self._unmoved_before.get(key, self._now_ms)
-        return self._now_ms - since_ms >= _MOVE_PATIENCE_MS
+        return self._now_ms - since_ms >= _MOVE_WAIT_MS
 
     def outlook(self, shape: Shape) -> Diagnosis:
-        """Return what was decided for a shape that waits; no message: no group can ever run it."""
+        """Return the decision for a waiting shape; its message is empty if no group can run it."""
         if shape in self._outlooks:
             return self._outlooks[shape]
         return Diagnosis(
@@ -275,8 +282,8 @@ class Fleet:
         group = self.groups[self._instances[name].group]
         if name in self._views:
             return f"waiting for node {name}, which was about to leave"
-        time = f", which takes about {group.boot_ms / 1000:.0f} s" if group.boot_ms else ""
-        return f"waiting for a new node of the group {group.name}{time}"
+        duration = f", which takes about {group.boot_ms / 1000:.0f} s" if group.boot_ms else ""
+        return f"waiting for a new node of the group {group.name}{duration}"
 
     def _describe_limit(self, shape: Shape) -> str:
         """Return why no more machines start for a shape; empty: no group has such machines."""
@@ -285,13 +292,13 @@ class Fleet:
             return f"the node group {group.name} cannot grow: {why}"
         return ""
 
-    def _place(self, shape: Shape, count: int, coming: list[str]) -> int:
+    def _place(self, shape: Shape, count: int, awaited: list[str]) -> int:
         """Allocate sandboxes, and return the number of those that found no room.
 
         Args:
-            shape: What each one needs.
-            count: Their number.
-            coming: The names of the machines for which the sandboxes wait are appended to this
+            shape: The requirements of each sandbox.
+            count: The number of sandboxes.
+            awaited: The names of the machines for which the sandboxes wait are appended to this
                 list.
         """
         used: set[str] = set()
@@ -301,30 +308,32 @@ class Fleet:
                     used.add(name)
                     count -= placed
             self._awaited |= used
-            coming += (name for name in self._starting if name in used)
+            awaited += (name for name in self._starting if name in used)
         for name, view in self._starting.items():
             if not count:
                 return 0
             if not self.groups[self._instances[name].group].is_known:
-                coming.append(name)
-                return 0  # it will show what such machines can run
+                awaited.append(name)
+                # Wait for this machine, which will show what the group's nodes can run.
+                return 0
             if name not in used and (placed := _fill(view, shape, count)):
-                coming.append(name)
+                awaited.append(name)
                 count -= placed
         for row in list(self._instances.values()):
             leaving = self._views.get(row.name)
             if leaving is None or row.state is not InstanceState.LEAVING:
                 continue
             if self._has_only_copies(row):
-                continue  # the group is too large, or it would have been taken back already
+                # The group is too large; otherwise this machine would have been reactivated.
+                continue
             if placed := _fill(leaving, shape, count):
                 self.set(row, InstanceState.WANTED, "sandboxes wait")
-                coming.append(row.name)
+                awaited.append(row.name)
                 count -= placed
         limits = {}
         for group in self._cheapest(shape):
             while count and not (limit := self._limit(group)):
-                coming.append(name := self._start(group, "sandboxes wait"))
+                awaited.append(name := self._start(group, "sandboxes wait"))
                 if not group.is_known:
                     return 0
                 count -= _fill(self._starting[name], shape, count)
@@ -334,7 +343,7 @@ class Fleet:
             self.limits.update(limits)
         return count
 
-    def _why_not_all(self, shape: Shape, count: int) -> str | None:
+    def _explain_gang_shortage(self, shape: Shape, count: int) -> str | None:
         """Return why a gang that starts together cannot get room; None if all members get room."""
         views = [view for _, view in self._active()]
         for row in self._instances.values():
@@ -345,13 +354,14 @@ class Fleet:
         cost, too_costly = self._cost, []
         for group in self._cheapest(shape):
             if not group.is_known:
-                return None  # its first machine will show what such machines can run
+                # The group's first machine will show what its nodes can run.
+                return None
             more = allowed = max(0, group.nodes_max - self._running[group.name])
             if group.price and self._cost_max:
                 more = min(more, max(0, self._cost_max - cost) // group.price)
             cost += more * group.price
-            missing -= more * _room(self._examples[group.name], shape)
-            without_cost -= allowed * _room(self._examples[group.name], shape)
+            missing -= more * _room(self._empty_nodes[group.name], shape)
+            without_cost -= allowed * _room(self._empty_nodes[group.name], shape)
             if more < allowed:
                 too_costly.append(group.name)
         if missing <= 0:
@@ -373,7 +383,7 @@ class Fleet:
         if not all(group.is_known for group in self.groups.values()):
             return False
         views = [(view, 1) for name, view in self._views.items() if name not in self._instances]
-        views += ((self._examples[name], each.nodes_max) for name, each in self.groups.items())
+        views += ((self._empty_nodes[name], each.nodes_max) for name, each in self.groups.items())
         most = 1 if shape.gang is not None and shape.gang.apart else count
         return sum(times * min(most, view.capacity_for(shape)) for view, times in views) < count
 
@@ -382,17 +392,17 @@ class Fleet:
         return [
             group
             for group in self.groups.values()
-            if not group.is_known or self._examples[group.name].could_run(shape)
+            if not group.is_known or self._empty_nodes[group.name].could_run(shape)
         ]
 
     def _cheapest(self, shape: Shape) -> list[NodeGroupRow]:
         """Return the groups that can run a shape, ordered by the price per sandbox."""
-        found = []
+        ranked = []
         for group in self.groups.values():
-            room = self._examples[group.name].capacity_for(shape) if group.is_known else 1
+            room = self._empty_nodes[group.name].capacity_for(shape) if group.is_known else 1
             if room and group.name not in self._unavailable:
-                found.append((bool(group.problem), group.price / room, group.name, group))
-        return [group for *_, group in sorted(found, key=lambda item: item[:3])]
+                ranked.append((bool(group.problem), group.price / room, group.name, group))
+        return [group for *_, group in sorted(ranked, key=lambda item: item[:3])]
 
     def _limit(self, group: NodeGroupRow) -> str:
         """Return why a group cannot have another machine; empty: it can."""
@@ -413,20 +423,20 @@ class Fleet:
         return name
 
     def keep_limits(self) -> None:
-        """Give each group at least its smallest number of nodes, and at most its largest."""
+        """Keep the number of nodes of each group between its minimum and its maximum."""
         for group in self.groups.values():
             wanted = self._members(group.name, InstanceState.WANTED)
-            least = self.least(group)
+            minimum = self.least(group)
             for row in self._members(group.name, InstanceState.LEAVING):
-                if len(wanted) < least and row.name in self._views:
-                    self.set(row, InstanceState.WANTED, f"the group has at least {least} now")
+                if len(wanted) < minimum and row.name in self._views:
+                    self.set(row, InstanceState.WANTED, f"the group has at least {minimum} now")
                     wanted.append(row)
             if group.name not in self._unavailable:
-                for _ in range(least - len(wanted)):
+                for _ in range(minimum - len(wanted)):
                     if limit := self._limit(group):
                         self.limits[group.name] = limit
                         break
-                    self._start(group, f"the group has at least {least} now")
+                    self._start(group, f"the group has at least {minimum} now")
             if len(wanted) <= group.nodes_max:
                 continue
             wanted.sort(key=lambda row: (self._has_only_copies(row), self._load(row)))
@@ -439,7 +449,7 @@ class Fleet:
         return min(max(group.nodes_min, scheduled), group.nodes_max)
 
     def _load(self, row: InstanceRow) -> tuple[int, int]:
-        """Order machines: first those that will probably be empty soonest."""
+        """Return a sort key that puts first the machines that will probably be empty soonest."""
         view = self._views.get(row.name)
         return 0 if view is None else view.capacity.slots - view.slots_free, row.create_ms
 
@@ -452,19 +462,21 @@ class Fleet:
         yield from self._starting.items()
 
     def needed(self) -> Amounts:
-        """Return what all sandboxes use, with those for which `make_room` has found a place."""
+        """Return the resources of all sandboxes, including those that `make_room` has placed."""
         total = Amounts()
         for view in (*self._views.values(), *self._starting.values()):
             free = Amounts(view.cpu_free, view.memory_free, view.disk_free, view.slots_free)
-            total = total.plus(_of(view.capacity).minus(free))
+            total = total.plus(_to_amounts(view.capacity).minus(free))
         return total
 
     def ending(self) -> Amounts:
-        """Return what sandboxes use on nodes that will be taken away soon."""
+        """Return the resources that sandboxes use on nodes that will be reclaimed soon."""
         total = Amounts()
         for row in self._instances.values():
             if row.state is InstanceState.ENDING and row.name in self._views:
-                total = total.plus(_of(self._machine.allocated(self._views[row.name].row.id)))
+                total = total.plus(
+                    _to_amounts(self._machine.allocated(self._views[row.name].row.id))
+                )
         return total
 
     def _free(self) -> Amounts:
@@ -484,14 +496,14 @@ class Fleet:
         if max(missing) <= 0 or not groups:
             return
         group = min(groups, key=lambda each: (each.price, each.name))
-        parts = zip(missing, _of(group.capacity), strict=True)
+        parts = zip(missing, _to_amounts(group.capacity), strict=True)
         counts = (math.ceil(need / size) for need, size in parts if need > 0 and size > 0)
         for _ in range(min(max(counts, default=0), group.nodes_max)):
             if not self._limit(group):
                 self._start(group, reason)
 
     def superfluous(self, more: Amounts) -> Iterator[InstanceRow]:
-        """Yield the machines that can be removed while the others still have room, and all data."""
+        """Yield the machines that can be removed without a shortage of room or a loss of data."""
         free = self._free()
         counts = {name: len(self._members(name, InstanceState.WANTED)) for name in self.groups}
         least = {name: self.least(group) for name, group in self.groups.items()}
@@ -504,8 +516,8 @@ class Fleet:
             if row.name in self._awaited:
                 continue
             rest = free.minus(_free(view))
-            held = _of(self._machine.allocated(view.row.id))
-            if rest.covers(held.plus(more)) and self._let_go(row):
+            held = _to_amounts(self._machine.allocated(view.row.id))
+            if rest.covers(held.plus(more)) and self._try_release(row):
                 free = rest.minus(held)
                 counts[row.group] -= 1
                 yield row

@@ -26,14 +26,15 @@ from prism_control.state.node_groups import (
     InstanceState,
 )
 
-#: Time over which the growth is measured: about what a new node needs to start.
+#: Time over which the growth is measured: about the time that a new node needs to start.
 _GROWTH_MS: Final = 60_000
-#: The usage must have grown in each of this number of parts of that time. A single burst can fall
-#: into two parts.
+#: That time is divided into this number of intervals, and the usage must have grown in each. A
+#: single burst can span two intervals.
 _GROWTH_PARTS: Final = 3
-#: Interval between two samples of what is in use.
+#: Interval between two samples of the resource usage.
 _SAMPLE_MS: Final = 5000
-#: Shapes for which one decision looks for room. More would take the leader too long.
+#: Maximum number of shapes for which one decision looks for room. More would take the leader too
+#: long.
 _SHAPES_MAX: Final = 200
 
 
@@ -76,7 +77,7 @@ class Scaler:
         ending = fleet.ending()
         more = self._growth(fleet, now_ms).plus(ending)
         fleet.make_room_ahead(more, "others end soon" if any(ending) else "the use grows")
-        self._let_leave(fleet, more, now_ms)
+        self._scale_down(fleet, more, now_ms)
         limits = (
             (name, fleet.limits.get(name, ""))
             for name, group in fleet.groups.items()
@@ -91,7 +92,7 @@ class Scaler:
         now_ms: int,
         unavailable: Collection[str] = (),
     ) -> Outlook:
-        """Return what `plan` does for the sandboxes that wait, in words. This changes nothing."""
+        """Describe what `plan` would do for the waiting sandboxes, without changing anything."""
         return self._serve(machine, waiting, now_ms, unavailable).outlook
 
     def _serve(
@@ -104,15 +105,16 @@ class Scaler:
         """Return the machines after the decisions for the sandboxes that wait."""
         fleet = Fleet(machine, now_ms, self._uniform, unavailable, self._cost_max, self._unmoved)
         fleet.stop_empty()
-        for shape, count in _choose(waiting):
+        for shape, count in _most_urgent_shapes(waiting):
             fleet.make_room(shape, count)
         return fleet
 
     def _growth(self, fleet: Fleet, now_ms: int) -> Amounts:
         """Return how much more will probably be in use in a minute.
 
-        A burst does not count. Its sandboxes are needed from the moment in which machines start for
-        them, so it is one step, however many minutes pass until the last one is placed.
+        A burst does not count. All its sandboxes count as demand as soon as machines start for
+        them. So a burst is a single step in the samples, even if placing its sandboxes takes many
+        minutes.
         """
         history = self._history
         if not history or now_ms - history[-1][0] >= _SAMPLE_MS:
@@ -127,18 +129,18 @@ class Scaler:
         steps = (later.minus(earlier) for later, earlier in itertools.pairwise(points))
         return Amounts(*(_GROWTH_PARTS * max(0, min(each)) for each in zip(*steps, strict=True)))
 
-    def _let_leave(self, fleet: Fleet, more: Amounts, now_ms: int) -> None:
+    def _scale_down(self, fleet: Fleet, more: Amounts, now_ms: int) -> None:
         """Empty the machines that have been superfluous for long enough."""
-        found = list(fleet.superfluous(more))
-        since = {each.name: self._superfluous.get(each.name, now_ms) for each in found}
+        superfluous = list(fleet.superfluous(more))
+        since = {each.name: self._superfluous.get(each.name, now_ms) for each in superfluous}
         self._superfluous = since
-        for each in found:
+        for each in superfluous:
             if now_ms - since[each.name] >= fleet.groups[each.group].idle_ms:
                 fleet.set(each, InstanceState.LEAVING, "other nodes have room for the sandboxes")
         fleet.stop_empty()
 
 
-def _choose(waiting: Iterable[tuple[Shape, int]]) -> list[tuple[Shape, int]]:
+def _most_urgent_shapes(waiting: Iterable[tuple[Shape, int]]) -> list[tuple[Shape, int]]:
     """Return the most urgent shapes, with an equal number from each project."""
     all_shapes = list(waiting)
     if len(all_shapes) <= _SHAPES_MAX:

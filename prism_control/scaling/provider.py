@@ -5,14 +5,14 @@ A provider is a program with three commands. It gets a JSON object on standard i
 `names` that a command is about.
 
 - `list` prints the names of the machines of the group that exist, one in each line. The word
-  `ending` behind a name says that the machine will be taken away soon, and `ended` that it does not
-  run any more, and `stop` has to remove the rest. A line that begins with `!` says why a machine
-  cannot start. Operators see the first one.
+  `ending` after a name means that the machine will be reclaimed soon. The word `ended` means that
+  the machine no longer runs, and `stop` must remove its remains. A line that begins with `!` says
+  why a machine cannot start. Operators see the first one.
 - `start` starts machines with these names. It does nothing for one that exists already. With TLS,
   `tls` has the texts `ca`, `cert` and `key` for each name. They are valid for an hour.
 - `stop` removes machines. It does nothing for one that does not exist.
 
-If it fails, the end of its standard error is shown to operators.
+If the program fails, the end of its standard error is shown to operators.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ _TIMEOUT_S: Final = 120.0
 _OUTPUT_MAX: Final = 2 * limits.MIB
 _PROBLEM_MAX: Final = 300
 #: A killed program ends at once, except if its disk hangs.
-_KILL_S: Final = 2.0
+_KILL_TIMEOUT_S: Final = 2.0
 _BUILT_IN: Final = "prism_control.scaling.providers"
 
 
@@ -50,8 +50,8 @@ class ExistingMachines(NamedTuple):
     """The machines of a group that a provider has.
 
     Attributes:
-        names: Their names.
-        ending: Names of those that will be taken away soon.
+        names: The names of the machines.
+        ending: Names of the machines that will be reclaimed soon.
         ended: Names of machines that no longer run, but whose remains `stop` must remove.
         problem: Why a machine cannot start; empty: all can.
     """
@@ -67,7 +67,7 @@ class Providers:
 
     Args:
         directory: The directory with the programs. Only the administrator of the machine can add
-            some: a client of the API names them, but cannot choose what runs.
+            programs: a client of the API names a provider, but cannot choose what runs.
         authority: Signs the certificates of new nodes; None: they get none.
         cost_max: Maximum hourly cost of the machines of all groups; 0: no limit.
     """
@@ -126,9 +126,10 @@ class Providers:
             async with asyncio.timeout(_TIMEOUT_S):
                 await process.end
         except BaseException as error:
-            with suppress(ProcessLookupError):  # also the programs that it has started
+            with suppress(ProcessLookupError):
+                # Kill the whole process group, including the provider's child processes.
                 os.killpg(transport.get_pid(), signal.SIGKILL)
-            await asyncio.wait([process.exit], timeout=_KILL_S)
+            await asyncio.wait([process.exit], timeout=_KILL_TIMEOUT_S)
             if isinstance(error, TimeoutError):
                 text = f"`{command}` did not end within {_TIMEOUT_S:g} s"
                 raise ProviderError(text) from None
@@ -152,7 +153,7 @@ class Providers:
 
 
 class _Process(asyncio.SubprocessProtocol):
-    """Collects what a program writes.
+    """Collects the output of a program.
 
     Unlike with `asyncio.subprocess`, the caller can stop waiting while a child process still has
     the output open.
@@ -161,13 +162,13 @@ class _Process(asyncio.SubprocessProtocol):
     def __init__(self) -> None:
         #: By file descriptor.
         self.output: Final = {1: bytearray(), 2: bytearray()}
-        #: Done when the program has ended, and all that it has started has closed the output.
+        #: Done when the program has ended, and all its child processes have closed the output.
         self.end: Final = asyncio.get_running_loop().create_future()
         #: Done when the program itself has ended.
         self.exit: Final = asyncio.get_running_loop().create_future()
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        """Keep what the program has written."""
+        """Store the output of the program."""
         self.output[fd] += data
         if len(self.output[fd]) > _OUTPUT_MAX and not self.end.done():
             self.end.set_exception(ProviderError(f"it writes more than {_OUTPUT_MAX >> 20} MiB"))

@@ -26,12 +26,12 @@ _DAY_MINUTES: Final = 24 * 60
 
 
 class Schedule(NamedTuple):
-    """A time of the week.
+    """A weekly time window, with the minimum number of nodes during it.
 
     Attributes:
         days: Numbers of the days on which it begins; 0: Monday.
-        begin: Minute of the day.
-        end: Minute of the day; if it is before `begin`, on the next day.
+        begin: The minute of the day at which the window begins.
+        end: The minute at which it ends. A value before `begin` means the next day.
         minimum: The smallest number of nodes in this time.
     """
 
@@ -42,7 +42,7 @@ class Schedule(NamedTuple):
     minimum: int
 
     def covers(self, now_ms: int) -> bool:
-        """Return whether a time, in ms since 1970, belongs to it."""
+        """Return whether a time, in ms since 1970, is inside the window."""
         now = datetime.fromtimestamp(now_ms / 1000, UTC).astimezone(self.zone)
         minute = 60 * now.hour + now.minute
         if self.begin < self.end:
@@ -54,30 +54,30 @@ class Schedule(NamedTuple):
 
 @lru_cache
 def parse_schedule(text: str) -> Schedule:
-    """Return a schedule as a user writes it. Without a time zone, it is in UTC.
+    """Parse a schedule that a user has written. Without a time zone, it is in UTC.
 
     Raises:
         InvalidArgumentError: It is not valid, or this machine does not know the time zone.
     """
-    found = _SCHEDULE.fullmatch(text)
-    if found is None or len(text) > _LENGTH_MAX:
+    match = _SCHEDULE.fullmatch(text)
+    if match is None or len(text) > _LENGTH_MAX:
         example = "mon-fri 8-20 Europe/Berlin min 5"
         raise InvalidArgumentError(
             f"schedules: {text[:80]!r} is not like {example!r}", field="schedules"
         )
-    zone = found["zone"] or "UTC"
+    zone = match["zone"] or "UTC"
     try:
-        known = ZoneInfo(zone)
+        zone_info = ZoneInfo(zone)
     except (ValueError, OSError, KeyError):
         raise InvalidArgumentError(
             f"schedules: there is no time zone {zone!r}", field="schedules"
         ) from None
-    begin, end = _minutes(found["begin"]), _minutes(found["end"])
+    begin, end = _minutes(match["begin"]), _minutes(match["end"])
     if begin == end:
         raise InvalidArgumentError(
             f"schedules: {text!r} has no duration: use 0-24 for the whole day", field="schedules"
         )
-    return Schedule(_parse_days(found["days"]), begin, end, known, int(found["minimum"]))
+    return Schedule(_parse_days(match["days"]), begin, end, zone_info, int(match["minimum"]))
 
 
 def _minutes(text: str) -> int:
@@ -89,12 +89,12 @@ def _minutes(text: str) -> int:
 
 
 def _parse_days(text: str) -> frozenset[int]:
-    found: set[int] = set()
+    days: set[int] = set()
     for part in _NAMED_DAYS.get(text, text).split(","):
         first, _, last = part.partition("-")
         begin, end = _DAYS.index(first), _DAYS.index(last[:3] or first)
-        found.update((begin + each) % 7 for each in range((end - begin) % 7 + 1))
-    return frozenset(found)
+        days.update((begin + each) % 7 for each in range((end - begin) % 7 + 1))
+    return frozenset(days)
 
 
 def scheduled_minimum(schedules: Iterable[str], now_ms: int) -> int:

@@ -26,8 +26,8 @@ from prism_control.state.model import DesiredState, SandboxRow, SandboxState, is
 from prism_control.state.specs import Egress, ImageMount
 
 #: Maximum number of starts in flight for one agent. An agent runs only a few in parallel. The
-#: others keep it busy until its report has arrived and is committed and the next start has reached
-#: it. Under load this takes 0.2 seconds, in which a fast agent starts hundreds.
+#: others keep it busy while its report is sent and committed and the next start is delivered. Under
+#: load this round trip takes 0.2 seconds, in which a fast agent starts hundreds.
 STARTS_MAX: Final = 256
 #: Maximum number of assignments in one batch.
 BATCH_MAX: Final = 1000
@@ -36,7 +36,7 @@ _BATCH_BYTES_MAX: Final = 2 * 1024 * 1024
 #: Size of an assignment without its spec.
 _ASSIGNMENT_BYTES: Final = 512
 
-_UNDER_WAY: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING})
+_STARTING_STATES: Final = frozenset({SandboxState.SCHEDULED, SandboxState.STARTING})
 
 
 #: The parts of an assignment that can change. An assignment is sent again only if they differ.
@@ -78,7 +78,7 @@ class AgentDispatch:
         #: The sandboxes whose start is in flight, with their projects.
         self._starting: dict[str, str] = {}
         #: The number of these starts, by project.
-        self._starting_in: Counter[str] = Counter()
+        self._start_counts: Counter[str] = Counter()
         #: Delete commands for sandboxes that were moved to another node or removed.
         self._removals: deque[SandboxRow] = deque()
         #: Changed sandboxes to send, in order, except new starts.
@@ -108,7 +108,7 @@ class AgentDispatch:
 
         This is the case if its project has no start in flight, but another project has.
         """
-        in_flight = self._starting_in
+        in_flight = self._start_counts
         return bool(in_flight) and any(each not in in_flight for each in self._starts.projects)
 
     def observe(self, event: SandboxChanged) -> None:
@@ -155,7 +155,7 @@ class AgentDispatch:
                 self._sent[key] = _sent_state(row)
                 if _is_start(row):
                     self._starting[key] = row.project
-                    self._starting_in[row.project] += 1
+                    self._start_counts[row.project] += 1
                 size += _size(row)
                 batch.append(row)
         return batch
@@ -179,9 +179,9 @@ class AgentDispatch:
     def _start_ended(self, sandbox_id: str) -> None:
         project = self._starting.pop(sandbox_id, None)
         if project is not None:
-            self._starting_in[project] -= 1
-            if not self._starting_in[project]:
-                del self._starting_in[project]
+            self._start_counts[project] -= 1
+            if not self._start_counts[project]:
+                del self._start_counts[project]
 
     def _remove(self, row: SandboxRow, previous: SandboxRow | None) -> None:
         """Forget a sandbox that left this node; if the agent may have it, send a delete command.
@@ -194,8 +194,8 @@ class AgentDispatch:
         self._starts.discard(row)
         self._updates.pop(key, None)
         was_sent = self._sent.pop(key, None) is not None or key in self._reported_ids
-        over = row.state in (SandboxState.DELETED, SandboxState.LOST)
-        if was_sent and previous is not None and not over:
+        is_deleted_or_lost = row.state in (SandboxState.DELETED, SandboxState.LOST)
+        if was_sent and previous is not None and not is_deleted_or_lost:
             self._removals.append(
                 replace(previous, desired=DesiredState.DELETED, grace_ms=0, expire_ms=0, project="")
             )
@@ -231,8 +231,8 @@ class Dispatch:
             if not isinstance(event, SandboxChanged):
                 continue
             node_id, previous = event.row.node_id, event.previous
-            before = node_id if previous is None else previous.node_id
-            for one in (node_id,) if before == node_id else (before, node_id):
+            previous_node_id = node_id if previous is None else previous.node_id
+            for one in (node_id,) if previous_node_id == node_id else (previous_node_id, node_id):
                 agent = agents.get(one)
                 if agent is not None:
                     agent.observe(event)
@@ -241,7 +241,7 @@ class Dispatch:
 
 
 def _is_start(row: SandboxRow) -> bool:
-    return row.desired is DesiredState.RUNNING and row.state in _UNDER_WAY
+    return row.desired is DesiredState.RUNNING and row.state in _STARTING_STATES
 
 
 def _sent_state(row: SandboxRow) -> _SentState:

@@ -44,7 +44,8 @@ class Claims:
         self._claims: dict[str, Claim] = {}
         #: The ids of these sandboxes, by node.
         self._by_node: dict[str, dict[str, None]] = {}
-        #: The same by gang. The claims of a gang are used together, or given up together.
+        #: The ids of the waiting sandboxes, by gang. The claims of a gang are used together, or
+        #: given up together.
         self._by_gang: dict[str, dict[str, None]] = {}
         #: Ids of the nodes on which a claim has timed out.
         self.stuck: set[str] = set()
@@ -83,8 +84,8 @@ class Claims:
                 _discard(self._by_gang, claim.shape.gang.id, sandbox_id)
         return claim
 
-    def _together(self, sandbox_id: str) -> list[str]:
-        """Return the id of a sandbox with a claim, or the ids of its whole gang if it has one."""
+    def _claim_group(self, sandbox_id: str) -> list[str]:
+        """Return the ids of the sandboxes whose claims are used together: one, or a gang."""
         claim = self._claims.get(sandbox_id)
         if claim is None or claim.shape.gang is None:
             return [] if claim is None else [sandbox_id]
@@ -107,7 +108,7 @@ class Claims:
         for view in nodes:
             for key in free_on(view.row.id) if view.row.id in self._by_node else ():
                 if key not in seen:
-                    keys = self._together(key)
+                    keys = self._claim_group(key)
                     seen.update(keys)
                     if all(each in free_on(self._claims[each].node_id) for each in keys):
                         taken += keys
@@ -142,7 +143,7 @@ class Claims:
         return [
             dropped
             for key in stale
-            for each in self._together(key)
+            for each in self._claim_group(key)
             if (dropped := self.drop(each)) is not None
         ]
 

@@ -23,9 +23,9 @@ from prism_control.state.specs import NO_RESOURCES, Pairs
 #: that of the best other node. So a popular image spreads over the cluster as its nodes fill up.
 _IMAGE_SCORE_BONUS: Final = 30.0
 #: Maximum number of cached lists of suitable nodes. Each list may contain all nodes.
-_ELIGIBLE_MAX: Final = 1000
+_ELIGIBLE_CACHE_MAX: Final = 1000
 
-#: Runtime, node selector and image of a shape: what does not depend on free capacity.
+#: The requirements of a shape that do not depend on free capacity, such as runtime and image.
 _Requirements: TypeAlias = tuple[str, tuple[str, ...], Pairs, str, str]
 
 
@@ -57,7 +57,8 @@ class ClusterView:
         #: Schedulable nodes that match the requirements, and those of them that have the image;
         #: cleared when a node changes.
         self._eligible: dict[_Requirements, tuple[list[NodeView], list[NodeView]]] = {}
-        #: Nodes that had enough room for a shape of any project; cleared when one gains capacity.
+        #: Nodes that had enough room for a shape of any project; cleared when a node gains
+        #: capacity.
         self._candidates: dict[Shape, Candidates] = {}
         for project in machine.projects():
             self.shares.set_weight(project.name, project.weight)
@@ -104,15 +105,15 @@ class ClusterView:
         Args:
             node_id: The node.
             load_per_core: Its load average, divided by the number of cores.
-            shortage: Why it takes no new sandboxes now; empty: it takes them.
+            shortage: Why the node accepts no new sandboxes now; empty if it accepts them.
         """
         view = self.nodes.get(node_id)
         if view is not None:
             view.load_per_core = load_per_core
             view.rescore()
-            ended = bool(view.shortage) and not shortage
+            shortage_ended = bool(view.shortage) and not shortage
             view.shortage = shortage
-            if ended:
+            if shortage_ended:
                 self.capacity_freed(view)
 
     def capacity_freed(self, view: NodeView) -> None:
@@ -121,13 +122,13 @@ class ClusterView:
         self.forget_candidates()
 
     def forget_candidates(self) -> None:
-        """Let `choose` look again at the nodes that it has found full."""
+        """Clear the cached candidates, so that `choose` checks the full nodes again."""
         self._candidates.clear()
 
     # ── Sandboxes ────────────────────────────────────────────────────────────────────────────
 
     def account(self, row: SandboxRow, sign: int) -> None:
-        """Allocate what a sandbox holds on its node, or release it with sign −1."""
+        """Allocate the resources of a sandbox on its node, or release them with sign −1."""
         view = self.nodes.get(row.node_id)
         if view is not None and is_placed(row):
             held = held_resources(row)
@@ -143,7 +144,7 @@ class ClusterView:
                 self.capacity_freed(view)
 
     def reserve(self, sandbox_id: str, reservation: Reservation) -> None:
-        """Allocate what a placement needs, until it is confirmed or released."""
+        """Allocate the resources of a placement until the placement is confirmed or released."""
         node_id, held, shape, _ = reservation
         self.nodes[node_id].allocate(held, 1)
         self.shares.allocate(shape.project, held, 1)
@@ -179,7 +180,8 @@ class ClusterView:
     def choose(self, shape: Shape, count: int = 1) -> NodeView | None:
         """Return the node for a sandbox; None if no node has room for it.
 
-        `count` sandboxes of its gang are still to be placed. A volume ties them to one node.
+        `count` is the number of sandboxes of its gang that still need a node. If they use a volume,
+        they must all fit on one node.
         """
         suitable, with_image = self._eligible_nodes(shape)
         is_apart = shape.gang is not None and shape.gang.apart
@@ -188,31 +190,36 @@ class ClusterView:
         if shape.private is not None:
             return self.private_networks.choose(shape, suitable, with_image)
         if shape.volumes and count > 1:
-            roomy = [view for view in suitable if view.room_for(shape) >= count]
-            return choose_best(roomy, shape, self._uniform)
+            with_room = [view for view in suitable if view.room_for(shape) >= count]
+            return choose_best(with_room, shape, self._uniform)
         if is_apart:
             return choose_best(suitable, shape, self._uniform)
         view = self._choose_from(suitable, shape)
         if view is None or not with_image:
             return view
-        near, _ = choose_from_sample(with_image, shape, self._uniform)
-        if near is not None and shape.image.startswith(SNAPSHOT):
-            return near  # other nodes would have to copy a whole disk first
-        return view if near is None or near.score < view.score - _IMAGE_SCORE_BONUS else near
+        image_node, _ = choose_from_sample(with_image, shape, self._uniform)
+        if image_node is not None and shape.image.startswith(SNAPSHOT):
+            # Other nodes would have to copy a whole disk first.
+            return image_node
+        return (
+            view
+            if image_node is None or image_node.score < view.score - _IMAGE_SCORE_BONUS
+            else image_node
+        )
 
     def has_room(self, queue: ShapeQueue) -> bool:
-        """Whether the next sandbox of a shape can be placed, or a whole gang."""
+        """Whether the next sandbox of a queue, or its whole gang, can be placed."""
         if queue.is_gang:
             if self.members.is_leaving(queue.shape):
                 return False
             if queue.shape.returns:
-                return not self.full_homes(queue.shape)
+                return not self.full_gang_nodes(queue.shape)
             room = self.gangs.room_for(queue.shape, self.usable(queue.shape))
             return room >= queue.members
         return self.choose(queue.shape) is not None
 
-    def full_homes(self, shape: Shape) -> list[NodeView]:
-        """Return the nodes that lack room for their part of a preempted gang that must return."""
+    def full_gang_nodes(self, shape: Shape) -> list[NodeView]:
+        """Return the nodes of a preempted gang that lack room to restart its members."""
         return [
             view
             for key, count in self.members.homes(shape).items()
@@ -243,10 +250,10 @@ class ClusterView:
         view, certain = choose_from_sample(suitable, shape, self._uniform)
         if view is not None or certain:
             return view
-        anybodys = shape._replace(project="")
-        candidates = self._candidates.get(anybodys)
+        cache_key = shape._replace(project="")
+        candidates = self._candidates.get(cache_key)
         if candidates is None:
-            candidates = self._candidates[anybodys] = Candidates(suitable, shape)
+            candidates = self._candidates[cache_key] = Candidates(suitable, shape)
         return candidates.choose(shape, self._uniform)
 
     def _eligible_nodes(self, shape: Shape) -> tuple[list[NodeView], list[NodeView]]:
@@ -261,15 +268,15 @@ class ClusterView:
             shape.image,
             shape.memory_format,
         )
-        found = self._eligible.get(key)
-        if found is None:
+        eligible = self._eligible.get(key)
+        if eligible is None:
             suitable = [
                 view for view in self.nodes.values() if view.is_schedulable and view.matches(shape)
             ]
             image = shape.image
             with_image = [view for view in suitable if view.has_image(image)] if image else []
-            found = suitable, [] if len(with_image) == len(suitable) else with_image
-            if len(self._eligible) >= _ELIGIBLE_MAX:
+            eligible = suitable, [] if len(with_image) == len(suitable) else with_image
+            if len(self._eligible) >= _ELIGIBLE_CACHE_MAX:
                 self._eligible.clear()
-            self._eligible[key] = found
-        return found
+            self._eligible[key] = eligible
+        return eligible

@@ -84,7 +84,7 @@ class Scheduler:
         self, machine: Machine, uniform: Uniform, *, now_ms: int = 0, leader_host: str = ""
     ) -> None:
         self._machine = machine
-        #: The leader passes it the data that nodes report outside the log, such as their load.
+        #: The leader updates this view with data that is not in the log, such as node load.
         self.cluster = ClusterView(machine, uniform, leader_host)
         #: Decisions that are not confirmed by an event yet, by sandbox id.
         self._reserved: dict[str, Reservation] = {}
@@ -94,7 +94,7 @@ class Scheduler:
         self._preemptor = Preemptor(
             machine, self.cluster, self._pending, self._claims, self._holds, uniform
         )
-        #: The leader passes it the forecast of what the node groups will do.
+        #: The leader gives the explainer a forecast of how the node groups will scale.
         self.explainer = Explainer(self.cluster, self._pending)
         #: Number of creates in unapplied log entries for which no node was found.
         self._unplaced = 0
@@ -103,7 +103,8 @@ class Scheduler:
         for sandbox in machine.pending():
             entry, shape = queue_entry(sandbox), shape_of_waiting(sandbox)
             view = self.cluster.nodes.get(sandbox.claimed_node_id)
-            if sandbox.reason == PREEMPTING and view is not None:  # by an earlier leader
+            if sandbox.reason == PREEMPTING and view is not None:
+                # An earlier leader has started this preemption.
                 self._claims.add(entry, shape, view.row.id, now_ms)
                 self.cluster.capacity_freed(view)
             else:
@@ -140,7 +141,7 @@ class Scheduler:
         Pass `Assigned.refused` after each commit. Ids without a reservation are ignored.
         """
         for key in sandbox_ids:
-            self._give_up(key)
+            self._release_claim(key)
             reservation = self._reserved.pop(key, None)
             if reservation is None:
                 continue
@@ -167,14 +168,14 @@ class Scheduler:
 
         The shapes and numbers are the results of `need_for_nodes`.
         """
-        found: dict[Shape, int] = {}
+        counts: dict[Shape, int] = {}
         for queue in sorted(
             (queue for queue in self._pending.shapes() if queue.parked),
             key=lambda queue: queue.entries[0],
         ):
             if (need := need_for_nodes(self.cluster, queue)) is not None:
-                found[need[0]] = found.get(need[0], 0) + need[1]
-        return list(found.items())
+                counts[need[0]] = counts.get(need[0], 0) + need[1]
+        return list(counts.items())
 
     def decide(self, now_ms: int, limit: int = PLACEMENTS_MAX) -> AssignSandboxes | None:
         """Place up to `limit` pending sandboxes. Return None if there is nothing to propose.
@@ -201,7 +202,7 @@ class Scheduler:
         with self._holds.keep(projects):
             placements += self._place(now_ms, limit - len(placements), projects)
         parked = [queue for queue in ready if queue.parked and queue.members]
-        placements += self._place_more_important(parked, limit - len(placements))
+        placements += self._place_higher_priority(parked, limit - len(placements))
         turn = self._holds.queue
         for queue in parked:
             if not queue.members:
@@ -220,22 +221,23 @@ class Scheduler:
             return []
         first = self._pending.first(queue.shape.project)
         if first is not None and first[0][0] < self._pending.first_parked(queue)[0]:
-            return []  # their project has a more important one
+            # Their project has a waiting sandbox with a higher priority.
+            return []
         placements = self._place_parked(queue, min(limit, self._holds.count))
         if placements:
             queue.waits_since_ms = None
             self._holds.served(self._pending.ready_projects(), now_ms)
         return placements
 
-    def _place_more_important(self, parked: list[ShapeQueue], limit: int) -> list[Placement]:
+    def _place_higher_priority(self, parked: list[ShapeQueue], limit: int) -> list[Placement]:
         """Let sandboxes use room that is held for lower priorities of the same project."""
         placements: list[Placement] = []
         turn, first = self._holds.queue, self._pending.first_parked
         if turn is None or not turn.members:
             return placements
         rank = first(turn)[0]
-        own = [queue for queue in parked if queue.shape.project == turn.shape.project]
-        for queue in sorted(own, key=first):
+        same_project = [queue for queue in parked if queue.shape.project == turn.shape.project]
+        for queue in sorted(same_project, key=first):
             while queue.members and first(queue)[0] < rank and len(placements) < limit:
                 if not (placed := self._place_parked(queue, 1)):
                     break
@@ -243,7 +245,7 @@ class Scheduler:
         return placements
 
     def _place(self, now_ms: int, limit: int, projects: Sequence[str]) -> list[Placement]:
-        """Place sandboxes of projects, which take turns."""
+        """Place the sandboxes of these projects. The projects take turns."""
         placements: list[Placement] = []
         tries = _FAILED_SHAPES_MAX
         turns = ProjectOrder(self.cluster.shares, projects)
@@ -273,7 +275,7 @@ class Scheduler:
         return placements
 
     def _place_parked(self, queue: ShapeQueue, limit: int) -> list[Placement]:
-        """Place up to `limit` sandboxes of one shape; of a gang all of them, or none."""
+        """Place up to `limit` sandboxes of one shape. A gang is placed completely or not at all."""
         placements: list[Placement] = []
         if limit <= 0 or not self.cluster.has_room(queue):
             return placements
@@ -295,7 +297,7 @@ class Scheduler:
     def _reserve(
         self, sandbox_id: str, entry: QueueEntry | None, queue: ShapeQueue, view: NodeView
     ) -> Placement:
-        """Allocate what a sandbox needs on a node. It has no entry if it does not exist yet."""
+        """Reserve room on a node. `entry` is None if the sandbox does not exist yet."""
         shape = queue.shape
         reservation = self._reserved[sandbox_id] = Reservation(
             view.row.id, queue.held, shape, entry
@@ -319,7 +321,7 @@ class Scheduler:
             self.cluster.gangs.add(key, claim.shape, claim.node_id)
         return placements
 
-    def _give_up(self, sandbox_id: str) -> None:
+    def _release_claim(self, sandbox_id: str) -> None:
         """Release the claim of a sandbox, if it has one, and queue the sandbox again."""
         claim = self._claims.drop(sandbox_id)
         if claim is not None:
@@ -341,7 +343,8 @@ class Scheduler:
             return AssignSandboxes(), 0
         projects = {create.project for create in creates}
         self._holds.update(projects, self._now_ms)
-        if self._pending.has_ready():  # a turn has ended
+        if self._pending.has_ready():
+            # A turn has ended, so the sandboxes that it kept out come first.
             return AssignSandboxes(), 0
         with self._holds.keep(projects):
             placements, unplaced = self._place_creates(creates)
@@ -371,7 +374,7 @@ class Scheduler:
         return placements, unplaced
 
     def finish_creates(self, unplaced: int) -> None:
-        """Record the end of a log entry of creates, `unplaced` of which had found no node."""
+        """Record that a log entry of creates has ended. `unplaced` is from `decide_creates`."""
         self._unplaced -= unplaced
 
     def with_kept_room(self, commands: Sequence[TakesRoom], now_ms: int) -> list[TakesRoom]:
@@ -407,22 +410,26 @@ class Scheduler:
             and HOLDS_ALL_RESOURCES[previous.state]
             and holds_all_resources(row)
         ):
-            if row.spec is not previous.spec:  # its limits may have changed
+            if row.spec is not previous.spec:
+                # The limits of the sandbox may have changed.
                 self.cluster.account(previous, -1)
                 self.cluster.account(row, 1)
-            return  # the most frequent case: the allocation does not change
+            # This is the most frequent case: the node keeps the sandbox.
+            return
         if previous is not None:
             self.cluster.account(previous, -1)
         reservation = self._reserved.get(row.id)
         if is_waiting(row):
             if previous is not None and is_waiting(previous) and previous.node_id != row.node_id:
-                self._give_up(row.id)  # it waits for another node now
+                # The sandbox now waits for another node.
+                self._release_claim(row.id)
                 self._pending.remove(row.id)
             if reservation is None and row.id not in self._claims:
                 self._pending.add(queue_entry(row), shape_of_waiting(row))
             elif reservation is not None and reservation.entry is None:
                 self._reserved[row.id] = reservation._replace(entry=queue_entry(row))
-            self.cluster.account(row, 1)  # a QUEUED one has its files on a node
+            # A QUEUED sandbox still uses disk space on its node.
+            self.cluster.account(row, 1)
             return
         self._pending.remove(row.id)
         if self._claims.drop(row.id) is not None:
@@ -454,7 +461,8 @@ class Scheduler:
             if freed and checks > 0:
                 checks -= len(freed)
                 if queue.has_no_suitable_node and any(view.could_run(shape) for view in freed):
-                    queue.explain_ms = 0  # The old explanation would end waits for the sandboxes.
+                    # The old explanation would make calls that wait for these sandboxes fail.
+                    queue.explain_ms = 0
                 if any(
                     view.fits(shape)
                     and view.matches(shape)
@@ -467,13 +475,14 @@ class Scheduler:
                 retries -= 1
                 if self.cluster.has_room(queue):
                     self._pending.unpark(queue, capacity_freed=False)
-                else:  # It stays parked, so that free capacity can be held for it.
+                else:
+                    # The shape stays parked, so that free capacity can be held for it.
                     queue.park(now_ms)
                     queue.kept_out = False
                     self.cluster.ask_for_kept_room(shape, now_ms)
 
     def _volume_released(self, name: str) -> None:
-        """Make the shapes ready that wait for a volume that has left its node."""
+        """Unpark the shapes that use a volume which is no longer bound to its node."""
         for queue in self._pending.shapes():
             if queue.parked and name in queue.shape.volumes:
                 self._pending.unpark(queue, capacity_freed=True)

@@ -53,14 +53,14 @@ class Deadlines:
 
         These sandboxes are due again after a few seconds, unless an event shows that they are gone.
         """
-        found: list[str] = []
-        while self._heap and self._heap[0][0] <= now_ms and len(found) < limit:
+        due_ids: list[str] = []
+        while self._heap and self._heap[0][0] <= now_ms and len(due_ids) < limit:
             due_ms, key = heapq.heappop(self._heap)
             if self._due_ms.get(key) == due_ms:
-                found.append(key)
-        for key in found:
+                due_ids.append(key)
+        for key in due_ids:
             self._set(key, now_ms + _RETRY_MS)
-        return ExpireSandboxes(tuple(found)) if found else None
+        return ExpireSandboxes(tuple(due_ids)) if due_ids else None
 
     def next_ms(self) -> int | None:
         """Return the wall time at which the next sandbox may be due; None if none has a TTL."""

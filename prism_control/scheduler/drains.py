@@ -39,7 +39,8 @@ _MOVABLE: Final = frozenset(
 #: for this time. A LEAVING node may be needed again. An ENDING node is reclaimed after about two
 #: minutes, in which a replacement must start first.
 _MOVE_AFTER_MS: Final = {InstanceState.LEAVING: 600_000, InstanceState.ENDING: 60_000}
-#: The same for sandboxes whose memory or files are saved. Copying their data takes time.
+#: The delays for sandboxes whose memory or files are saved. These sandboxes leave an ENDING node at
+#: once, because copying their data takes time.
 _SAVE_AFTER_MS: Final = {**_MOVE_AFTER_MS, InstanceState.ENDING: 0}
 
 
@@ -71,15 +72,15 @@ class DrainPlanner:
         for node in draining.values():
             if self._next_check_ms.get(node.id, 0) > now_ms:
                 continue
-            takes_all = node.drain_ms or leaving[node.name]
-            found = [
+            moves_all = node.drain_ms or leaving[node.name]
+            sandbox_ids = [
                 row.id
                 for row in machine.sandboxes_on(node.id)
-                if (takes_all or _is_saved_first(row, node) or _is_restored(row))
+                if (moves_all or _is_saved_first(row, node) or _restores_on_node_loss(row))
                 and _must_leave(row, node, now_ms)
             ]
-            if found:
-                return MoveSandboxes(node.id, tuple(found[:MOVES_MAX]))
+            if sandbox_ids:
+                return MoveSandboxes(node.id, tuple(sandbox_ids[:MOVES_MAX]))
             self._next_check_ms[node.id] = now_ms + _CHECK_INTERVAL_MS
         return None
 
@@ -89,7 +90,7 @@ def _is_saved_first(row: SandboxRow, node: NodeRow) -> bool:
     return has_processes and can_be_saved(row, node)
 
 
-def _is_restored(row: SandboxRow) -> bool:
+def _restores_on_node_loss(row: SandboxRow) -> bool:
     return row.spec.on_node_loss is OnNodeLoss.RESTORE
 
 

@@ -28,17 +28,17 @@ _EXPLAIN_MS: Final = 5000
 _EXPLAINED_SHAPES_MAX: Final = 4
 #: Minimum interval between two passes that create explanations.
 _EXPLAIN_PASS_MS: Final = 500
-_NOT_ALL: Final = "has room for only a part of its sandboxes"
+_PARTIAL_ROOM_MESSAGE: Final = "has room for only a part of its sandboxes"
 
-#: Returns what the node groups do for a shape of `need_for_nodes`. The message is empty if no group
-#: can run the shape.
+#: Describes how the node groups will scale for a shape from `need_for_nodes`. The message is empty
+#: if no group can run the shape.
 Outlook: TypeAlias = Callable[[Shape], Diagnosis]
 
 
 def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int] | None:
     """Return the shape and the number of sandboxes for which new nodes would need room.
 
-    None: the sandboxes can only use a node that exists.
+    Return None if the sandboxes are tied to an existing node, so that new nodes would not help.
     """
     shape, count = queue.shape, queue.members
     if shape.memory_format and shape.is_queued and not shape.returns:
@@ -66,7 +66,7 @@ class Explainer:
     """Explains the shapes for which no node has room.
 
     Args:
-        cluster: The nodes, and what is on them.
+        cluster: The nodes and their allocated resources.
         pending: The sandboxes that wait.
     """
 
@@ -83,7 +83,7 @@ class Explainer:
         """Return new explanations for a limited number of sandboxes."""
         if now_ms < self.next_ms:
             return ()
-        found: list[Explanation] = []
+        explanations: list[Explanation] = []
         budget, shapes = EXPLAINED_MAX, _EXPLAINED_SHAPES_MAX
         outlook: Outlook | None = None
         for queue in self._pending.shapes():
@@ -93,76 +93,78 @@ class Explainer:
             if queue.explain_ms <= now_ms and shapes:
                 shapes -= 1
                 queue.explain_ms = now_ms + _EXPLAIN_MS
-                coming = Diagnosis()
+                scaling = Diagnosis()
                 if (need := need_for_nodes(self._cluster, queue)) is not None:
                     outlook = outlook or self.forecast()
-                    coming = outlook(need[0])
-                self._pending.set_explanation(queue, self._explain(queue, coming))
+                    scaling = outlook(need[0])
+                self._pending.set_explanation(queue, self._explain(queue, scaling))
             explanation = self._pending.explain(queue, budget)
             if explanation is not None:
                 budget -= len(explanation.sandbox_ids)
-                found.append(explanation)
-        return tuple(found)
+                explanations.append(explanation)
+        return tuple(explanations)
 
-    def _explain(self, queue: ShapeQueue, coming: Diagnosis) -> Diagnosis:
+    def _explain(self, queue: ShapeQueue, scaling: Diagnosis) -> Diagnosis:
         """Return why no node can take a shape: a summary, and the reasons of the closest nodes.
 
         Examines all nodes. Nodes that could take the shape are not listed.
 
         Args:
             queue: The sandboxes.
-            coming: What the node groups do for these sandboxes.
+            scaling: How the node groups will scale for these sandboxes.
         """
         shape, count = queue.shape, queue.members
         if queue.is_gang and self._cluster.members.is_leaving(shape):
             return Diagnosis("waiting until the rest of its gang has been preempted")
         if shape.returns and not queue.kept_out:
             refusals = tuple(
-                PlacementRefusal(view.row.id, view.row.name, view.refusal(shape) or _NOT_ALL)
-                for view in self._cluster.full_homes(shape)[:REFUSALS_MAX]
+                PlacementRefusal(
+                    view.row.id, view.row.name, view.refusal(shape) or _PARTIAL_ROOM_MESSAGE
+                )
+                for view in self._cluster.full_gang_nodes(shape)[:REFUSALS_MAX]
             )
             text = f"waiting until its gang of {count} has room on its nodes again"
             return Diagnosis(text, refusals)
         if queue.kept_out:
-            return _followed_by(Diagnosis(KEPT_MESSAGE), coming)
-        if found := self._explain_tie(queue):
-            return found
+            return _with_forecast(Diagnosis(KEPT_MESSAGE), scaling)
+        if diagnosis := self._explain_tie(queue):
+            return diagnosis
         shape = whole_shape(shape)
-        able = [view for view in self._nodes.values() if view.could_run(shape)]
-        if coming.message and not able:
-            return coming
+        capable = [view for view in self._nodes.values() if view.could_run(shape)]
+        if scaling.message and not capable:
+            return scaling
         if not self._nodes:
             return Diagnosis("no node has registered yet: start prism-agent on a machine")
-        closed, unsuitable, full = [], [], []
-        if shape.gang and able and (why := self._cluster.gangs.explain(shape, able, count)):
-            if coming.message and why.reason == NO_SUITABLE_NODE:
-                return coming
-            return _followed_by(why, coming)
+        unavailable, unsuitable, full = [], [], []
+        if shape.gang and capable and (why := self._cluster.gangs.explain(shape, capable, count)):
+            if scaling.message and why.reason == NO_SUITABLE_NODE:
+                return scaling
+            return _with_forecast(why, scaling)
         for view in self._nodes.values():
             if not view.could_run(shape):
                 unsuitable.append(view)
                 continue
             if not view.is_schedulable or view.shortage:
-                closed.append(view)
+                unavailable.append(view)
             elif not view.fits(shape):
                 full.append(view)
-        for views in (closed, unsuitable, full):
-            views.sort(key=_nearest_first)
+        for views in (unavailable, unsuitable, full):
+            views.sort(key=_best_score_first)
         parts = (
             (full, "without enough free capacity"),
-            (closed, "not accepting new sandboxes"),
+            (unavailable, "not accepting new sandboxes"),
             (unsuitable, "too small, or without a required runtime, image or label"),
         )
         counts = ", ".join(f"{len(views)} {what}" for views, what in parts if views)
         refusals = tuple(
             PlacementRefusal(view.row.id, view.row.name, view.refusal(shape))
-            for view in (full + closed + unsuitable)[:REFUSALS_MAX]
+            for view in (full + unavailable + unsuitable)[:REFUSALS_MAX]
         )
         counts = counts or "their room is kept for older sandboxes"
         text = f": {len(self._nodes)} checked, {counts}"
-        if not able:
+        if not capable:
             return no_suitable_node(text, refusals)
-        return _followed_by(Diagnosis(f"waiting for a node{text}", refusals), coming)
+        return _with_forecast(Diagnosis(f"waiting for a node{text}", refusals), scaling)
 
     def _explain_tie(self, queue: ShapeQueue) -> Diagnosis | None:
         """Explain a shape that its volumes or private network tie to a node; otherwise None."""
@@ -183,10 +185,12 @@ class Explainer:
         )
 
 
-def _followed_by(first: Diagnosis, coming: Diagnosis) -> Diagnosis:
-    """Add to a diagnosis what the node groups do, if they do anything."""
-    return first._replace(message=f"{first.message}; {coming.message}") if coming.message else first
+def _with_forecast(first: Diagnosis, scaling: Diagnosis) -> Diagnosis:
+    """Append the forecast of the node groups to a diagnosis, if there is a forecast."""
+    return (
+        first._replace(message=f"{first.message}; {scaling.message}") if scaling.message else first
+    )
 
 
-def _nearest_first(view: NodeView) -> tuple[float, str]:
+def _best_score_first(view: NodeView) -> tuple[float, str]:
     return -view.score, view.row.name

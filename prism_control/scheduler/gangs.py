@@ -1,4 +1,4 @@
-"""Places sandboxes that were created as a gang: all at once, or each on another node."""
+"""Places sandboxes that were created as a gang: all at once, or each on a different node."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from prism_control.state.model import (
 
 
 class GangNodes:
-    """The nodes that have sandboxes of each gang whose sandboxes must be apart."""
+    """For each gang with anti-affinity: the nodes that have one of its sandboxes."""
 
     def __init__(self) -> None:
         self._nodes: dict[str, Counter[str]] = {}
@@ -25,7 +25,7 @@ class GangNodes:
         self._places: dict[str, tuple[str, str]] = {}
 
     def add(self, sandbox_id: str, shape: Shape, node_id: str) -> None:
-        """Record the placement of a sandbox. One without such a gang is ignored."""
+        """Record the placement of a sandbox, if its gang has anti-affinity."""
         if shape.gang is not None and shape.gang.apart:
             self.remove(sandbox_id)
             self._places[sandbox_id] = shape.gang.id, node_id
@@ -51,11 +51,13 @@ class GangNodes:
 
     def room_for(self, shape: Shape, nodes: Iterable[NodeView]) -> int:
         """Return how many sandboxes of a gang can be placed now."""
-        return _sum(shape, (view.room_for(shape) for view in self.others(shape, nodes)))
+        return _usable_places(shape, (view.room_for(shape) for view in self.others(shape, nodes)))
 
     def places_for(self, shape: Shape, nodes: Iterable[NodeView]) -> int:
         """Return how many sandboxes of a gang some nodes could run if they were empty."""
-        return _sum(shape, (view.capacity_for(shape) for view in self.others(shape, nodes)))
+        return _usable_places(
+            shape, (view.capacity_for(shape) for view in self.others(shape, nodes))
+        )
 
     def explain(self, shape: Shape, nodes: Iterable[NodeView], count: int) -> Diagnosis | None:
         """Return why sandboxes wait because of their gang; None if the gang is not the cause."""
@@ -67,7 +69,7 @@ class GangNodes:
         if places < count:
             return no_suitable_node(f" with {gang}: there are places for {places}")
         suitable = (view for view in others if view.is_schedulable and view.matches(shape))
-        room = _sum(shape, (view.room_for(shape) for view in suitable))
+        room = _usable_places(shape, (view.room_for(shape) for view in suitable))
         return Diagnosis(f"waiting for room for {gang}: there is room for {room}")
 
 
@@ -79,7 +81,7 @@ class GangMembers:
         self._rows: dict[str, dict[str, SandboxRow]] = {}
 
     def update(self, row: SandboxRow) -> None:
-        """Record the latest row of a sandbox. One without such a gang is ignored."""
+        """Record the latest row of a sandbox, if its gang starts together."""
         if gang := gang_of(row):
             rows = self._rows.setdefault(gang, {})
             rows[row.id] = row
@@ -109,7 +111,8 @@ class GangMembers:
         return () if shape.gang is None else self.of(shape.gang.id).values()
 
 
-def _sum(shape: Shape, rooms: Iterable[int]) -> int:
+def _usable_places(shape: Shape, rooms: Iterable[int]) -> int:
     apart = shape.gang is not None and shape.gang.apart
     rooms = (min(room, 1) if apart else room for room in rooms)
-    return max(rooms, default=0) if shape.volumes else sum(rooms)  # a volume is on one node
+    # A gang that uses a volume must fit on one node.
+    return max(rooms, default=0) if shape.volumes else sum(rooms)

@@ -27,7 +27,8 @@ from prism_control.state.specs import NO_RESOURCES, ResourceAmounts
 #: only one node, a project with a low share would get only the capacity that becomes free there.
 _NODES_MAX: Final = 16
 #: Shapes of one project, and projects, that are considered for a turn. Some shapes need more than
-#: any node has, or than the share of their project; these must not hide those of other projects.
+#: any node has, or than the share of their project; such shapes must not prevent other projects
+#: from getting a turn.
 _TURN_SHAPES_MAX: Final = 4
 _TURN_PROJECTS_MAX: Final = 16
 #: Sandboxes can get a turn after they have waited for this time. If their project has a lower share
@@ -56,7 +57,7 @@ class _Turn:
     places: list[tuple[NodeView, int]] = field(default_factory=list)
     #: For each other project: the highest share, including held room, that the waiting project may
     #: have while it keeps that project out. The limit is fixed when the other project first needs
-    #: room, so that the other project cannot end the turn by what it does later.
+    #: room, so that the other project cannot end the turn by changing its own share later.
     limits: dict[str, float] = field(default_factory=dict)
 
     @property
@@ -78,7 +79,7 @@ class CapacityHolder:
         self._turn: _Turn | None = None
         #: By project: when its last turn ended, and the earliest time of its next turn.
         self._ended_ms: dict[str, int] = {}
-        self._rests_until_ms: dict[str, int] = {}
+        self._cooldown_until_ms: dict[str, int] = {}
 
     @property
     def queue(self) -> ShapeQueue | None:
@@ -88,7 +89,7 @@ class CapacityHolder:
     def forget(self, project: str) -> None:
         """Remove a project without sandboxes."""
         self._ended_ms.pop(project, None)
-        self._rests_until_ms.pop(project, None)
+        self._cooldown_until_ms.pop(project, None)
 
     def update(self, projects: Collection[str], now_ms: int) -> None:
         """End or begin a turn, before sandboxes of some projects are placed.
@@ -104,7 +105,7 @@ class CapacityHolder:
     def served(self, projects: Collection[str], now_ms: int) -> None:
         """Record that sandboxes of the turn were placed.
 
-        `projects` are those that need room too.
+        `projects` are the projects that also need room.
         """
         turn = self._turn
         if turn is not None:
@@ -124,34 +125,36 @@ class CapacityHolder:
     @contextmanager
     def keep(self, projects: Collection[str]) -> Iterator[None]:
         """During the block, prevent sandboxes of these projects from taking the held room."""
-        kept: list[tuple[NodeView, ResourceAmounts]] = []
+        holds: list[tuple[NodeView, ResourceAmounts]] = []
         turn = self._turn
         if projects and turn is not None and turn.queue.members and self._may_keep(turn, projects):
-            kept = [(view, view.free_part(_times(turn.queue.held, n))) for view, n in turn.places]
-        for view, held in kept:
+            holds = [
+                (view, view.free_part(_multiply(turn.queue.held, n))) for view, n in turn.places
+            ]
+        for view, held in holds:
             view.allocate(held, 1)
         try:
             yield
         finally:
-            for view, held in kept:
+            for view, held in holds:
                 view.allocate(held, -1)
                 self._cluster.forget_candidates()
 
     def kept_from(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
-        """Return the resources on a node that a sandbox must not take, even when they get free."""
+        """Return the resources on a node that a sandbox must not take, even if they are free."""
         turn = self._turn
         if turn is None or not turn.queue.members:
             return NO_RESOURCES
         priority = -self._pending.first_parked(turn.queue)[0]
         if row.project == turn.project and row.spec.priority > priority:
             return NO_RESOURCES
-        return _times(turn.queue.held, sum(count for each, count in turn.places if each is view))
+        return _multiply(turn.queue.held, sum(count for each, count in turn.places if each is view))
 
     def _end(self, turn: _Turn, now_ms: int) -> None:
         self._turn = None
         self._ended_ms[turn.project] = now_ms
         if now_ms >= turn.until_ms and not turn.is_served:
-            self._rests_until_ms[turn.project] = turn.until_ms + TURN_MS
+            self._cooldown_until_ms[turn.project] = turn.until_ms + TURN_MS
             turn.queue.turn_failed_ms = now_ms
         for queue in self._pending.shapes():
             if queue.parked and queue.kept_out:
@@ -162,22 +165,24 @@ class CapacityHolder:
         waiting: dict[str, list[ShapeQueue]] = {}
         for queue in self._pending.shapes():
             if queue.kept_out:
-                return None  # otherwise turns could follow each other without an end
+                # Otherwise turns could follow each other forever, and starve this shape.
+                return None
             shape = queue.shape
-            # Capacity that is held for a sandbox without a free device would only be lost.
+            # Holding capacity for a sandbox that waits for a device would waste the capacity.
             if queue.parked and shape.private is None and not (shape.volumes or shape.devices):
                 waiting.setdefault(shape.project, []).append(queue)
         order = sorted(
             (self._ended_ms.get(project, -1), self._cluster.shares.share(project), project)
             for project in waiting
-            if self._rests_until_ms.get(project, 0) <= now_ms
+            if self._cooldown_until_ms.get(project, 0) <= now_ms
         )
         for *_, project in order[:_TURN_PROJECTS_MAX]:
-            is_poorest = self._has_lowest_share(project, projects)
+            has_lowest_share = self._has_lowest_share(project, projects)
             due = [
                 queue
                 for queue in waiting[project]
-                if _is_patient(queue, now_ms) or (is_poorest and not queue.is_gang)
+                if _has_waited_long_enough(queue, now_ms)
+                or (has_lowest_share and not queue.is_gang)
             ]
             due.sort(key=lambda queue: (queue.turn_failed_ms, queue.entries[0]))
             for queue in due[:_TURN_SHAPES_MAX]:
@@ -199,10 +204,10 @@ class CapacityHolder:
         # Hold room for more sandboxes only as long as fair sharing would place them before the
         # sandboxes of the other projects.
         while count < min(queue.members, _NODES_MAX) and self._has_lowest_share(
-            turn.project, projects, _times(queue.held, count + 1)
+            turn.project, projects, _multiply(queue.held, count + 1)
         ):
             count += 1
-        turn.places = _places(self._cluster.usable(queue.shape), queue, count)
+        turn.places = _choose_nodes(self._cluster.usable(queue.shape), queue, count)
         return bool(turn.places)
 
     def _may_keep(self, turn: _Turn, projects: Collection[str]) -> bool:
@@ -218,7 +223,7 @@ class CapacityHolder:
             fair = shares.fair_share({turn.project, *others})
             turn.limits.update((project, max(fair, shares.share(project))) for project in new)
         limit = min((turn.limits[project] for project in others), default=math.inf)
-        needed = _times(queue.held, queue.members if queue.is_gang else 1)
+        needed = _multiply(queue.held, queue.members if queue.is_gang else 1)
         return shares.share(turn.project, needed) <= limit
 
     def _has_lowest_share(
@@ -230,27 +235,30 @@ class CapacityHolder:
         return shares.share(project, more) < lowest
 
 
-def _is_patient(queue: ShapeQueue, now_ms: int) -> bool:
+def _has_waited_long_enough(queue: ShapeQueue, now_ms: int) -> bool:
     return queue.waits_since_ms is not None and now_ms - queue.waits_since_ms >= PATIENCE_MS
 
 
-def _places(nodes: Sequence[NodeView], queue: ShapeQueue, count: int) -> list[tuple[NodeView, int]]:
+def _choose_nodes(
+    nodes: Sequence[NodeView], queue: ShapeQueue, count: int
+) -> list[tuple[NodeView, int]]:
     """Return the nodes that will probably have room first, each with its number of sandboxes."""
     candidates = [view for view in nodes if view.could_run(queue.shape)]
-    candidates.sort(key=lambda view: (_progress(view, queue.held), view.row.id), reverse=True)
+    candidates.sort(key=lambda view: (_free_fraction(view, queue.held), view.row.id), reverse=True)
     gang = queue.shape.gang
-    has_many = queue.is_gang and gang is not None and not gang.apart
-    found = []
+    may_share_node = queue.is_gang and gang is not None and not gang.apart
+    places = []
     for view in candidates:
         if not count:
             break
-        here = min(count, view.capacity_for(queue.shape)) if has_many else 1
-        found.append((view, here))
-        count -= here
-    return [] if queue.is_gang and count else found  # not even the empty nodes have enough
+        count_on_node = min(count, view.capacity_for(queue.shape)) if may_share_node else 1
+        places.append((view, count_on_node))
+        count -= count_on_node
+    # A gang gets no nodes if it would not fit even when they are empty.
+    return [] if queue.is_gang and count else places
 
 
-def _times(need: ResourceAmounts, count: int) -> ResourceAmounts:
+def _multiply(need: ResourceAmounts, count: int) -> ResourceAmounts:
     return ResourceAmounts(
         count * need.cpu_millicores,
         count * need.memory_bytes,
@@ -259,7 +267,7 @@ def _times(need: ResourceAmounts, count: int) -> ResourceAmounts:
     )
 
 
-def _progress(view: NodeView, need: ResourceAmounts) -> float:
+def _free_fraction(view: NodeView, need: ResourceAmounts) -> float:
     """Return the fraction of a sandbox's needs that is free on a node: 0 to 1."""
     return min(
         1.0,

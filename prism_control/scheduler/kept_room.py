@@ -43,7 +43,7 @@ def with_kept_room(
     demands = [_demand(each, machine, cluster) for each in commands]
     if projects := {each.row.project for each in demands if each and each.more != NO_RESOURCES}:
         holds.update(projects, now_ms)
-    found = []
+    updated = []
     for command, demand in zip(commands, demands, strict=True):
         kept = KeptRoom()
         if demand is not None:
@@ -52,12 +52,12 @@ def with_kept_room(
             amounts = minus(view.allocated, machine.allocated(view.row.id))
             amounts = minus(amounts, cluster.private_networks.kept_for(row, view))
             kept = KeptRoom(view.row.id, plus(amounts, holds.kept_from(row, view)))
-        found.append(replace(command, kept=kept))
-    return found
+        updated.append(replace(command, kept=kept))
+    return updated
 
 
 def _demand(command: TakesRoom, machine: Machine, cluster: ClusterView) -> _Demand | None:
-    """Return what a command would take now; None if it concerns no sandbox on a node."""
+    """Return the resources that a command would take; None if it affects no placed sandbox."""
     if isinstance(command, BeginMove | FinishMove):
         move = command.move if isinstance(command, BeginMove) else machine.move(command.move_id)
         if move is None or (view := cluster.nodes.get(move.target_id)) is None:

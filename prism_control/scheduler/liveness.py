@@ -147,7 +147,8 @@ class Liveness:
         """Process committed changes of nodes. A registration counts as a heartbeat."""
         for event in events:
             if isinstance(event, SandboxChanged):
-                continue  # the most frequent event
+                # Skip the most frequent event early.
+                continue
             if isinstance(event, NodeRemoved):
                 self._watched.pop(event.row.id, None)
             elif isinstance(event, NodeChanged):

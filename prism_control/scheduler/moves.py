@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple, TypeAlias
 
-from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_resting
+from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_stopped
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     PREEMPTING,
@@ -16,7 +16,7 @@ from prism_control.state.model import (
     gang_of,
     keeps_files_in_drain,
 )
-from prism_control.state.move_handlers import Bundle, apart_gangs, bundles
+from prism_control.state.move_handlers import Bundle, anti_affinity_gangs, bundles
 from prism_control.state.moves import MoveRow, is_at_rest
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import NodeRow, NodeState, offers
@@ -37,7 +37,7 @@ _RETRY_MIN_MS, _RETRY_MAX_MS = 1000, 600_000
 _ATTEMPTS: Final = 3
 #: For each bundle that cannot move, its node is skipped for this time. Examining a bundle takes a
 #: fraction of that, so thousands of bundles do not keep the leader busy.
-_REST_MS: Final = 1
+_SKIP_MS_PER_BUNDLE: Final = 1
 #: Maximum saved sandboxes for which one pass searches a node. Each search may examine all nodes.
 _WAITING_MAX: Final = 64
 #: Maximum failures that are remembered, and maximum items that one message names.
@@ -48,7 +48,7 @@ _Names: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]
 
 
 class MoveProgress(NamedTuple):
-    """What happens to the volumes and the stopped sandboxes of a node that should be emptied.
+    """The progress of moving the volumes and the stopped sandboxes off a node.
 
     Attributes:
         moving: The number of volumes and sandboxes that are being moved, or will be.
@@ -66,11 +66,11 @@ class _Failure(NamedTuple):
 
 
 class _Cluster:
-    """What one pass must know about the nodes."""
+    """The source and target nodes of one planning pass."""
 
     def __init__(self, machine: Machine, short_of_space: Collection[str]) -> None:
         self.machine = machine
-        #: The nodes to empty. For those that are also in `idle`, this is optional.
+        #: The nodes to empty. Emptying a node is optional if it is also in `idle`.
         self.sources: dict[str, NodeRow] = {}
         #: By node id: the time for which its group keeps a node that is not needed.
         self.idle: dict[str, int] = {}
@@ -113,46 +113,49 @@ class _Cluster:
         With `may_grow`, the bundle will run on its target. Then even an idle node may move it to a
         node of a node group.
         """
-        if bundle.is_bound:
+        if bundle.is_pinned_to_node:
             return [], "sandboxes with network volumes or with a cache of builds do not move"
         if not offers(source, Capability.VOLUMES):
             return [], "prism-agent does not run as root there"
         if len(bundle.sandboxes) > _SANDBOXES_MAX:
             return [], f"at most {_SANDBOXES_MAX} sandboxes can move together"
         is_idle = source.id in self.idle and not may_grow
-        resting = list(filter(keeps_files_in_drain, bundle.sandboxes))
+        stopped = list(filter(keeps_files_in_drain, bundle.sandboxes))
         # The image comes from the source node, and a sandbox keeps its runtime.
-        needed = set(map(shape_of_resting, resting))
-        usual = {shape_of(row.last_use) for row in bundle.volumes if row.last_use is not None}
-        views = self._find(needed | usual, is_idle)
-        if not views and not is_idle:  # better there than lost
-            views = self._find(needed, is_idle)
+        needed = set(map(shape_of_stopped, stopped))
+        last_used = {shape_of(row.last_use) for row in bundle.volumes if row.last_use is not None}
+        views = self._suitable_nodes(needed | last_used, is_idle)
+        if not views and not is_idle:
+            # A node that can only store the volumes is better than losing them.
+            views = self._suitable_nodes(needed, is_idle)
         if not views:
-            return [], self._why_none(needed | usual if is_idle else needed, is_idle)
-        apart = apart_gangs(resting)
+            return [], self._explain_no_target(needed | last_used if is_idle else needed, is_idle)
+        apart = anti_affinity_gangs(stopped)
         views = [
             view
             for view in views
-            if max(view.disk_free, 0) >= sum(row.spec.disk_bytes for row in resting)
-            and not (apart and apart & apart_gangs(self.machine.sandboxes_on(view.row.id)))
+            if max(view.disk_free, 0) >= sum(row.spec.disk_bytes for row in stopped)
+            and not (apart and apart & anti_affinity_gangs(self.machine.sandboxes_on(view.row.id)))
         ]
-        if waiting := [shape_of_resting(row) for row in resting if _waits_saved(row)]:
+        if waiting := [shape_of_stopped(row) for row in stopped if _is_saved_and_queued(row)]:
             views.sort(key=lambda view: not all(map(view.fits, waiting)))
         return views, "" if views else "no suitable node has room for it"
 
     def expect(self, move: MoveRow) -> None:
         """Keep room on the target of a move for the sandboxes that will start there."""
         rows = map(self.machine.sandbox_by_id, move.sandbox_ids)
-        if waiting := [row for row in rows if row is not None and _waits_saved(row)]:
+        if waiting := [row for row in rows if row is not None and _is_saved_and_queued(row)]:
             for view in self._candidates(is_idle=False):
                 for row in waiting if view.row.id == move.target_id else ():
-                    view.allocate(shape_of_resting(row).needs, 1)
+                    view.allocate(shape_of_stopped(row).needs, 1)
 
-    def can_start_at_home(self, row: SandboxRow) -> bool:
+    def can_start_on_own_node(self, row: SandboxRow) -> bool:
         """Return whether a sandbox that waits is about to get a place on its own node."""
-        shape = shape_of_resting(row)._replace(disk_bytes=0)
-        homes = (view for view in self._candidates(is_idle=False) if view.row.id == row.node_id)
-        return row.reason == PREEMPTING or any(it.fits(shape) and it.matches(shape) for it in homes)
+        shape = shape_of_stopped(row)._replace(disk_bytes=0)
+        own_nodes = (view for view in self._candidates(is_idle=False) if view.row.id == row.node_id)
+        return row.reason == PREEMPTING or any(
+            it.fits(shape) and it.matches(shape) for it in own_nodes
+        )
 
     def _candidates(self, is_idle: bool) -> list[NodeView]:
         """Return the nodes that accept data.
@@ -164,7 +167,7 @@ class _Cluster:
             self._views.sort(key=lambda view: (view.row.id in self._grouped, -view.disk_free))
         return [view for view in self._views if not (is_idle and view.row.id in self._grouped)]
 
-    def _find(self, shapes: set[Shape], is_idle: bool) -> list[NodeView]:
+    def _suitable_nodes(self, shapes: set[Shape], is_idle: bool) -> list[NodeView]:
         key = frozenset(shape._replace(volumes=(), gang=None) for shape in shapes), is_idle
         if key not in self._suitable:
             self._suitable[key] = [
@@ -174,7 +177,7 @@ class _Cluster:
             ]
         return self._suitable[key]
 
-    def _why_none(self, shapes: set[Shape], is_idle: bool) -> str:
+    def _explain_no_target(self, shapes: set[Shape], is_idle: bool) -> str:
         which = "node outside the node groups" if is_idle else "other node"
         for view in self._candidates(is_idle):
             reasons = (view.refusal(shape) for shape in shapes if not view.could_run(shape))
@@ -193,7 +196,7 @@ class MovePlanner:
     def __init__(self) -> None:
         self._idle_since_ms: dict[str, int] = {}
         #: By the id of a node from which nothing could move: when it is examined again.
-        self._rests_ms: dict[str, int] = {}
+        self._skip_until_ms: dict[str, int] = {}
         self._short_of_space: Collection[str] = ()
         #: By the data to move and the id of the target node. The most recent failure is last.
         self._failures: dict[tuple[_Names, str], _Failure] = {}
@@ -212,7 +215,7 @@ class MovePlanner:
             machine: The replicated state.
             now_ms: Monotonic time.
             short_of_space: Ids of the nodes that have reported a shortage.
-            running: The earlier results that have not ended yet.
+            running: The moves from earlier calls that are still in progress.
             new_id: Returns the id for a move.
         """
         cluster, moves = _Cluster(machine, short_of_space), list(running)
@@ -220,32 +223,32 @@ class MovePlanner:
         self._idle_since_ms, self._short_of_space = since_ms, short_of_space
         busy = Counter(key for move in moves for key in (move.source_id, move.target_id))
         under_way = {(move.sandbox_ids, move.volumes) for move in moves}
-        self._rests_ms = {key: end for key, end in self._rests_ms.items() if end > now_ms}
+        self._skip_until_ms = {key: end for key, end in self._skip_until_ms.items() if end > now_ms}
 
         def is_full(source: NodeRow) -> bool:
             return len(moves) >= MOVES_MAX or busy[source.id] >= _NODE_MOVES_MAX
 
         for move in moves:
             cluster.expect(move)
-        for move in self._to_room(cluster, under_way, now_ms, busy, new_id):
+        for move in self._moves_for_waiting(cluster, under_way, now_ms, busy, new_id):
             if len(moves) >= MOVES_MAX:
                 break
             moves.append(move)
             under_way.add((move.sandbox_ids, move.volumes))
             busy.update((move.source_id, move.target_id))
             cluster.expect(move)
-        # Idle nodes last: they only cost money.
+        # Empty idle nodes last: a delay there costs money, but loses no data.
         for source in sorted(cluster.sources.values(), key=lambda node: node.id in cluster.idle):
             is_early = now_ms - since_ms.get(source.id, now_ms) < cluster.idle.get(source.id, 0)
             if is_early or source.state is not NodeState.READY:
                 continue
-            if source.id in self._rests_ms or is_full(source):
+            if source.id in self._skip_until_ms or is_full(source):
                 continue
-            found = list(cluster.bundles(source))
-            for bundle in found:
+            source_bundles = list(cluster.bundles(source))
+            for bundle in source_bundles:
                 if is_full(source):
                     break
-                if bundle.names in under_way or _in_the_way(bundle, source):
+                if bundle.names in under_way or _blocking_sandbox(bundle, source):
                     continue
                 target_id = self._choose(bundle, cluster.targets(bundle, source)[0], now_ms)
                 # If the best node is busy, the move waits: from a worse node, the data may have to
@@ -255,10 +258,10 @@ class MovePlanner:
                     cluster.expect(moves[-1])
                     busy.update((source.id, target_id))
             if not busy[source.id]:
-                self._rests_ms[source.id] = now_ms + _REST_MS * len(found)
+                self._skip_until_ms[source.id] = now_ms + _SKIP_MS_PER_BUNDLE * len(source_bundles)
         return moves[len(running) :]
 
-    def _to_room(
+    def _moves_for_waiting(
         self,
         cluster: _Cluster,
         under_way: Collection[_Names],
@@ -267,16 +270,16 @@ class MovePlanner:
         new_id: Callable[[], str],
     ) -> Iterator[MoveRow]:
         """Yield moves of saved sandboxes that wait for a place, to nodes that have one."""
-        queued = filter(_waits_saved, cluster.machine.in_state(SandboxState.QUEUED))
+        queued = filter(_is_saved_and_queued, cluster.machine.in_state(SandboxState.QUEUED))
         for row in heapq.nsmallest(_WAITING_MAX, queued, key=queue_entry):
             bundle, source = Bundle((row,), ()), cluster.machine.find_node(row.node_id)
             is_tied = row.spec.volumes or row.spec.private or (row.displaced_by and gang_of(row))
             is_busy = bundle.names in under_way or busy[source.id] >= _NODE_MOVES_MAX
             if is_tied or is_busy or source.state is not NodeState.READY:
                 continue
-            if cluster.can_start_at_home(row):
+            if cluster.can_start_on_own_node(row):
                 continue
-            shape = shape_of_resting(row)
+            shape = shape_of_stopped(row)
             views = [
                 view
                 for view in cluster.targets(bundle, source, may_grow=True)[0]
@@ -307,55 +310,55 @@ class MovePlanner:
             del self._failures[next(iter(self._failures))]
 
     def progress(self, machine: Machine, node_ids: Collection[str]) -> dict[str, MoveProgress]:
-        """Return by node id what happens to the data of some nodes."""
+        """Return the progress of emptying each of these nodes, by node id."""
         cluster = _Cluster(machine, self._short_of_space)
-        found = dict.fromkeys(node_ids, MoveProgress())
+        by_node = dict.fromkeys(node_ids, MoveProgress())
         for node in (cluster.sources[key] for key in node_ids if key in cluster.sources):
             moving, staying = 0, []
             for bundle in cluster.bundles(node):
-                things = _describe(bundle)
-                if reason := self._why_not(cluster, bundle, node):
-                    staying.append(f"{', '.join(_shorten(things))}: {reason}")
+                descriptions = _describe(bundle)
+                if reason := self._reason_to_stay(cluster, bundle, node):
+                    staying.append(f"{', '.join(_shorten(descriptions))}: {reason}")
                 else:
-                    moving += len(things)
-            found[node.id] = MoveProgress(moving, _shorten(staying))
-        return found
+                    moving += len(descriptions)
+            by_node[node.id] = MoveProgress(moving, _shorten(staying))
+        return by_node
 
-    def _why_not(self, cluster: _Cluster, bundle: Bundle, node: NodeRow) -> str:
+    def _reason_to_stay(self, cluster: _Cluster, bundle: Bundle, node: NodeRow) -> str:
         if node.state is NodeState.LOST:
             return "its node is lost"
         views, reason = cluster.targets(bundle, node)
         if reason:
             return reason
         # A drain ends all other sandboxes by itself.
-        if not node.drain_ms and (name := _in_the_way(bundle, node)):
+        if not node.drain_ms and (name := _blocking_sandbox(bundle, node)):
             return f"sandbox {name} must be stopped or deleted first"
         best = min((self._failure(bundle, view) for view in views), key=lambda each: each.attempts)
         return f"{best.message}; it is tried again" if best.attempts >= _ATTEMPTS else ""
 
 
-def _waits_saved(row: SandboxRow) -> bool:
+def _is_saved_and_queued(row: SandboxRow) -> bool:
     return row.state is SandboxState.QUEUED and row.saved is not None
 
 
-def _in_the_way(bundle: Bundle, node: NodeRow) -> str:
+def _blocking_sandbox(bundle: Bundle, node: NodeRow) -> str:
     """Return the name of a sandbox that keeps a bundle from moving now; empty: there is none."""
     return next((row.name for row in bundle.sandboxes if not is_at_rest(row, node)), "")
 
 
 def _describe(bundle: Bundle) -> list[str]:
     """Describe the data of a bundle that must be kept, such as "volume data"."""
-    found = [
+    sandboxes = [
         f"sandbox {row.name}{of_project(row.project)}"
         for row in filter(keeps_files_in_drain, bundle.sandboxes)
     ]
-    return found + [
+    return sandboxes + [
         f"volume {plain_name(row.name)}{of_project(row.name.rpartition('/')[0])}"
         for row in bundle.volumes
         if not row.directory and not is_build_cache(row)
     ]
 
 
-def _shorten(things: list[str]) -> tuple[str, ...]:
-    more = len(things) - _NAMED_MAX
-    return (*things[:_NAMED_MAX], f"{more} more") if more > 0 else tuple(things)
+def _shorten(items: list[str]) -> tuple[str, ...]:
+    more = len(items) - _NAMED_MAX
+    return (*items[:_NAMED_MAX], f"{more} more") if more > 0 else tuple(items)

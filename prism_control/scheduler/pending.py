@@ -36,7 +36,7 @@ _SEARCHED_MAX: Final = 2000
 
 
 class Diagnosis(NamedTuple):
-    """Why sandboxes wait: the fields of an `Explanation`. Without a message: nothing is known."""
+    """Why sandboxes wait: the fields of an `Explanation`. The message is empty if unknown."""
 
     message: str = ""
     refusals: tuple[PlacementRefusal, ...] = ()
@@ -81,7 +81,7 @@ class ShapeQueue:
         self.retry_ms = 0
         #: Since when no node has had room for the shape; None: a node has room.
         self.waits_since_ms: int | None = None
-        #: Whether they wait only because room is kept for others.
+        #: Whether the sandboxes wait only because room is kept for others.
         self.kept_out = False
         #: When the last turn of this shape ended without success, so that other shapes come first;
         #: -1: never.
@@ -160,7 +160,8 @@ class PendingSandboxes:
             # The shape may be parked only because room is held for a priority that this sandbox
             # exceeds.
             queue.parked = False
-        elif queue.is_gang:  # they may have waited only for this one
+        elif queue.is_gang:
+            # This sandbox may be the last member that the gang was waiting for.
             queue.parked = False
         heapq.heappush(queue.entries, entry)
         queue.members += 1
@@ -183,7 +184,7 @@ class PendingSandboxes:
                 queue.explain_cursor = 0
 
     def forget(self, project: str) -> None:
-        """Remove what is left of a project without sandboxes."""
+        """Remove the empty heap of a project that has no sandboxes."""
         self._ready.pop(project, None)
 
     def ready_projects(self) -> list[str]:
@@ -229,7 +230,7 @@ class PendingSandboxes:
         queue.park(now_ms)
 
     def first_parked(self, queue: ShapeQueue) -> QueueEntry:
-        """Return the first sandbox of a shape, also if it is parked."""
+        """Return the first sandbox of a shape, even if the shape is parked."""
         self._drop_stale(queue)
         return queue.entries[0]
 
@@ -255,25 +256,25 @@ class PendingSandboxes:
             if queue.has_no_suitable_node != (diagnosis.reason == NO_SUITABLE_NODE):
                 queue.explained.clear()
             queue.explanation = diagnosis
-            alive = (entry[3] for entry in queue.entries if self._is_current(entry, queue))
-            queue.explained.difference_update(itertools.islice(alive, _REEXPLAINED_MAX))
+            current_ids = (entry[3] for entry in queue.entries if self._is_current(entry, queue))
+            queue.explained.difference_update(itertools.islice(current_ids, _REEXPLAINED_MAX))
             queue.explain_cursor = 0
 
     def explain(self, queue: ShapeQueue, limit: int) -> Explanation | None:
         """Return the explanation for up to `limit` sandboxes that do not have it yet."""
         if queue.explanation is None or len(queue.explained) >= queue.members:
             return None
-        found: list[str] = []
+        sandbox_ids: list[str] = []
         end = min(queue.explain_cursor + _SEARCHED_MAX, len(queue.entries))
-        while queue.explain_cursor < end and len(found) < limit:
+        while queue.explain_cursor < end and len(sandbox_ids) < limit:
             entry = queue.entries[queue.explain_cursor]
             queue.explain_cursor += 1
             if entry[3] not in queue.explained and self._is_current(entry, queue):
-                found.append(entry[3])
+                sandbox_ids.append(entry[3])
                 queue.explained.add(entry[3])
         if queue.explain_cursor >= len(queue.entries):
             queue.explain_cursor = 0
-        return Explanation(tuple(found), *queue.explanation) if found else None
+        return Explanation(tuple(sandbox_ids), *queue.explanation) if sandbox_ids else None
 
     def reset_explained(self, sandbox_ids: Iterable[str]) -> None:
         """Record that these sandboxes did not receive their explanation."""

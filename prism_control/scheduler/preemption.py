@@ -2,7 +2,8 @@
 
 Only sandboxes with a lower priority are preempted: the lowest priority first, and among equals
 those that started last, because they lose the least work. A project keeps its share of the cluster:
-of the resource that another project lacks, it loses only what exceeds this share.
+if another project lacks a resource, the project loses only the amount of that resource that exceeds
+its share.
 
 A gang that starts together is preempted as a whole, and only if single sandboxes of its priority do
 not free enough. A gang preempts others only if each of its sandboxes gets room.
@@ -90,16 +91,16 @@ class VictimFinder:
         #: By gang: its sandboxes that can be preempted, on all nodes.
         self._gangs: dict[str, _Unit] = {}
         #: The victims of this pass and of earlier passes, by id, in the order of their choice.
-        self._ended: dict[str, SandboxRow] = {}
-        #: The same by project.
-        self._lost: dict[str, list[SandboxRow]] = {}
-        #: The same by node. Claims have already allocated their room.
-        self._ending: dict[str, list[SandboxRow]] = {}
+        self._victims: dict[str, SandboxRow] = {}
+        #: The victims, by project.
+        self._victims_by_project: dict[str, list[SandboxRow]] = {}
+        #: The victims, by node. Claims have already allocated their room.
+        self._victims_by_node: dict[str, list[SandboxRow]] = {}
         #: Cached results of `_spare`, by its first argument and then by the other arguments.
         self._spares: dict[str, dict[tuple[str, tuple[str, ...]], list[int]]] = {}
         for row in machine.being_preempted():
-            self._end(row)
-        stuck.intersection_update(self._ending)
+            self._add_victim(row)
+        stuck.intersection_update(self._victims_by_node)
         self._stuck = stuck
 
     def choose(
@@ -108,7 +109,7 @@ class VictimFinder:
         """Return the node where the fewest and least important sandboxes must end.
 
         Args:
-            held: What the waiting sandbox needs.
+            held: The resources that the waiting sandbox needs.
             priority: Its priority.
             project: Its project.
             nodes: The nodes that it can use.
@@ -116,18 +117,20 @@ class VictimFinder:
         choices = (self._choice(view, held, priority, project) for view in self._sample(nodes))
         best = min(filter(None, choices), key=lambda choice: choice.cost, default=None)
         for row in best.victims if best is not None else ():
-            self._end(row)
+            self._add_victim(row)
         return best
 
     def choose_all(
         self, queue: ShapeQueue, priority: int, nodes: Sequence[NodeView]
     ) -> list[Choice]:
-        """Choose room for each sandbox of a gang. If one gets none, nothing is preempted."""
-        shape, held, ended = queue.shape, queue.held, len(self._ended)
+        """Choose room for each sandbox of a gang. If any finds no room, preempt nothing."""
+        shape, held, victim_count = queue.shape, queue.held, len(self._victims)
         is_apart = shape.gang is not None and shape.gang.apart
         #: The nodes that can take one more sandbox of the gang.
         views = {view.row.id: view for view in nodes if view.fits(shape)}
-        views |= {view.row.id: view for view in self._some(nodes, _NODES_MAX + 2 * queue.members)}
+        views |= {
+            view.row.id: view for view in self._random_subset(nodes, _NODES_MAX + 2 * queue.members)
+        }
         #: The cost of each node when it was last examined. All begin with the lowest cost, so that
         #: each is examined.
         heap = sorted((Choice(view, ()).cost, key) for key, view in views.items())
@@ -144,7 +147,7 @@ class VictimFinder:
             chosen.append(choice)
             choice.view.allocate(held, 1)
             for row in choice.victims:
-                self._end(row)
+                self._add_victim(row)
             if is_apart:
                 del views[key]
             for changed in {key, *(row.node_id for row in choice.victims)}:
@@ -153,10 +156,10 @@ class VictimFinder:
             choice.view.allocate(held, -1)
         if len(chosen) == queue.members:
             return chosen
-        while len(self._ended) > ended:
-            _, row = self._ended.popitem()
-            self._ending[row.node_id].pop()
-            self._lost[row.project].pop()
+        while len(self._victims) > victim_count:
+            _, row = self._victims.popitem()
+            self._victims_by_node[row.node_id].pop()
+            self._victims_by_project[row.project].pop()
         self._spares.clear()
         return []
 
@@ -164,12 +167,14 @@ class VictimFinder:
         """Return nodes to compare, first those that this pass has examined already."""
         known = [view for view in nodes if view.row.id in self._candidates]
         if len(known) >= _NODES_MAX and any(
-            unit[0].id not in self._ended for view in known for unit in self._units_on(view.row.id)
+            unit[0].id not in self._victims
+            for view in known
+            for unit in self._units_on(view.row.id)
         ):
             return known
-        return self._some(nodes, _NODES_MAX)
+        return self._random_subset(nodes, _NODES_MAX)
 
-    def _some(self, nodes: Sequence[NodeView], count: int) -> Sequence[NodeView]:
+    def _random_subset(self, nodes: Sequence[NodeView], count: int) -> Sequence[NodeView]:
         if len(nodes) <= count:
             return nodes
         first = int(self._uniform() * len(nodes))
@@ -191,7 +196,7 @@ class VictimFinder:
         ]
         kinds = tuple(kind for kind, _ in held.devices)
         is_full = max(missing) > 0
-        for row in self._ending.get(node_id, ()):
+        for row in self._victims_by_node.get(node_id, ()):
             missing = _subtract(missing, _freed_by(row, kinds))
         if max(missing) <= 0:
             return None if is_full and node_id in self._stuck else Choice(view, ())
@@ -203,23 +208,24 @@ class VictimFinder:
             first = unit[0]
             if max(missing) <= 0 or first.spec.priority >= priority:
                 break
-            if first.id in self._ended:
+            if first.id in self._victims:
                 continue
             freed = _freed_by_all([row for row in unit if row.node_id == node_id], kinds)
             useful = [each for each, need in enumerate(missing) if need > 0 and freed[each] > 0]
             if not useful:
                 continue
             if first.project != project:
-                left = spare.get(first.project) or self._spare(first.project, project, kinds)
+                remaining = spare.get(first.project) or self._spare(first.project, project, kinds)
                 lost = _freed_by_all(unit, kinds)
-                if all(lost[each] > left[each] for each in useful):
+                if all(lost[each] > remaining[each] for each in useful):
                     continue
-                spare[first.project] = _subtract(left, lost)
+                spare[first.project] = _subtract(remaining, lost)
             chosen.append((unit, freed))
             missing = _subtract(missing, freed)
         if max(missing) > 0:
             return None
-        for item in chosen[::-1]:  # a later one can make an earlier one unnecessary
+        for item in chosen[::-1]:
+            # A later victim can make an earlier victim unnecessary.
             without = _subtract(missing, [-amount for amount in item[1]])
             if max(without) <= 0:
                 chosen.remove(item)
@@ -230,8 +236,10 @@ class VictimFinder:
         units = self._candidates.get(node_id)
         if units is None:
             rows = filter(_is_preemptible, self._machine.sandboxes_on(node_id))
-            found = {unit[0].id: unit for unit in map(self._unit_of, rows)}
-            units = self._candidates[node_id] = sorted(found.values(), key=_least_important_first)
+            by_first_id = {unit[0].id: unit for unit in map(self._unit_of, rows)}
+            units = self._candidates[node_id] = sorted(
+                by_first_id.values(), key=_least_important_first
+            )
         return units
 
     def _unit_of(self, row: SandboxRow) -> _Unit:
@@ -243,19 +251,19 @@ class VictimFinder:
         return self._gangs[gang] or (row,)
 
     def _spare(self, project: str, other: str, kinds: tuple[str, ...]) -> list[int]:
-        """Return what a project can lose to another one, in the order of `_freed_by`."""
+        """Return the resources that `project` can lose to `other`, in the order of `_freed_by`."""
         known = self._spares.setdefault(project, {})
         if (other, kinds) not in known:
             spare = self._shares.beyond_share(project, other, kinds)
-            for row in self._lost.get(project, ()):
+            for row in self._victims_by_project.get(project, ()):
                 spare = _subtract(spare, _freed_by(row, kinds))
             known[other, kinds] = spare
         return known[other, kinds]
 
-    def _end(self, row: SandboxRow) -> None:
-        self._ended[row.id] = row
-        self._ending.setdefault(row.node_id, []).append(row)
-        self._lost.setdefault(row.project, []).append(row)
+    def _add_victim(self, row: SandboxRow) -> None:
+        self._victims[row.id] = row
+        self._victims_by_node.setdefault(row.node_id, []).append(row)
+        self._victims_by_project.setdefault(row.project, []).append(row)
         known = self._spares.get(row.project, {})
         for (other, kinds), spare in known.items():
             known[other, kinds] = _subtract(spare, _freed_by(row, kinds))
@@ -300,7 +308,7 @@ class Preemptor:
         waiting = self._waiting(lowest, now_ms)
         if not waiting:
             return ()
-        found: list[Preemption] = []
+        preemptions: list[Preemption] = []
         failures = 0
         cluster = self._cluster
         finder = VictimFinder(
@@ -310,11 +318,12 @@ class Preemptor:
             if failures >= _PREEMPT_FAILURES_MAX:
                 self._next_ms = now_ms + _PREEMPT_PAUSE_MS
                 break
-            while queue.members and len(found) < PREEMPTIONS_MAX:
+            while queue.members and len(preemptions) < PREEMPTIONS_MAX:
                 entry = self._pending.first_parked(queue)
                 row = self._machine.sandbox_by_id(entry[3])
                 if -entry[0] <= lowest or row is None or row.displaced_by:
-                    break  # who has lost a place takes none, so that there are no chains
+                    # A preempted sandbox does not preempt others, so preemptions cannot cascade.
+                    break
                 turn = self._holds.queue
                 is_own = turn is not None and turn.shape.project == row.project
                 with self._holds.keep(() if is_own else (row.project,)):
@@ -326,8 +335,8 @@ class Preemptor:
                     queue.preempt_failures += 1
                     break
                 queue.preempt_failures = 0
-                found += [self._claim(queue, choice, now_ms) for choice in choices]
-        return tuple(found)
+                preemptions += [self._claim(queue, choice, now_ms) for choice in choices]
+        return tuple(preemptions)
 
     def _choose(self, finder: VictimFinder, queue: ShapeQueue, priority: int) -> list[Choice]:
         """Return a place for the next sandbox of a shape, or for each one of a gang."""
@@ -339,7 +348,8 @@ class Preemptor:
             choice = finder.choose(queue.held, priority, shape.project, nodes)
             return [] if choice is None else [choice]
         if shape.volumes and not self._cluster.volumes.nodes_of(shape):
-            return []  # the node of the first one would become the only one for the others
+            # The first member would bind the volume, and so all other members, to its node.
+            return []
         return finder.choose_all(queue, priority, nodes)
 
     def _claim(self, queue: ShapeQueue, choice: Choice, now_ms: int) -> Preemption:
@@ -347,7 +357,8 @@ class Preemptor:
         entry, node_id = self._pending.first_parked(queue), choice.view.row.id
         self._pending.pop_parked(queue)
         self._claims.add(entry, queue.shape, node_id, now_ms)
-        if not choice.victims:  # no event may follow that lets the scheduler look at this node
+        if not choice.victims:
+            # Without victims, there may be no event that makes the scheduler check this node.
             self._cluster.capacity_freed(choice.view)
         return Preemption(entry[3], entry[2], node_id, tuple(row.id for row in choice.victims))
 
@@ -367,7 +378,7 @@ class Preemptor:
 
 
 def _is_preemptible(row: SandboxRow) -> bool:
-    # The sandboxes of a private network need each other, so one alone would be of no use.
+    # The sandboxes of a private network need each other, so they are never preempted.
     return next_state(row.state, Cause.PREEMPT) is not None and row.spec.private is None
 
 
@@ -380,7 +391,7 @@ def _subtract(missing: Sequence[int], freed: Sequence[int]) -> list[int]:
 
 
 def _freed_by(row: SandboxRow, kinds: Sequence[str]) -> tuple[int, ...]:
-    """Return what the end of a sandbox frees: CPU, memory, disk, slots, devices of these kinds."""
+    """Return the CPU, memory, disk, slots and devices that preempting a sandbox frees."""
     held = needed_resources(row.spec)
     devices = dict(held.devices)
     amounts = held.cpu_millicores, held.memory_bytes, 0, 1

@@ -43,9 +43,9 @@ class _Network:
         self.has_released_room = False
         #: Shapes of the placed sandboxes, by id.
         self.members: dict[str, Shape] = {}
-        #: Their nodes. These differ while the events of a move arrive.
+        #: The node of each sandbox. The nodes differ only while the events of a move arrive.
         self.nodes: dict[str, str] = {}
-        #: What is allocated on the node for sandboxes that do not exist yet.
+        #: The resources that are reserved on the node for sandboxes that do not exist yet.
         self.kept = NO_RESOURCES
 
 
@@ -64,14 +64,14 @@ class PrivateNetworks:
         self._nodes = nodes
         self._shares = shares
         #: By node: the networks that keep room there.
-        self._keeping: dict[str, dict[_Network, None]] = {}
+        self._reserving_by_node: dict[str, dict[_Network, None]] = {}
         self._uniform = uniform
         self._networks: dict[str, _Network] = {}
         #: The network of each placed sandbox.
-        self._of_sandbox: dict[str, str] = {}
+        self._network_of_sandbox: dict[str, str] = {}
 
     def add(self, sandbox_id: str, shape: Shape, node_id: str) -> None:
-        """Record the placement of a sandbox. One without a private network is ignored."""
+        """Record the placement of a sandbox. Ignore it if it has no private network."""
         if shape.private is not None:
             self._put(sandbox_id, shape, node_id, shape.private.name, shape.private.needed)
 
@@ -89,34 +89,34 @@ class PrivateNetworks:
     ) -> None:
         network = self._networks.setdefault(name, _Network(node_id, shape.project))
         network.members[sandbox_id], network.nodes[sandbox_id] = shape, node_id
-        self._of_sandbox[sandbox_id] = name
-        self._follow(network, more)
+        self._network_of_sandbox[sandbox_id] = name
+        self._update_network(network, more)
 
     def remove(self, sandbox_id: str, freed: ResourceAmounts) -> None:
-        """Record that a sandbox has left its node, and what it held. An unknown id is ignored."""
-        name = self._of_sandbox.pop(sandbox_id, None)
+        """Record that a sandbox has left its node and freed resources. Ignore an unknown id."""
+        name = self._network_of_sandbox.pop(sandbox_id, None)
         if name is None:
             return
         network = self._networks[name]
         del network.members[sandbox_id], network.nodes[sandbox_id]
-        self._follow(network, freed)
+        self._update_network(network, freed)
         if not network.members:
             del self._networks[name]
 
     def kept_for(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
         """Return the resources that a sandbox's own network has reserved on a node."""
-        network = self._networks.get(self._of_sandbox.get(row.id, ""))
+        network = self._networks.get(self._network_of_sandbox.get(row.id, ""))
         return network.kept if network and network.node_id == view.row.id else NO_RESOURCES
 
-    def _follow(self, network: _Network, more: ResourceAmounts) -> None:
+    def _update_network(self, network: _Network, more: ResourceAmounts) -> None:
         """Update a network's node and reservation. The reservation may grow by up to `more`."""
         if network.node_id in network.nodes.values():
-            self._keep(network, plus(network.kept, more))
+            self._reserve(network, plus(network.kept, more))
         else:
-            self._keep(network, NO_RESOURCES)
+            self._reserve(network, NO_RESOURCES)
             network.node_id = next(iter(network.nodes.values()), "")
 
-    def _keep(self, network: _Network, limit: ResourceAmounts) -> None:
+    def _reserve(self, network: _Network, limit: ResourceAmounts) -> None:
         """Keep as much capacity as the missing sandboxes of a network need, up to a limit."""
         view = self._nodes.get(network.node_id)
         self._shares.allocate(network.project, network.kept, -1)
@@ -124,17 +124,17 @@ class PrivateNetworks:
             view.allocate(network.kept, -1)
         network.kept = NO_RESOURCES
         if view is not None and not network.has_released_room:
-            # Only what the first sandbox has asked for is known to fit.
+            # Only the amount that the first sandbox requested for the network is known to fit.
             missing = _missing(network.members.values())
             network.kept = view.free_part(minus(missing, minus(missing, limit)))
             view.allocate(network.kept, 1)
             self._shares.allocate(network.project, network.kept, 1)
-        keeping = self._keeping.setdefault(network.node_id, {})
+        keeping = self._reserving_by_node.setdefault(network.node_id, {})
         keeping[network] = None
         if network.kept == NO_RESOURCES:
             del keeping[network]
         if not keeping:
-            del self._keeping[network.node_id]
+            del self._reserving_by_node[network.node_id]
 
     def release_room(self, shape: Shape, nodes: Sequence[NodeView], now_ms: int) -> NodeView | None:
         """Release room that networks of other projects have reserved, if a shape is entitled to it.
@@ -147,18 +147,27 @@ class PrivateNetworks:
         Returns:
             The node that has more room now; None if there is none.
         """
-        views = [view for view in nodes if view.row.id in self._keeping] if self._keeping else []
+        views = (
+            [view for view in nodes if view.row.id in self._reserving_by_node]
+            if self._reserving_by_node
+            else []
+        )
         first = int(self._uniform() * len(views)) if len(views) > _NODES_MAX else 0
         whole = shape if self.is_bound(shape) else whole_shape(shape)
         for view in (views[first:] + views[:first])[:_NODES_MAX]:
-            others = [each for each in self._keeping[view.row.id] if each.project != shape.project]
+            others = [
+                each
+                for each in self._reserving_by_node[view.row.id]
+                if each.project != shape.project
+            ]
             if view.fits(whole) or not self._fits(view, whole, *others):
                 continue
             due = [each for each in others if self._must_release(each, shape.project, now_ms)]
-            for network in reversed(due):  # the youngest first
+            for network in reversed(due):
+                # The newest network releases its room first.
                 if not view.fits(whole) and self._must_release(network, shape.project, now_ms):
                     network.has_released_room = True
-                    self._keep(network, NO_RESOURCES)
+                    self._reserve(network, NO_RESOURCES)
             if due:
                 return view
         return None
@@ -183,12 +192,12 @@ class PrivateNetworks:
         """
         network = self._network(shape)
         if network is not None:
-            found = [view for view in suitable if view.row.id == network.node_id]
-            return found[0] if found and self._fits(found[0], shape, network) else None
+            bound = [view for view in suitable if view.row.id == network.node_id]
+            return bound[0] if bound and self._fits(bound[0], shape, network) else None
         whole = whole_shape(shape)
         for views in (with_image, suitable):
-            roomy = [view for view in views if view.slots_free >= _slots(shape)]
-            view = Candidates(roomy, whole).choose(whole, self._uniform)
+            with_slots = [view for view in views if view.slots_free >= _slots(shape)]
+            view = Candidates(with_slots, whole).choose(whole, self._uniform)
             if view is not None:
                 return view
         return None
@@ -229,7 +238,7 @@ class PrivateNetworks:
 
 
 def whole_shape(shape: Shape) -> Shape:
-    """Return the shape of a node's free capacity that all sandboxes of a private network need."""
+    """Return a shape that is large enough for all sandboxes of its private network together."""
     needed = NO_RESOURCES if shape.private is None else shape.private.needed
     return shape._replace(
         cpu_millicores=max(shape.cpu_millicores, needed.cpu_millicores),
@@ -243,7 +252,7 @@ def _slots(shape: Shape) -> int:
 
 
 def _missing(members: Iterable[Shape]) -> ResourceAmounts:
-    """Return what the network needs in addition to its placed sandboxes."""
+    """Return the resources that the network needs in addition to its placed sandboxes."""
     shapes = list(members)
     if not shapes or shapes[-1].private is None:
         return NO_RESOURCES

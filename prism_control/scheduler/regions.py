@@ -29,7 +29,8 @@ from prism_control.state.specs import Pairs, ResourceAmounts, Spec, needed_resou
 #: By resource: "cpu" in millicores, "memory" and "disk" in bytes, "slots", and kinds of devices.
 Amounts: TypeAlias = dict[str, int]
 
-#: Offers of a region. If it has more kinds of nodes, the ones with the least room are left out.
+#: Maximum number of offers of a region. If it has more kinds of nodes, the ones with the least room
+#: are left out.
 OFFERS_MAX: Final = 16
 #: Maximum waiting sandboxes that are examined. The others are assumed to be similar.
 _WAITING_MAX: Final = 1000
@@ -58,18 +59,18 @@ class Offer(Struct, array_like=True):
         """Return whether a sandbox could run on one of the nodes if it were empty."""
         if self.features is None:
             return True
-        return needs.features <= self.features and _times(needs.amounts, self.capacity) > 0
+        return needs.features <= self.features and _fit_count(needs.amounts, self.capacity) > 0
 
     def room_for(self, needs: Needs) -> int:
         """Return about how many sandboxes fit."""
         if self.features is None:
             return max(0, self.free.get("slots", 0))
-        fits = needs.features <= self.features and _times(needs.amounts, self.largest) > 0
-        return _times(needs.amounts, self.free) if fits else 0
+        fits = needs.features <= self.features and _fit_count(needs.amounts, self.largest) > 0
+        return _fit_count(needs.amounts, self.free) if fits else 0
 
 
 class Needs(NamedTuple):
-    """What a sandbox needs of a node; the names are those of `Offer`."""
+    """The features and resources that a sandbox needs, with the same keys as in `Offer`."""
 
     features: frozenset[str]
     amounts: Amounts
@@ -108,10 +109,10 @@ def choose(candidates: Sequence[Candidate], placement: Placement, needs: Needs, 
     If no region has room, they wait in the nearest one that could run them.
 
     Args:
-        candidates: At least one.
+        candidates: The regions to choose from; at least one.
         placement: Decides between regions that have room. HERE counts as NEAREST.
         needs: What each sandbox needs.
-        count: Their number.
+        count: The number of sandboxes.
     """
 
     def rank(region: Candidate) -> tuple[int, float, float]:
@@ -152,7 +153,8 @@ def summarize(machine: Machine) -> list[Offer]:
             offer.capacity[key] = max(offer.capacity.get(key, 0), amount)
             offer.largest[key] = max(offer.largest.get(key, 0), free)
             offer.free[key] = offer.free.get(key, 0) + free
-    offers = [offer for offer in kinds.values() if offer.features]  # the others have no runtime
+    # An offer without features has no working runtime.
+    offers = [offer for offer in kinds.values() if offer.features]
     for name, counts in machine.instance_counts().items():
         group = groups[name]
         more = counts.starting if group.problem or group.limit else group.nodes_max - counts.ready
@@ -160,15 +162,16 @@ def summarize(machine: Machine) -> list[Offer]:
             offers.append(_offer_of_group(group, more))
     offers.sort(key=lambda offer: -offer.free.get("memory", 0))
     offers = sorted(offers[:OFFERS_MAX], key=lambda offer: offer.price)
-    some = list(itertools.islice(machine.waiting(), _WAITING_MAX))
-    specs = Counter(row.spec for row in some if row.wait_reason != NO_SUITABLE_NODE)
+    sample = list(itertools.islice(machine.waiting(), _WAITING_MAX))
+    specs = Counter(row.spec for row in sample if row.wait_reason != NO_SUITABLE_NODE)
     for spec, count in specs.items():
-        _take(offers, needs_of(spec), count * machine.waiting_count // len(some))
+        _take(offers, needs_of(spec), count * machine.waiting_count // len(sample))
     return offers
 
 
 def _offer_of_group(group: NodeGroupRow, nodes: int) -> Offer:
-    if not group.is_known:  # until its first node has joined, each is good for one sandbox
+    if not group.is_known:
+        # Until the group's first node has joined, assume that each node fits one sandbox.
         return Offer(None, _price(group), {}, {}, {"slots": nodes})
     capacity = _amounts(group.capacity)
     free = {key: nodes * amount for key, amount in capacity.items()}
@@ -197,11 +200,15 @@ def _price(group: NodeGroupRow | None) -> float:
     return 0.0 if group is None else group.price * GIB / (group.capacity.memory_bytes or GIB)
 
 
-def _amounts(of: ResourceAmounts) -> Amounts:
-    usual = {"cpu": of.cpu_millicores, "memory": of.memory_bytes, "disk": of.disk_bytes}
-    return {**usual, "slots": of.slots, **dict(of.devices)}
+def _amounts(resources: ResourceAmounts) -> Amounts:
+    basic = {
+        "cpu": resources.cpu_millicores,
+        "memory": resources.memory_bytes,
+        "disk": resources.disk_bytes,
+    }
+    return {**basic, "slots": resources.slots, **dict(resources.devices)}
 
 
-def _times(needed: Amounts, there: Amounts) -> int:
-    """Return how many times the amounts `needed` fit into the amounts `there`."""
-    return max(0, min(there.get(key, 0) // amount for key, amount in needed.items() if amount))
+def _fit_count(needed: Amounts, available: Amounts) -> int:
+    """Return how many times the amounts `needed` fit into the amounts `available`."""
+    return max(0, min(available.get(key, 0) // amount for key, amount in needed.items() if amount))

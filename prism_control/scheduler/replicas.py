@@ -33,15 +33,17 @@ _NODE_TASKS_MAX: Final = 2
 #: for responses and syncs.
 _SMALL_BYTES_MAX: Final = 16 * MIB
 _SMALL_MAX, _NODE_SMALL_MAX = 256, 16
-#: Earlier copies in which an upload looks for its chunks. The node reads the indexes of each.
+#: Maximum number of earlier copies in which an upload looks for its chunks. The node reads the
+#: indexes of each.
 _BASES_MAX: Final = 3
-#: Rows that one pass examines, twice at most. That takes a few milliseconds.
-_ROWS_AT_ONCE: Final = 500
+#: Maximum rows in each of the two phases of a pass (scanning and planning). A pass takes a few
+#: milliseconds.
+_ROWS_PER_PASS: Final = 500
 #: Backoff before a copy to the same node is retried. It doubles with each failure.
 _RETRY_MIN_MS: Final = 2000
 _RETRY_MAX_MS: Final = 600_000
 #: A node has this time to report a copy that it has made.
-_REPORT_MS: Final = 15_000
+_REPORT_TIMEOUT_MS: Final = 15_000
 
 
 class _Gap(NamedTuple):
@@ -83,11 +85,12 @@ class ReplicaTask(NamedTuple):
 
 
 class _Nodes:
-    """What one pass must know about the nodes."""
+    """The nodes, grouped by their role in one replication pass."""
 
     def __init__(self, machine: Machine, short_of_space: Collection[str]) -> None:
         self._machine = machine
-        #: Ids of the nodes whose copies count. One that is SUSPECT will probably answer again.
+        #: Ids of the nodes whose copies count. A SUSPECT node is included, because it will probably
+        #: answer again.
         self.staying: set[str] = set()
         #: Ids of the staying nodes that belong to a node group, and of those among them that have
         #: no sandboxes.
@@ -129,9 +132,9 @@ class _Nodes:
 
     def targets_for(self, row: SavedRow) -> list[NodeRow]:
         """Return the nodes that accept an object. Nodes without root cannot use all snapshots."""
-        maker = self._machine.node(row.node_id)
-        is_of_root = maker is None or (SNAPSHOTS_LABEL, "") in maker.labels
-        return self._targets_with_root if row.is_snapshot and is_of_root else self._targets
+        origin_node = self._machine.node(row.node_id)
+        needs_root = origin_node is None or (SNAPSHOTS_LABEL, "") in origin_node.labels
+        return self._targets_with_root if row.is_snapshot and needs_root else self._targets
 
 
 class ReplicaPlanner:
@@ -146,21 +149,21 @@ class ReplicaPlanner:
     def __init__(self) -> None:
         #: References that this round over the catalogue has not examined yet, the next one last.
         self._unexamined: list[str] = []
-        #: By owner, in the order of their turns: as keys, the replicas that may be missing.
-        self._wanting: dict[str, dict[_Gap, None]] = {}
+        #: An ordered set of possibly missing replicas for each owner. Owners take turns.
+        self._missing_by_owner: dict[str, dict[_Gap, None]] = {}
         self._running: dict[_Gap, _Lane] = {}
         #: By lane: how many tasks run for each owner, and on each node.
-        self._of_owners = defaultdict[_Lane, Counter[str]](Counter)
-        self._on_nodes = defaultdict[_Lane, Counter[str]](Counter)
+        self._tasks_by_owner = defaultdict[_Lane, Counter[str]](Counter)
+        self._tasks_by_node = defaultdict[_Lane, Counter[str]](Counter)
         #: A node that has made a replica and not reported it yet, and until when it may do so.
         self._unreported: dict[_Gap, tuple[str, int]] = {}
         #: By node id: the last backoff after a failure, and when it ends.
-        self._pauses: dict[_Gap, dict[str, tuple[int, int]]] = {}
+        self._backoffs: dict[_Gap, dict[str, tuple[int, int]]] = {}
 
     @property
     def wanting_count(self) -> int:
         """Number of replicas that were missing when their objects were last examined."""
-        return sum(map(len, self._wanting.values()))
+        return sum(map(len, self._missing_by_owner.values()))
 
     def notice(self, references: Iterable[str]) -> None:
         """Examine new objects in the next pass, and not only when their turn comes."""
@@ -176,35 +179,35 @@ class ReplicaPlanner:
             now_ms: Monotonic time.
             short_of_space: Ids of the nodes that have reported a shortage.
         """
-        if not machine.catalogue.rows and not self._wanting:
+        if not machine.catalogue.rows and not self._missing_by_owner:
             self._unexamined.clear()
             return []
         nodes = _Nodes(machine, short_of_space)
         self._examine(machine, nodes)
         tasks: list[ReplicaTask] = []
-        for _ in range(min(_ROWS_AT_ONCE, self.wanting_count)):
+        for _ in range(min(_ROWS_PER_PASS, self.wanting_count)):
             gap = self._next_gap(machine, nodes)
             if gap is None or not self._may_begin(machine, gap, now_ms):
                 continue
             if (task := self._choose(machine, nodes, gap, now_ms)) is not None:
                 self._running[gap] = lane = _lane_of(machine.catalogue, gap)
-                self._of_owners[lane][task.row.owner] += 1
-                self._on_nodes[lane][task.node_id] += 1
+                self._tasks_by_owner[lane][task.row.owner] += 1
+                self._tasks_by_node[lane][task.node_id] += 1
                 tasks.append(task)
         return tasks
 
     def finish(self, task: ReplicaTask, now_ms: int, *, succeeded: bool) -> None:
         """Record that a task has ended."""
         lane = self._running.pop(task.gap)
-        self._of_owners[lane] -= Counter((task.row.owner,))
-        self._on_nodes[lane] -= Counter((task.node_id,))
-        if task.gap not in self._wanting.get(task.row.owner, ()):
+        self._tasks_by_owner[lane] -= Counter((task.row.owner,))
+        self._tasks_by_node[lane] -= Counter((task.node_id,))
+        if task.gap not in self._missing_by_owner.get(task.row.owner, ()):
             return
         if succeeded and not task.store:
-            self._unreported[task.gap] = task.node_id, now_ms + _REPORT_MS
+            self._unreported[task.gap] = task.node_id, now_ms + _REPORT_TIMEOUT_MS
         # Back off after a success too: if the node never reports its replica, another node gets the
         # next task.
-        pauses = self._pauses.setdefault(task.gap, {})
+        pauses = self._backoffs.setdefault(task.gap, {})
         pause_ms = min(max(2 * pauses.get(task.node_id, (0, 0))[0], _RETRY_MIN_MS), _RETRY_MAX_MS)
         pauses[task.node_id] = pause_ms, now_ms + pause_ms
 
@@ -213,25 +216,25 @@ class ReplicaPlanner:
         rows = machine.catalogue.rows
         if not self._unexamined:
             self._unexamined = list(rows)
-        for row in filter(None, map(rows.get, self._unexamined[-_ROWS_AT_ONCE:])):
+        for row in filter(None, map(rows.get, self._unexamined[-_ROWS_PER_PASS:])):
             for gap in (_Gap(row.reference, False), _Gap(row.reference, True)):
                 if _is_missing(machine, nodes, gap):
-                    self._wanting.setdefault(row.owner, {})[gap] = None
-        del self._unexamined[-_ROWS_AT_ONCE:]
+                    self._missing_by_owner.setdefault(row.owner, {})[gap] = None
+        del self._unexamined[-_ROWS_PER_PASS:]
 
     def _next_gap(self, machine: Machine, nodes: _Nodes) -> _Gap | None:
         """Return the replica whose turn it is; None if it is not missing any more."""
-        owner = next(iter(self._wanting))
-        gaps = self._wanting.pop(owner)
+        owner = next(iter(self._missing_by_owner))
+        gaps = self._missing_by_owner.pop(owner)
         gap = next(iter(gaps))
         del gaps[gap]
         if is_missing := _is_missing(machine, nodes, gap):
             gaps[gap] = None
         else:
-            self._pauses.pop(gap, None)
+            self._backoffs.pop(gap, None)
             self._unreported.pop(gap, None)
         if gaps:
-            self._wanting[owner] = gaps
+            self._missing_by_owner[owner] = gaps
         return gap if is_missing else None
 
     def _may_begin(self, machine: Machine, gap: _Gap, now_ms: int) -> bool:
@@ -242,7 +245,7 @@ class ReplicaPlanner:
                 return False
             del self._unreported[gap]
         lane = _lane_of(machine.catalogue, gap)
-        running, limit = self._of_owners[lane], lane.tasks_max
+        running, limit = self._tasks_by_owner[lane], lane.tasks_max
         has_room = running.total() < limit and running[row.owner] < limit // 2
         return has_room and gap not in self._running
 
@@ -250,9 +253,9 @@ class ReplicaPlanner:
         self, machine: Machine, nodes: _Nodes, gap: _Gap, now_ms: int
     ) -> ReplicaTask | None:
         """Return the task that fills a gap; None: no node can do that now."""
-        catalogue, pauses = machine.catalogue, self._pauses.get(gap, {})
+        catalogue, pauses = machine.catalogue, self._backoffs.get(gap, {})
         row = catalogue.rows[gap.reference]
-        busy = self._on_nodes[lane := _lane_of(catalogue, gap)]
+        busy = self._tasks_by_node[lane := _lane_of(catalogue, gap)]
         previous = catalogue.rows.get(row.previous)
         # Nodes that have the previous object need only the changed chunks.
         have_previous = () if previous is None else catalogue.holders(previous)
@@ -272,8 +275,8 @@ class ReplicaPlanner:
                 -free_bytes,
             )
 
-        able = (_writers if gap.in_store else _receivers)(machine, nodes, row)
-        suitable = (node for node in able if pauses.get(node.id, (0, 0))[1] <= now_ms)
+        candidates = (_writers if gap.in_store else _receivers)(machine, nodes, row)
+        suitable = (node for node in candidates if pauses.get(node.id, (0, 0))[1] <= now_ms)
         # If the best node is busy, the task waits: from a worse node, the replica may have to move
         # again.
         best = min(suitable, key=rank, default=None)
@@ -290,11 +293,11 @@ def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
         if row.kind is not Kind.BASE:
             return []
         # The nodes of its snapshots have the data, but only as the cache of a registry.
-        children = islice(catalogue.children(row), _ROWS_AT_ONCE)
-        having = {each for child in children for each in catalogue.holders(child)}
+        children = islice(catalogue.children(row), _ROWS_PER_PASS)
+        cache_nodes = {each for child in children for each in catalogue.holders(child)}
         if catalogue.is_pinned(row):
-            having.add(row.node_id)
-        return [machine.find_node(each) for each in sorted(having & sources)]
+            cache_nodes.add(row.node_id)
+        return [machine.find_node(each) for each in sorted(cache_nodes & sources)]
     only_leaves_group = len(holders & nodes.staying) >= row.copies
     return [
         node
@@ -326,7 +329,7 @@ def count_moving(machine: Machine) -> Counter[str]:
             holders = set(catalogue.holders(row))
             is_only = node_id in holders and not (holders & nodes.staying) - {node_id}
             is_only = is_only and catalogue.store_of(row) not in nodes.stores
-            if is_only and _wants_copy(machine, nodes, row):
+            if is_only and _needs_node_replica(machine, nodes, row):
                 # A replica on another node of a group does not allow the removal of an idle node.
                 excluded = holders | nodes.grouped if node_id in nodes.staying else holders
                 targets = nodes.targets_for(row)
@@ -347,12 +350,12 @@ def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) 
     def copies(row: SavedRow) -> int:
         return len(ready.intersection(catalogue.holders(row))) + is_stored(row)
 
-    found: list[SavedRow] = []
+    replaced: list[SavedRow] = []
     for versions in recordings:
         if old := superseded(versions, copies, is_stored):
             loading = _loading(machine, versions)
-            found += (row for row in old if row.reference not in loading)
-    return found
+            replaced += (row for row in old if row.reference not in loading)
+    return replaced
 
 
 def _loading(machine: Machine, versions: list[SavedRow]) -> set[str]:
@@ -381,13 +384,13 @@ def _is_missing(machine: Machine, nodes: _Nodes, gap: _Gap) -> bool:
     if (row := catalogue.rows.get(gap.reference)) is None:
         return False
     if not gap.in_store:
-        return _wants_copy(machine, nodes, row)
+        return _needs_node_replica(machine, nodes, row)
     if not nodes.stores or catalogue.store_of(row) in nodes.stores:
         return False
     return row.is_durable or any(child.is_durable for child in catalogue.children(row))
 
 
-def _wants_copy(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
+def _needs_node_replica(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
     if row.origin or row.kind is Kind.BUILD_CACHE:
         return False
     staying = nodes.staying.intersection(machine.catalogue.holders(row))
@@ -410,16 +413,18 @@ def choose_bases(
     The folders belong to the same owner as the upload. So no project can notice, or depend on, the
     data of another project.
     """
-    left, bases = set(fingerprints), list[str]()
+    uncovered, bases = set(fingerprints), list[str]()
     related = [
         (row.create_ms, copy)
         for row in catalogue.of_owner(upload.row.owner)
         if (copy := catalogue.stored.copies.get(row.reference)) is not None
-        if copy.folder.store == upload.store and not left.isdisjoint(copy.fingerprints)
+        if copy.folder.store == upload.store and not uncovered.isdisjoint(copy.fingerprints)
     ]
     while related and len(bases) < _BASES_MAX:
-        _, best = max(related, key=lambda it: (len(left.intersection(it[1].fingerprints)), it[0]))
+        _, best = max(
+            related, key=lambda it: (len(uncovered.intersection(it[1].fingerprints)), it[0])
+        )
         bases.append(best.folder.name)
-        left.difference_update(best.fingerprints)
-        related = [each for each in related if not left.isdisjoint(each[1].fingerprints)]
+        uncovered.difference_update(best.fingerprints)
+        related = [each for each in related if not uncovered.isdisjoint(each[1].fingerprints)]
     return bases

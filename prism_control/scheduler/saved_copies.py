@@ -20,7 +20,7 @@ def needing_copy(machine: Machine, now_ms: int) -> list[SandboxRow]:
     if len(ready) < 2 and not any(map(object_store_of, ready.values())):
         return []
     moving = {key for move in machine.moves() for key in move.sandbox_ids}
-    found = [
+    rows = [
         row
         for state in (SandboxState.SAVED, SandboxState.QUEUED)
         for row in machine.in_state(state)
@@ -31,4 +31,4 @@ def needing_copy(machine: Machine, now_ms: int) -> list[SandboxRow]:
         and row.id not in moving
         and now_ms - row.end_ms >= COPY_AFTER_MS
     ]
-    return sorted(found, key=lambda row: (row.end_ms, row.id))
+    return sorted(rows, key=lambda row: (row.end_ms, row.id))

@@ -29,11 +29,11 @@ class ProjectShares:
 
     def __init__(self, nodes: Mapping[str, NodeView]) -> None:
         self._nodes = nodes
-        #: By project: CPU, memory, disk, slots. Without projects that never had a sandbox.
+        #: By project: CPU, memory, disk, slots. Omits projects that never had a sandbox.
         self._held: dict[str, list[int]] = {}
         #: The same for devices, by project and kind. Most projects have none.
         self._devices: dict[str, Counter[str]] = {}
-        #: By project. The default project has one only if it was changed.
+        #: Weights by project. The default project is listed only if its weight was changed.
         self._weights: dict[str, int] = {}
         #: Capacity of all nodes that are not LOST; None: it must be added up again.
         self._capacity: ResourceAmounts | None = None
@@ -59,7 +59,7 @@ class ProjectShares:
             self._devices.setdefault(project, Counter())[kind] += sign * count
 
     def fair_share(self, wanting: Collection[str]) -> float:
-        """Return the `share` that each project can claim, if some `wanting` ones have nothing yet.
+        """Return the `share` that each project can claim. `wanting` projects count as active.
 
         The cluster is divided by the weights of all projects that run or want sandboxes.
         """
@@ -84,7 +84,7 @@ class ProjectShares:
         return [(has * weights - size * weight) // weights for has, size in pairs]
 
     def share(self, project: str, more: ResourceAmounts | None = None) -> float:
-        """Return the dominant share of a project, divided by its weight; also if it held `more`."""
+        """Return the dominant share of a project, with `more` added, divided by its weight."""
         if more is not None:
             self.allocate(project, more, 1)
             share = self.share(project)

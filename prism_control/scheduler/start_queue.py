@@ -14,12 +14,12 @@ class _Project:
     def __init__(self, time: float) -> None:
         #: By sandbox id, in order of arrival; never empty while the queue contains the project.
         self.rows: dict[str, SandboxRow] = {}
-        #: Number of starts that were sent, for each unit of the project's weight.
+        #: Virtual time: each sent start advances it by 1 divided by the project's weight.
         self.time = time
 
 
 class StartQueue:
-    """Starts that were not sent yet: projects by their weights, each with its oldest first.
+    """A weighted fair queue of unsent starts. Within a project, the oldest start is first.
 
     The algorithm is that of `prism_control/batching/project_queue.py`, with a cost of 1.
 
@@ -30,7 +30,7 @@ class StartQueue:
     def __init__(self, weight_of: Callable[[str], int]) -> None:
         self._weight_of = weight_of
         self._projects: dict[str, _Project] = {}
-        #: The time of the project whose start was sent last.
+        #: The virtual time of the project whose start was sent last.
         self._time = 0.0
 
     def __bool__(self) -> bool:

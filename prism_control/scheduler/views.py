@@ -45,8 +45,8 @@ _MIB: Final = 1024 * 1024
 #: Weights of the score; the sum is 100.
 _CPU, _MEMORY, _DISK, _LOAD = 30.0, 40.0, 20.0, 10.0
 #: Score reduction for the node on the leader's host. It makes the node second choice among equal
-#: ones, but does not keep it empty while the others fill up. A sandbox of the default size reserves
-#: little: it takes less than 0.2 points of a small machine.
+#: ones, but does not keep it empty while the others fill up. For comparison, a default sandbox
+#: lowers a small node's score by less than 0.2.
 _LEADER_PENALTY: Final = 0.5
 #: Maximum number of expected images per node. Above it, the oldest are forgotten.
 _EXPECTED_IMAGES_MAX: Final = 100
@@ -55,7 +55,8 @@ _EXPECTED_IMAGES_MAX: Final = 100
 class Shape(NamedTuple):
     """The requirements that determine placement. Sandboxes of one shape fit on the same nodes.
 
-    A NamedTuple, because it is hashed for each sandbox. CPU time and memory are what is reserved.
+    A NamedTuple, because it is hashed for each sandbox. CPU and memory are the reserved amounts,
+    not the limits.
     """
 
     cpu_millicores: int
@@ -63,7 +64,8 @@ class Shape(NamedTuple):
     disk_bytes: int
     runtime: str
     node_selector: Pairs
-    #: The object, or else the name of the image; empty for `host`, which every node has.
+    #: The image's object reference if known, otherwise its name; empty for `host`, which every node
+    #: has.
     image: str = ""
     #: The private network of the sandbox. Its sandboxes must all be on one node.
     private: PrivateNetwork | None = None
@@ -76,7 +78,7 @@ class Shape(NamedTuple):
     gang: Gang | None = None
     #: Whether the gang was preempted, and each of its sandboxes waits for the node with its files.
     returns: bool = False
-    #: What its runtime must be able to do.
+    #: The capabilities that the runtime must have.
     capabilities: tuple[Capability, ...] = ()
     #: The kind of machine on which its memory was saved; empty: it has no saved memory.
     memory_format: str = ""
@@ -90,7 +92,7 @@ class Shape(NamedTuple):
 
     @property
     def needs(self) -> ResourceAmounts:
-        """What one sandbox holds on its node."""
+        """The resources that one sandbox uses on its node."""
         return ResourceAmounts(
             self.cpu_millicores, self.memory_bytes, self.disk_bytes, 1, self.devices
         )
@@ -136,19 +138,19 @@ def shape_of(spec: Spec, project: str = "") -> Shape:
     )  # fmt: skip
 
 
-def shape_of_resting(row: SandboxRow) -> Shape:
+def shape_of_stopped(row: SandboxRow) -> Shape:
     """Return the shape of a sandbox that has run. It keeps its runtime, and has its image."""
-    kind = "" if row.saved is None else row.memory_format
+    memory_format = "" if row.saved is None else row.memory_format
     return shape_of(row.spec, row.project)._replace(
-        runtime=row.runtime, image="", image_name="", memory_format=kind
+        runtime=row.runtime, image="", image_name="", memory_format=memory_format
     )
 
 
 def shape_of_waiting(row: SandboxRow) -> Shape:
-    """Return the shape of a sandbox that waits. A QUEUED one has its files on a node already."""
+    """Return the shape of a sandbox that waits. A QUEUED sandbox already has a node."""
     shape = shape_of(row.spec, row.project)
     if row.saved is not None:
-        shape = shape_of_resting(row)._replace(image=start_image(row), image_name=row.saved.name)
+        shape = shape_of_stopped(row)._replace(image=start_image(row), image_name=row.saved.name)
     elif row.state is not SandboxState.PENDING:
         shape = shape._replace(memory_format="")
     if row.state is SandboxState.PENDING:
@@ -160,7 +162,7 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
     return shape._replace(node_selector=selector, gang=None)
 
 
-def _without_memory(shape: Shape) -> str:
+def _restart_hint(shape: Shape) -> str:
     """Return the prismctl commands that start a sandbox without its saved memory."""
     if not shape.image.startswith(SNAPSHOT):
         return "`prismctl stop`, then `prismctl start`"
@@ -188,7 +190,7 @@ class NodeView:
         self.memory_free = -held.memory_bytes
         self.disk_free = -held.disk_bytes
         self.slots_free = -held.slots
-        #: By kind; a kind that is missing has none.
+        #: Free devices by kind; a missing key means 0.
         self.devices_free = Counter({kind: -count for kind, count in held.devices})
         self.capacity = ResourceAmounts()
         self.update_row(row, leader_host)
@@ -219,31 +221,31 @@ class NodeView:
         """Whether the node has the runtime, image and labels that the shape requires."""
         if not (shape.runtime in self.runtimes if shape.runtime else self.runtimes):
             return False
-        if (shape.capabilities or shape.memory_format) and self._lack(shape):
+        if (shape.capabilities or shape.memory_format) and self._runtime_mismatch(shape):
             return False
         labels = self.labels
-        if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
+        if shape.image and not (self.can_fetch_image(shape.image) or self.has_image(shape.image)):
             return False
         return all(labels.get(key) == value for key, value in shape.node_selector)
 
-    def _lack(self, shape: Shape) -> str:
+    def _runtime_mismatch(self, shape: Shape) -> str:
         """Return why no runtime of the node can run a shape; empty if one can."""
-        lacks = []
-        for one in (self.runtimes[shape.runtime],) if shape.runtime else self.runtimes.values():
-            missing = [each for each in shape.capabilities if each not in one.capabilities]
+        reasons = []
+        for runtime in (self.runtimes[shape.runtime],) if shape.runtime else self.runtimes.values():
+            missing = [each for each in shape.capabilities if each not in runtime.capabilities]
             if missing:
-                lacks.append(explain_unsupported(one.name, missing[0], one.message[:120]))
-            elif not shape.memory_format or can_resume(one.memory_format, shape.memory_format):
+                reasons.append(explain_unsupported(runtime.name, missing[0], runtime.message[:120]))
+            elif not shape.memory_format or can_resume(runtime.memory_format, shape.memory_format):
                 return ""
             else:
-                lacks.append(
+                reasons.append(
                     f"its programs were saved on a machine of the kind {shape.memory_format!r}, "
-                    f"and the runtime {one.name} has {one.memory_format or 'none'!r} "
-                    f"(to go on with its files only: {_without_memory(shape)})"
+                    f"and the runtime {runtime.name} has {runtime.memory_format or 'none'!r} "
+                    f"(to go on with its files only: {_restart_hint(shape)})"
                 )
-        return lacks[0]
+        return reasons[0]
 
-    def gets_image(self, image: str) -> bool:
+    def can_fetch_image(self, image: str) -> bool:
         """Whether the node can get an image or a snapshot that it does not have."""
         is_snapshot = image.startswith(SNAPSHOT)
         return self.pulls_images and (not is_snapshot or SNAPSHOTS_LABEL in self.labels)
@@ -287,7 +289,7 @@ class NodeView:
 
     @property
     def allocated(self) -> ResourceAmounts:
-        """What sandboxes hold, and what the scheduler has set aside for others."""
+        """The resources that are allocated, plus those that the scheduler has reserved."""
         total = self.capacity
         return ResourceAmounts(
             total.cpu_millicores - self.cpu_free,
@@ -298,7 +300,7 @@ class NodeView:
         )
 
     def free_part(self, wanted: ResourceAmounts) -> ResourceAmounts:
-        """Return the part of some CPU, memory, disk and slots that is free."""
+        """Return the CPU, memory, disk and slots of `wanted`, capped at the free capacity."""
         return ResourceAmounts(
             max(0, min(self.cpu_free, wanted.cpu_millicores)),
             max(0, min(self.memory_free, wanted.memory_bytes)),
@@ -373,7 +375,7 @@ class NodeView:
         """
         row = self.row
         if not self.matches(shape):
-            return self._unsuitable(shape)
+            return self._mismatch_reason(shape)
         if self._is_large_enough(shape):
             if row.state is not NodeState.READY:
                 return f"is {row.state.name}"
@@ -389,22 +391,22 @@ class NodeView:
         )
         missing = [
             f"{show(needed)} of {what}, "
-            + (f"has {show(all_of_it)}" if all_of_it < needed else f"{show(free)} free")
-            for what, show, needed, free, all_of_it in amounts
+            + (f"has {show(node_total)}" if node_total < needed else f"{show(free)} free")
+            for what, show, needed, free, node_total in amounts
             if free < needed
         ]
         if self.slots_free < 1:
             missing.append(f"a slot, all {total.slots} are in use")
         for kind in self._missing_devices(shape):
-            needed, all_of_it = dict(shape.devices)[kind], dict(total.devices).get(kind, 0)
+            needed, node_total = dict(shape.devices)[kind], dict(total.devices).get(kind, 0)
             free = max(0, self.devices_free[kind])
             missing.append(
                 f"{needed} {kind}, "
-                + (f"has {all_of_it}" if all_of_it < needed else f"{free} of {all_of_it} free")
+                + (f"has {node_total}" if node_total < needed else f"{free} of {node_total} free")
             )
         return "needs " + "; ".join(missing) if missing else ""
 
-    def _unsuitable(self, shape: Shape) -> str:
+    def _mismatch_reason(self, shape: Shape) -> str:
         if not self.runtimes:
             return "has no working runtime"
         if shape.runtime and shape.runtime not in self.runtimes:
@@ -412,7 +414,7 @@ class NodeView:
                 if one.name == shape.runtime and one.message:
                     return f"runtime {shape.runtime} does not work: {one.message[:120]}"
             return f"has no runtime {shape.runtime}, only {', '.join(self.runtimes)[:200]}"
-        if lack := self._lack(shape):
+        if lack := self._runtime_mismatch(shape):
             return f"cannot run it: {lack}"
         status = self.labels.get(EGRESS_LABEL, "")
         if status != EGRESS_READY and (EGRESS_LABEL, EGRESS_READY) in shape.node_selector:
@@ -426,7 +428,7 @@ class NodeView:
             return "cannot mount images: it has only the image host"
         if shape.image and not self.pulls_images and not self.has_image(shape.image):
             return f"has no image {without_owner(shape.image_name)[:200]}, and cannot pull images"
-        if shape.image and not (self.gets_image(shape.image) or self.has_image(shape.image)):
+        if shape.image and not (self.can_fetch_image(shape.image) or self.has_image(shape.image)):
             return "cannot get snapshots: prism-agent does not run as root there"
         if dict(shape.node_selector).get(NODE_LABEL, self.row.id) != self.row.id:
             return "is not the node on which the sandbox must run"

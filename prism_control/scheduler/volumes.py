@@ -17,7 +17,7 @@ from prism_control.state.volumes import VolumeRow
 
 
 @dataclass(slots=True)
-class _Reserved:
+class _PendingBinding:
     """The node of placements that are not committed yet, and their number."""
 
     node_id: str
@@ -32,8 +32,8 @@ class VolumeNodes:
         self._bound: dict[str, VolumeRow] = {}
         #: Ids of the directories of network volumes, by the names of the volumes.
         self._directories: dict[str, str] = {}
-        #: By the name of the volume.
-        self._reserved: dict[str, _Reserved] = {}
+        #: Uncommitted placements, by the name of the volume.
+        self._reserved: dict[str, _PendingBinding] = {}
 
     def update(self, row: VolumeRow) -> bool:
         """Apply a new row of a volume. Return whether the volume has left a node."""
@@ -52,7 +52,7 @@ class VolumeNodes:
         self._directories.pop(row.name, None)
 
     def complete(self, shape: Shape) -> Shape:
-        """Return the shape that a new sandbox has when the state machine has found its volumes."""
+        """Add the node selector that a new sandbox will get if it has network volumes."""
         directory = self._directories.get(shape.volumes[0]) if shape.volumes else None
         if directory is None:
             return shape
@@ -62,7 +62,7 @@ class VolumeNodes:
     def reserve(self, shape: Shape, node_id: str) -> None:
         """Record that a sandbox is placed on a node, but this is not committed yet."""
         for name in shape.volumes:
-            self._reserved.setdefault(name, _Reserved(node_id)).count += 1
+            self._reserved.setdefault(name, _PendingBinding(node_id)).count += 1
 
     def release(self, shape: Shape) -> None:
         """Record that such a placement is committed or cancelled."""

@@ -35,7 +35,7 @@ OWNER_BYTES_MAX: Final = 64 * MIB
 
 
 class Status(enum.Enum):
-    """What the catalogue says about the reference of an object."""
+    """The life-cycle status of an object reference."""
 
     #: It is being saved.
     LEASED = enum.auto()
@@ -71,7 +71,7 @@ class Catalogue:
         self._names: dict[str, str] = {}
         #: By reference: the number of sandboxes, leases and mounts of snapshots that refer to it.
         self._pins = Counter[str]()
-        #: By reference: as keys, the references of the objects whose parent it is.
+        #: By reference: an ordered set of the references of the object's children.
         self._children: dict[str, dict[str, None]] = {}
         #: The objects of the kind BASE, by their owners and digests.
         self._bases: dict[tuple[str, str, str], str] = {}
@@ -112,13 +112,13 @@ class Catalogue:
         if not digest or (reference in self.rows and self.rows[reference].id == digest):
             return reference
         owner, plain = split_owner(short_name(name))
-        found = (
+        matches = (
             row.reference
             for row in filter(None, map(self.rows.get, self._pins))
             if row.id == digest and row.kind is not Kind.BASE and without_owner(row.name) == plain
             if row.owner == owner or (row.owner == SHARED and self._is_mounted_by(owner, row))
         )
-        return min(found, default="")
+        return min(matches, default="")
 
     def is_withdrawn(self, owner: str, digest: str) -> bool:
         """Return whether the owner's only objects with this digest are removed shared images."""
@@ -209,7 +209,7 @@ class Catalogue:
         return versions[-1].steps.last + 1 if versions else 0
 
     def keep_history(self, sandbox_id: str, now_ms: int) -> None:
-        """Count the time for which a history is kept from now on, not from its last version."""
+        """Start the retention period of a history now, instead of at its last version."""
         if versions := self._versions.get(sandbox_id):
             last = self.rows[versions[-1].reference]
             keep_ms = last.steps.keep_ms + max(0, now_ms - last.create_ms)
@@ -249,7 +249,7 @@ class Catalogue:
         return "" if copy is None else copy.folder.store
 
     def reported_as(self, status: Status) -> list[str]:
-        """Return the references that nodes report, and that have a status other than LIVE."""
+        """Return the reported references that have this status, which must not be LIVE."""
         return sorted(each for each in self._without_rows if self.status(each) is status)
 
     # ── Writing ──────────────────────────────────────────────────────────────────────────────

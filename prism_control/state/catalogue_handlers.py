@@ -65,7 +65,8 @@ def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
     size_bytes = sum(row.row_bytes for row in (*command.rows, command.base) if row is not None)
     for old in filter(None, map(tables.catalogue.named, {row.name for row in command.rows})):
         if not (tables.catalogue.is_pinned(old) or any(tables.catalogue.children(old))):
-            size_bytes -= old.row_bytes  # it goes with its name
+            # The old object is removed when it loses its name.
+            size_bytes -= old.row_bytes
     for row in command.rows:
         project, known = project_of_owner(row.owner), tables.catalogue.named(row.name)
         if row.owner not in (SHARED, tables.image_owner(project)):
@@ -91,7 +92,7 @@ def _may_be_gone(tables: Tables, row: SavedRow) -> bool:
     """Return whether an operator may have been told that the node of a new object is empty."""
     if (node := tables.nodes.get(row.node_id)) is None:
         return bool(row.node_id)
-    # A node reports the answers that it has not saved in a recording yet.
+    # A node reports the HTTP responses that it has not saved in a recording yet.
     is_known = row.kind is Kind.RECORDING or tables.placed.by_node.get(node.id)
     return bool(node.drain_ms) and not is_known
 
@@ -111,7 +112,7 @@ def remove_names(tables: Tables, command: RemoveNames) -> Applied | Refused:
 
 
 def pin_sandboxes(tables: Tables, command: PinSandboxes) -> Applied:
-    """Resolve the images of sandboxes again whose names had no object at their creation."""
+    """Resolve image names again that had no object when the sandboxes were created."""
     for row in filter(None, map(tables.sandboxes.get, command.sandbox_ids)):
         if has_unresolved_image(row):
             spec = tables.with_image_object(row.spec)

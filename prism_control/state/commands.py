@@ -72,7 +72,7 @@ class CreateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=1):
 
 
 class Member(Struct, frozen=True, array_like=True, gc=False):
-    """One sandbox of a `CreateGang`; the fields are those of `CreateSandbox`."""
+    """One sandbox of a `CreateGang`; the fields are the same as in `CreateSandbox`."""
 
     request_id: str
     fingerprint: bytes
@@ -257,7 +257,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
 
     Attributes:
         lease_ms: The lease that the agent receives in the answer to this registration.
-        heartbeat_ms: The heartbeat interval that it receives.
+        heartbeat_ms: The heartbeat interval that the agent receives.
         reports: All sandboxes that the agent has. A sandbox that it had acknowledged before, but
             does not list here, becomes LOST with reason NODE_FORGOT.
     """
@@ -587,5 +587,6 @@ def decode(data: bytes) -> Proposal:
     """
     try:
         return _decoder.decode(data)
-    except msgspec.DecodeError as error:  # also the base of ValidationError
+    except msgspec.DecodeError as error:
+        # DecodeError is also the base class of ValidationError.
         raise UnknownCommandError(f"the log has an entry that cannot be read: {error}") from error

@@ -62,7 +62,8 @@ def _why_no_first_network(tables: Tables, row: SandboxRow) -> str:
         f"run `prismctl stop {row.name}`, which ends its processes, then allow it and start it "
         "again; a sandbox that is created with `--network egress` needs no restart"
     )
-    if mode is not Mode.DIRECT:  # programs get the certificate of the proxy at the start
+    if mode is not Mode.DIRECT:
+        # Programs get the certificate of the proxy only when they start.
         return f"its `--downloads` need a restart: {restart}"
     has_namespace = spec.private is not None or any(use.hosts for use in spec.secrets)
     if has_namespace or any(

@@ -115,7 +115,7 @@ class ProjectRemoved(Struct, frozen=True, gc=False):
 
 
 class VolumeChanged(Struct, frozen=True, gc=False):
-    """A volume was created, or has got a node, or another one."""
+    """A volume was created, or was bound to a node, or has changed its node."""
 
     row: VolumeRow
     revision: int
@@ -235,5 +235,5 @@ class EventRing:
             )
         size = len(self._slots)
         last = min(self._end, revision + limit)
-        kept = (self._slots[number % size] for number in range(revision + 1, last + 1))
-        return [event for event in kept if event is not None]
+        events = (self._slots[number % size] for number in range(revision + 1, last + 1))
+        return [event for event in events if event is not None]

@@ -91,9 +91,10 @@ _USER_HANDLERS: Final[dict[type, Callable[[Tables, Any], Ok | Refused]]] = {
 }
 #: Appended to the fingerprint of a request, so that it differs between types of commands.
 _KIND_BYTES: Final = {kind: bytes([number]) for number, kind in enumerate(_USER_HANDLERS)}
-_KIND_BYTES[PassOn] = _KIND_BYTES[commands.CreateSandbox]  # both answer the same request
+# PassOn and CreateSandbox answer the same API request.
+_KIND_BYTES[PassOn] = _KIND_BYTES[commands.CreateSandbox]
 #: Refusals that are not stored for a request id.
-_TEMPORARY: Final = frozenset({RefusalKind.QUOTA_EXCEEDED, RefusalKind.NO_CAPACITY})
+_TEMPORARY_REFUSALS: Final = frozenset({RefusalKind.QUOTA_EXCEEDED, RefusalKind.NO_CAPACITY})
 #: Commands without a request id. Repeating them is harmless.
 _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     commands.AssignSandboxes: placement_handlers.assign,
@@ -196,7 +197,7 @@ def _execute_once(tables: Tables, item: Any) -> Ok | Refused:
     known = find_request(tables, item.request_id, item.project) if item.request_id else None
     if known is None:
         result = _USER_HANDLERS[type(item)](tables, item)
-        _remember(tables, item, result)
+        _store_result(tables, item, result)
         return result
     if known.fingerprint == _fingerprint(item):
         return known.result
@@ -220,20 +221,21 @@ def _create_gang(tables: Tables, item: commands.CreateGang) -> GangOk | Refused:
         results = sandbox_handlers.create_all(tables, creates)
         for create, result in zip(creates, results, strict=False):
             if isinstance(result, Ok):
-                _remember(tables, create, result)
+                _store_result(tables, create, result)
     refused = next((each for each in results if isinstance(each, Refused)), None)
     return refused or GangOk(tuple(each.sandbox for each in results if isinstance(each, Ok)))
 
 
-def _remember(tables: Tables, item: Any, result: Ok | Refused) -> None:
+def _store_result(tables: Tables, item: Any, result: Ok | Refused) -> None:
     """Store the result of a command of `_USER_HANDLERS`, for a client that retries it."""
     index = tables.project_indexes.get(item.project)
     if index is None or not item.request_id:
         return
     answer: Ok | Refused | Created = result
     if isinstance(result, Refused):
-        if result.kind in _TEMPORARY:
-            return  # a repeated request may succeed when something was deleted
+        if result.kind in _TEMPORARY_REFUSALS:
+            # A retry may succeed after something else was deleted.
+            return
     elif isinstance(item, commands.CreateSandbox):
         answer = Created.of(result.sandbox)
     key = index.request_prefix + item.request_id

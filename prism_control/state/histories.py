@@ -23,7 +23,7 @@ from prism_control.state.results import HistoriesSaved
 from prism_control.state.specs import OnNodeLoss, mounted_by
 from prism_control.state.tables import Tables
 
-#: Histories leave this much of their project's room in the catalogue to images and snapshots.
+#: This part of a project's catalogue quota is reserved for images and snapshots.
 _RESERVED_BYTES: Final = OWNER_BYTES_MAX // 4
 #: Number of earlier recoveries that a row lists, for clients that have missed them.
 _EARLIER_STEPS_MAX: Final = 32
@@ -84,26 +84,30 @@ def replica_count(tables: Tables, row: SavedRow) -> int:
 
 def superseded(tables: Tables, sandbox_id: str) -> list[SavedRow]:
     """Return the versions of a history that a later version with enough replicas supersedes."""
-    found = []
+    obsolete = []
     for versions in parts(tables.catalogue.versions(sandbox_id)):
         best = -1
         for row in reversed(versions):
             if (count := min(replica_count(tables, row), row.copies)) <= best:
-                found.append(row)
+                obsolete.append(row)
             best = max(best, count)
-    return found
+    return obsolete
 
 
 def _last_usable(tables: Tables, row: SandboxRow) -> SavedRow | None:
     """Return the latest version from which a sandbox can recover."""
     catalogue, earlier = tables.catalogue, row.recovery or Recovery()
     # Steps that an earlier recovery has rolled back are not part of the sandbox's state.
-    began = catalogue.rows.get(row.spec.image_object) if row.recovery else None
+    start_version = catalogue.rows.get(row.spec.image_object) if row.recovery else None
     own = [
         each
         for each in catalogue.versions(row.id)
         if each.steps.first >= earlier.next_step
-        or (began and each.steps.first == began.steps.first and each.steps.files <= earlier.step)
+        or (
+            start_version
+            and each.steps.first == start_version.steps.first
+            and each.steps.files <= earlier.step
+        )
     ]
     usable = (it for it in reversed(own) if it.steps.files >= 0 and replica_count(tables, it))
     return next(usable, None)
@@ -129,7 +133,7 @@ def roll_back(tables: Tables, row: SandboxRow, cause: str, why: str) -> SandboxR
 
 
 def needs_earlier_step(tables: Tables, row: SandboxRow) -> bool:
-    """Return whether a sandbox is to start from a lost version, and an earlier one remains."""
+    """Return whether a sandbox's start version is lost, but an earlier version is usable."""
     version = tables.catalogue.rows.get(row.pin)
     if row.recovery is None or version is None or replica_count(tables, version):
         return False

@@ -72,7 +72,7 @@ class Admission(Struct, frozen=True, array_like=True, gc=False):
 
 
 class PutJoinToken(Struct, frozen=True, array_like=True, gc=False, tag=70):
-    """Adds a join token, and removes the one of the same member. Result: Applied, or Refused."""
+    """Adds a join token, replacing the same member's token. Result: Applied, or Refused."""
 
     token: JoinToken
 
@@ -130,7 +130,7 @@ class JoinTable:
         if known is not None and known.register_ms:
             self.admissions[name] = replace(known, register_ms=0)
 
-    def _waiting(self) -> list[Admission]:
+    def _unregistered(self) -> list[Admission]:
         return [each for each in self.admissions.values() if each.register_ms]
 
     def put(self, command: PutJoinToken, now_ms: int) -> Applied | Refused:
@@ -151,7 +151,7 @@ class JoinTable:
         """Remove tokens, and the agents that have used them but have not registered."""
         for digest in command.digests:
             self.tokens.pop(digest, None)
-        for each in self._waiting():
+        for each in self._unregistered():
             if each.token in command.digests:
                 del self.admissions[each.name]
         return Applied()
@@ -186,10 +186,10 @@ class JoinTable:
                 f"first with `prismctl node rm {new.name}`",
                 "name",
             )
-        for each in self._waiting():
+        for each in self._unregistered():
             if each.register_ms <= now_ms:
                 del self.admissions[each.name]
-        if len(self._waiting()) >= JOIN_TOKENS_MAX:
+        if len(self._unregistered()) >= JOIN_TOKENS_MAX:
             text = f"{JOIN_TOKENS_MAX} agents have joined, but not registered: try again later"
             return Refused(RefusalKind.WRONG_STATE, text)
         if token.member:

@@ -39,7 +39,8 @@ def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, see
     if row.spec.reschedules and is_meant_to_run(row):
         reschedule(tables, row, SandboxState.PENDING, reason, message)
         return
-    if state is row.state:  # FAILED: it had already ended. Its files are lost with the node
+    if state is row.state:
+        # The sandbox is FAILED, so it had already ended. Its files are lost with the node.
         tables.update_sandbox(row, node_id="")
         return
     deleted = state is SandboxState.DELETED
@@ -62,7 +63,8 @@ def reschedule(
     """Make a sandbox PENDING again, with the next generation."""
     if row.spec.on_node_loss is OnNodeLoss.RESTORE:
         row = histories.roll_back(tables, row, reason, message)
-    elif row.restore is not None:  # it begins anew, so it has no files to keep
+    elif row.restore is not None:
+        # The sandbox starts from scratch, so it has no files to keep.
         row = restores.adopt(tables, row, row.restore)
     tables.update_sandbox(
         row,

@@ -151,13 +151,13 @@ class Machine:
     @property
     def counts(self) -> dict[SandboxState, int]:
         """Number of sandboxes by public state. DELETED counts the tombstones that are kept."""
-        found = {state.public: 0 for state in SandboxState}
+        by_state = {state.public: 0 for state in SandboxState}
         for state in SandboxState:
-            found[state.public] += len(self._tables.by_state[state])
-        return found
+            by_state[state.public] += len(self._tables.by_state[state])
+        return by_state
 
     def sandbox(self, reference: str, project: str = "") -> SandboxRow | None:
-        """Return a sandbox of a project by id (also if DELETED), or by exact name if it is not."""
+        """Return a sandbox of a project by id or exact name. Only an id finds a DELETED one."""
         return self._tables.sandbox(reference, project)
 
     def sandbox_by_id(self, sandbox_id: str) -> SandboxRow | None:
@@ -213,7 +213,7 @@ class Machine:
         return 0 if index is None else index.quota.creates_per_second
 
     def project_amounts(self, count_max: int) -> list[tuple[str, ProjectAmounts, Quota]]:
-        """Return what the projects use, and their quotas. Any thread may call this.
+        """Return the resource usage and the quota of each project. Any thread may call this.
 
         If there are more than `count_max` projects, the newest are summed up as "(others)".
         """
@@ -248,12 +248,12 @@ class Machine:
         return refused
 
     def used_by_project(self, name: str) -> ProjectAmounts:
-        """Return what a project uses of its quota in this region."""
+        """Return a project's resource usage in this region."""
         index = self._tables.project_indexes.get(name)
         return ProjectAmounts() if index is None else index.used
 
     def used_elsewhere(self, name: str) -> ProjectAmounts:
-        """Return what a project uses of its quota in the other regions."""
+        """Return a project's resource usage in the other regions."""
         return self._tables.used_elsewhere.get(self.project_id(name), ProjectAmounts())
 
     def node(self, reference: str) -> NodeRow | None:
@@ -270,8 +270,8 @@ class Machine:
         row = self._tables.sandbox(reference, project)
         if row is not None:
             return row
-        found = self._tables.with_prefix(reference, project, MATCHES_MAX)
-        return self._tables.sandboxes[single_match("sandbox", reference, found)]
+        matching_ids = self._tables.with_prefix(reference, project, MATCHES_MAX)
+        return self._tables.sandboxes[single_match("sandbox", reference, matching_ids)]
 
     def find_node(self, reference: str) -> NodeRow:
         """Return a node by id, name, or a unique prefix of either.
@@ -283,12 +283,12 @@ class Machine:
         node = self._tables.node(reference)
         if node is not None:
             return node
-        found = {
+        matching_ids = {
             row.id
             for row in self._tables.nodes.values()
             if row.name.startswith(reference) or row.id.startswith(reference)
         }
-        return self._tables.nodes[single_match("node", reference, found)]
+        return self._tables.nodes[single_match("node", reference, matching_ids)]
 
     def list_page(
         self,
@@ -304,7 +304,7 @@ class Machine:
             after: 0 for the first page, otherwise the second result of the previous call. Page
                 tokens contain it.
             limit: 1 to 1,000. A page can have fewer rows, or none, if the filter rejects many.
-            wanted: Which sandboxes. DELETED ones are left out, unless the filter has this state.
+            wanted: The filter. DELETED sandboxes are left out, unless the filter has this state.
             newest_first: Whether to return them in the opposite order.
 
         Returns:
@@ -367,7 +367,7 @@ class Machine:
         """Return a project's own credentials for image registries, ordered by their addresses.
 
         Args:
-            project: Its name; empty: the credentials of the cluster.
+            project: The name of the project; empty for the credentials of the cluster.
         """
         logins = sorted(self._tables.registry_logins.items())
         return [login for (owner, _), login in logins if owner == project]
@@ -375,12 +375,12 @@ class Machine:
     def logins_by_project(self) -> dict[str, list[RegistryLogin]]:
         """Return the credentials for image registries of all projects that have some.
 
-        Those of the cluster have the name "".
+        The credentials of the cluster are under the key "".
         """
-        found: dict[str, list[RegistryLogin]] = {}
+        by_project: dict[str, list[RegistryLogin]] = {}
         for (project, _), login in sorted(self._tables.registry_logins.items()):
-            found.setdefault(project, []).append(login)
-        return found
+            by_project.setdefault(project, []).append(login)
+        return by_project
 
     def is_answered(self, request_id: str, project: str) -> bool:
         """Return whether a result is stored for a request id of a project."""
@@ -411,7 +411,7 @@ class Machine:
         return [row for _, row in sorted(self._tables.node_groups.items())]
 
     def regions(self) -> list[RegionRow]:
-        """Return the regions, also this one, ordered by name."""
+        """Return all regions, including this region, ordered by name."""
         rows = (row for row in self._tables.regions.values() if not row.is_gone)
         return sorted(rows, key=lambda row: row.name)
 
@@ -432,14 +432,20 @@ class Machine:
             for region in self.regions()
             if region.cluster_id in self._tables.region_access
             and (row is None or region.cluster_id != row.region)
-            and (not project or self._id_in(region, project) == self.project_id(project))
+            and (
+                not project
+                or self._project_id_in_region(region, project) == self.project_id(project)
+            )
         ]
 
     def has_other_project(self, region: RegionRow, name: str) -> bool:
         """Return whether the name of a project belongs to another project in a region."""
-        return bool(name) and self._id_in(region, name) not in (None, self.project_id(name))
+        return bool(name) and self._project_id_in_region(region, name) not in (
+            None,
+            self.project_id(name),
+        )
 
-    def _id_in(self, region: RegionRow, project: str) -> str | None:
+    def _project_id_in_region(self, region: RegionRow, project: str) -> str | None:
         """Return the id of a project that belongs to another region; None if it has none."""
         access = self._tables.region_access.get(region.cluster_id)
         return next((p.id for p in access.projects if p.name == project), None) if access else None
@@ -455,7 +461,7 @@ class Machine:
         return row is None or matches(region, row.regions)
 
     def all_regions(self) -> tuple[RegionRow, ...]:
-        """Return the rows of all regions, also of those that have left."""
+        """Return the rows of all regions, including regions that have left."""
         return tuple(self._tables.regions.values())
 
     def region_access(self, cluster_id: str) -> RegionAccess | None:
@@ -480,7 +486,7 @@ class Machine:
         return self._tables.catalogue
 
     def only_copies(self) -> OnlyCopies:
-        """Return what would be lost with each node. This examines all nodes and volumes."""
+        """Return an index of the data that only one node has. Examines all nodes and volumes."""
         return OnlyCopies(self._tables)
 
     def replica_count(self, row: SavedRow) -> int:
@@ -528,7 +534,7 @@ class Machine:
 
     @property
     def usage(self) -> UsageTable:
-        """What the sandboxes of projects have used. Only commands may change it."""
+        """The resource usage of each project. Only commands may change it."""
         return self._tables.usage
 
     def sandboxes_with(self, volume: str) -> list[SandboxRow]:

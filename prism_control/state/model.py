@@ -168,7 +168,7 @@ class Restore(Struct, frozen=True, array_like=True, gc=False):
         revision: The revision of the sandbox when the restore was requested. It identifies the
             restore.
         pin: The reference of the snapshot.
-        image: Its name, as in `Spec.image`.
+        image: The name of the snapshot, as in `Spec.image`.
     """
 
     revision: int
@@ -228,8 +228,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         displaced_by: Id of the sandbox that has preempted it; empty when it is placed again.
         claimed_node_id: With the reason PREEMPTING: the node on which a place is freed for it.
         interrupted_by: The reason for which it was last rescheduled.
-        memory_format: What a node must support to resume its saved memory; empty: the memory cannot
-            be saved.
+        memory_format: The format that a node must support to resume its saved memory; empty: the
+            memory cannot be saved.
         saved: Set from the time its memory is saved until it runs again.
         state_before_loss: Set while it is LOST, for the case that its node returns with it.
         pin: The object that it protects from garbage collection: first `spec.image_object`. For a
@@ -318,7 +318,8 @@ _PENDING_OR_STARTING: Final = frozenset(
 
 #: By state: whether a sandbox is placed and uses all resources of its limits.
 HOLDS_ALL_RESOURCES: Final = (
-    False,  # the numbers of the states start at 1
+    # Index 0 is unused, because the numbers of the states start at 1.
+    False,
     *(
         state
         in (
@@ -356,7 +357,7 @@ def is_saved_or_saving(row: SandboxRow) -> bool:
 
 
 def start_image(row: SandboxRow) -> str:
-    """Return the object, or else the name of the image, that a node needs to start a sandbox."""
+    """Return the image to start from: its object reference if known, otherwise its name."""
     if row.saved is not None and starts_from_saved_copy(row):
         return row.saved.copy
     return row.spec.image_object or row.spec.image
@@ -383,11 +384,11 @@ def pins_of(row: SandboxRow) -> tuple[str, ...]:
 
 def is_recovering_from_history(row: SandboxRow) -> bool:
     """Return whether a sandbox is being rescheduled, to start from a step of its history."""
-    has_left = (
+    has_left_node = (
         row.recovery is not None and row.start_count == 1 and row.state in _PENDING_OR_STARTING
     )
     is_leaving = row.state is SandboxState.STOPPING_TO_RESCHEDULE
-    return has_left or (is_leaving and row.spec.on_node_loss is OnNodeLoss.RESTORE)
+    return has_left_node or (is_leaving and row.spec.on_node_loss is OnNodeLoss.RESTORE)
 
 
 def keeps_files_in_drain(row: SandboxRow) -> bool:
@@ -418,8 +419,8 @@ def holds_all_resources(row: SandboxRow) -> bool:
 def held_resources(row: SandboxRow) -> ResourceAmounts:
     """Return the resources that the sandbox uses on its node now.
 
-    A sandbox without processes uses only disk space. It gets the rest again only if the node has
-    room, so a change of a row cannot over-commit the node.
+    A sandbox without processes uses only disk space. It gets its other resources back only if the
+    node has room, so a change of a row cannot over-commit the node.
     """
     if not is_placed(row):
         return NO_RESOURCES

@@ -35,11 +35,11 @@ class Bundle(NamedTuple):
 
     @property
     def disk_bytes(self) -> int:
-        """The disk capacity that the bundle is allocated on its node. Volumes do not count."""
+        """The disk space that is allocated to the bundle on its node. Volumes do not count."""
         return sum(row.spec.disk_bytes for row in self.sandboxes)
 
     @property
-    def is_bound(self) -> bool:
+    def is_pinned_to_node(self) -> bool:
         """Whether the bundle has a volume that never moves: a network volume, or a build cache."""
         # A network volume may have left the node of its sandbox.
         is_on_network = any(it.directory for row in self.sandboxes for it in row.spec.volumes)
@@ -57,19 +57,19 @@ def bundles(sandboxes: Iterable[SandboxRow], volumes: Iterable[VolumeRow]) -> li
         links["sandbox", row.id] = used
         for each in used:
             links.setdefault(each, []).append(("sandbox", row.id))
-    found = []
+    result = []
     for first in list(links):
-        members, waiting = [], [first]
-        while waiting:
-            if (key := waiting.pop()) in links:
+        members, to_visit = [], [first]
+        while to_visit:
+            if (key := to_visit.pop()) in links:
                 members.append(key)
-                waiting += links.pop(key)
+                to_visit += links.pop(key)
         if members:
             members.sort()
-            of_sandboxes = (rows[name] for kind, name in members if kind == "sandbox")
+            sandbox_rows = (rows[name] for kind, name in members if kind == "sandbox")
             names = (name for kind, name in members if kind == "volume" and name in by_name)
-            found.append(Bundle(tuple(of_sandboxes), tuple(map(by_name.__getitem__, names))))
-    return found
+            result.append(Bundle(tuple(sandbox_rows), tuple(map(by_name.__getitem__, names))))
+    return result
 
 
 def begin(tables: Tables, command: BeginMove) -> Applied | Refused:
@@ -131,21 +131,23 @@ def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str:
     wanted = move.sandbox_ids, move.volumes
     on_source = bundles(tables.placed_on(source.id), volumes)
     bundle = next((each for each in on_source if each.names == wanted), None)
-    if bundle is None or bundle.is_bound:
+    if bundle is None or bundle.is_pinned_to_node:
         return "the sandboxes and volumes cannot move without others"
     if not all(is_at_rest(row, source) for row in bundle.sandboxes):
         return "a sandbox is not stopped"
-    kinds = {each.name: each.memory_format for each in target.runtimes if each.ready}
+    memory_formats = {each.name: each.memory_format for each in target.runtimes if each.ready}
     saved = (row for row in bundle.sandboxes if row.saved is not None)
-    if not all(can_resume(kinds.get(row.runtime, ""), row.memory_format) for row in saved):
+    if not all(can_resume(memory_formats.get(row.runtime, ""), row.memory_format) for row in saved):
         return "it cannot run the saved programs"
     if bundle.disk_bytes > tables.placed.free(target, kept).disk_bytes:
         return "it has no room for the disks"
-    if not apart_gangs(bundle.sandboxes).isdisjoint(apart_gangs(tables.placed_on(target.id))):
+    if not anti_affinity_gangs(bundle.sandboxes).isdisjoint(
+        anti_affinity_gangs(tables.placed_on(target.id))
+    ):
         return "it has another sandbox of the same gang"
     return ""
 
 
-def apart_gangs(rows: Iterable[SandboxRow]) -> set[str]:
-    """Return the ids of the gangs of some sandboxes whose members need different nodes."""
+def anti_affinity_gangs(rows: Iterable[SandboxRow]) -> set[str]:
+    """Return the ids of these sandboxes' gangs that have anti-affinity."""
     return {gang.id for row in rows if (gang := row.spec.gang) is not None and gang.apart}

@@ -63,6 +63,6 @@ class CancelMove(Struct, frozen=True, array_like=True, gc=False, tag=102):
 def is_at_rest(row: SandboxRow, node: NodeRow) -> bool:
     """Return whether a sandbox has files on its node, and no processes now or soon."""
     if row.state is SandboxState.QUEUED:
-        is_sent_away = node.cordoned and not row.spec.reschedules
-        return is_sent_away or row.saved is not None
+        must_leave_node = node.cordoned and not row.spec.reschedules
+        return must_leave_node or row.saved is not None
     return row.state is SandboxState.STOPPED or row.state is SandboxState.SAVED

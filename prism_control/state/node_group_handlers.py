@@ -30,7 +30,9 @@ from prism_control.state.specs import NO_RESOURCES, Pairs
 from prism_control.state.tables import Tables
 
 #: Options that say where a provider looks for the machines of a group.
-_PLACES: Final = frozenset({"project", "region", "resource_group", "subscription", "zone"})
+_LOCATION_OPTIONS: Final = frozenset(
+    {"project", "region", "resource_group", "subscription", "zone"}
+)
 #: Maximum number of nodes that a refusal names.
 _NAMED_MAX: Final = 3
 #: Maximum number of data losses that a note names. The row of a group has hundreds of notes.
@@ -46,8 +48,8 @@ def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
         return Refused(RefusalKind.ALREADY_EXISTS, text, "name")
     if not command.is_new and known is None:
         return _not_found(group.name)
-    is_elsewhere = known is not None and _place(group) != _place(known)
-    if known is not None and is_elsewhere and (count := _count_machines(tables, known)):
+    location_changed = known is not None and _location(group) != _location(known)
+    if known is not None and location_changed and (count := _count_machines(tables, known)):
         return Refused(
             RefusalKind.WRONG_STATE,
             f"node group {group.name!r} has {count} nodes, which could not be stopped any more "
@@ -57,7 +59,7 @@ def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
     if known is None:
         group = replace(group, create_ms=tables.now_ms)
     else:
-        is_other = (group.provider, group.options) != (known.provider, known.options)
+        provider_changed = (group.provider, group.options) != (known.provider, known.options)
         group = replace(
             group,
             create_ms=known.create_ms,
@@ -65,17 +67,19 @@ def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
             boot_ms=known.boot_ms,
             notes=known.notes,
             may_lack_machines=known.may_lack_machines,
-            capacity=NO_RESOURCES if is_other else known.capacity,
-            labels=() if is_other else known.labels,
-            runtimes=() if is_other else known.runtimes,
+            capacity=NO_RESOURCES if provider_changed else known.capacity,
+            labels=() if provider_changed else known.labels,
+            runtimes=() if provider_changed else known.runtimes,
         )
     tables.put_node_group(group)
     return Applied()
 
 
-def _place(group: NodeGroupRow) -> tuple[str, Pairs]:
+def _location(group: NodeGroupRow) -> tuple[str, Pairs]:
     """Return where the machines of a group are."""
-    return group.provider, tuple(option for option in group.options if option[0] in _PLACES)
+    return group.provider, tuple(
+        option for option in group.options if option[0] in _LOCATION_OPTIONS
+    )
 
 
 def remove(tables: Tables, command: RemoveNodeGroup) -> Applied | Refused:
@@ -87,7 +91,7 @@ def remove(tables: Tables, command: RemoveNodeGroup) -> Applied | Refused:
         return Refused(
             RefusalKind.WRONG_STATE,
             f"node group {command.name!r} has {count} nodes: first set the limits --min and --max "
-            f"to 0, and wait until they have left{_why_some_stay(tables, group)}",
+            f"to 0, and wait until they have left{_describe_nodes_with_data(tables, group)}",
         )
     for row in [row for row in tables.instances.values() if row.group == command.name]:
         del tables.instances[row.name]
@@ -95,7 +99,7 @@ def remove(tables: Tables, command: RemoveNodeGroup) -> Applied | Refused:
     return Applied()
 
 
-def _why_some_stay(tables: Tables, group: NodeGroupRow) -> str:
+def _describe_nodes_with_data(tables: Tables, group: NodeGroupRow) -> str:
     """Return the end of a refusal that names the nodes with data; empty if there are none."""
     copies = OnlyCopies(tables)
     names = sorted(row.name for row in tables.instances.values() if row.group == group.name)
@@ -127,34 +131,36 @@ def _not_found(name: str) -> Refused:
 
 def change(tables: Tables, command: ChangeInstances) -> Applied:
     """Change machines of node groups. Changes that are outdated or unsafe by now are ignored."""
-    done: dict[str, Counter[tuple[str, str]]] = {}
+    applied: dict[str, Counter[tuple[str, str]]] = {}
     losses: dict[str, list[str]] = {}
-    ends = (InstanceState.STOPPING, InstanceState.ENDING)
+    end_states = (InstanceState.STOPPING, InstanceState.ENDING)
     # Most commands end no machine, and need not examine the data of all nodes.
-    ending = [*(each.name for each in command.changes if each.state in ends), *command.gone]
+    ending = [*(each.name for each in command.changes if each.state in end_states), *command.gone]
     copies = OnlyCopies(tables) if ending else None
     for each in command.changes:
-        node = _node_of(tables, each.name) if each.state in ends else None
-        only = copies.on(node) if copies and node else []
-        if (only and each.state is InstanceState.STOPPING) or not _set_state(tables, each):
+        node = _node_of(tables, each.name) if each.state in end_states else None
+        only_copies = copies.on(node) if copies and node else []
+        if (only_copies and each.state is InstanceState.STOPPING) or not _set_state(tables, each):
             continue
-        done.setdefault(each.group, Counter())[each.state.name.lower(), each.reason] += 1
+        applied.setdefault(each.group, Counter())[each.state.name.lower(), each.reason] += 1
         if copies and node:
-            copies.let_go(node)
-        if only:
-            text = f"{only_copy_of(only)} will be lost with {each.name}"
+            copies.exclude_node(node)
+        if only_copies:
+            text = f"{only_copy_of(only_copies)} will be lost with {each.name}"
             losses.setdefault(each.group, []).append(text)
     for name in command.gone:
         row, node = tables.instances.pop(name, None), _node_of(tables, name)
         if row is None:
             continue
         if row.state is not InstanceState.STOPPING:
-            done.setdefault(row.group, Counter())["gone", "the machine does not run any more"] += 1
+            applied.setdefault(row.group, Counter())[
+                "gone", "the machine does not run any more"
+            ] += 1
         if copies and node:
-            if row.state is not InstanceState.STOPPING and (only := copies.on(node)):
-                text = f"{only_copy_of(only)} was lost with {name}"
+            if row.state is not InstanceState.STOPPING and (only_copies := copies.on(node)):
+                text = f"{only_copy_of(only_copies)} was lost with {name}"
                 losses.setdefault(row.group, []).append(text)
-            copies.let_go(node)
+            copies.exclude_node(node)
             give_up(tables, node)
     problems, limits = dict(command.problems), dict(command.limits)
     counts = count_instances(tables)
@@ -165,7 +171,7 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
             limit=limits.get(group.name, group.limit),
             may_lack_machines=group.may_lack_machines and group.name not in command.all_known,
         )
-        texts = [_describe(*key, count) for key, count in done.get(group.name, {}).items()]
+        texts = [_describe(*key, count) for key, count in applied.get(group.name, {}).items()]
         texts += losses.get(group.name, ())[:_LOSSES_MAX]
         if new.problem != group.problem:
             texts.append(f"the provider fails: {new.problem}" if new.problem else "it works again")
@@ -188,11 +194,11 @@ def _set_state(tables: Tables, change: InstanceChange) -> bool:
             return False
         known = InstanceRow(change.name, change.group, change.state, tables.now_ms)
     elif known.state is InstanceState.STOPPING:
-        return False  # the provider may have stopped it already
+        # The provider may have stopped the machine already.
+        return False
     elif change.state is InstanceState.STOPPING:
-        if (
-            node is not None and node.id in tables.placed.by_node
-        ):  # a sandbox, even if only its files
+        if node is not None and node.id in tables.placed.by_node:
+            # The node still has a sandbox, even if it is only a stopped one.
             return False
     elif known.state in (InstanceState.ENDING, change.state):
         return False
@@ -204,19 +210,19 @@ def _set_state(tables: Tables, change: InstanceChange) -> bool:
     return True
 
 
-def _describe(what: str, reason: str, count: int) -> str:
+def _describe(action: str, reason: str, count: int) -> str:
     """Return a change as people read it in the history of a group."""
     nodes = "1 node" if count == 1 else f"{count} nodes"
-    return f"{nodes} {what}{reason and ': '}{reason}"
+    return f"{nodes} {action}{reason and ': '}{reason}"
 
 
 def count_instances(tables: Tables) -> dict[str, InstanceCounts]:
     """Return the numbers of nodes of each group."""
-    found = {name: [0, 0, 0] for name in tables.node_groups}
+    by_group = {name: [0, 0, 0] for name in tables.node_groups}
     for row in tables.instances.values():
         is_wanted = row.state is InstanceState.WANTED
-        found[row.group][(row.name not in tables.node_names) if is_wanted else 2] += 1
-    return {name: InstanceCounts(*counts) for name, counts in found.items()}
+        by_group[row.group][(row.name not in tables.node_names) if is_wanted else 2] += 1
+    return {name: InstanceCounts(*counts) for name, counts in by_group.items()}
 
 
 def _node_of(tables: Tables, name: str) -> NodeRow | None:

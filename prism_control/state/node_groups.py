@@ -1,4 +1,4 @@
-"""Node groups, which the cluster makes larger and smaller, and the commands that change them.
+"""Node groups, which the cluster scales up and down, and the commands that change them.
 
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """
@@ -58,7 +58,7 @@ class NodeGroupRow(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         provider: Name of the program that starts and stops the nodes.
-        options: What the provider needs to know, such as the type of machine.
+        options: The settings for the provider, such as the machine type.
         start_ms: A machine whose agent does not register in this time is replaced.
         idle_ms: How long a node must be unneeded before it is removed.
         price: Price of a node per hour, in any unit. The cheapest group that fits is used.
@@ -66,10 +66,10 @@ class NodeGroupRow(Struct, frozen=True, array_like=True, gc=False):
             only one node is started.
         labels: The labels of a node, learned from the first node.
         runtimes: The runtimes of a node, learned from the first node.
-        problem: Why the provider has failed last; empty: it works.
+        problem: The provider's last error; empty if the provider works.
         schedules: Times at which the group has more nodes than `nodes_min` (`scaling.schedules`).
         boot_ms: How long the latest machine needed until its agent registered.
-        limit: Why it has no more nodes, although sandboxes wait for some; empty: it can grow.
+        limit: Why the group cannot grow although sandboxes wait; empty if it can grow.
         notes: Its latest changes, oldest first.
         may_lack_machines: The control plane has lost writes. So a machine that has no row may have
             the only copy of something.
@@ -96,7 +96,7 @@ class NodeGroupRow(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_known(self) -> bool:
-        """Whether it is known what a node of the group offers."""
+        """Whether the capacity of the group's nodes is known."""
         return self.capacity != NO_RESOURCES
 
 
@@ -105,7 +105,7 @@ class InstanceState(enum.IntEnum):
 
     #: The machine must run and accept sandboxes.
     WANTED = 1
-    #: It takes no new sandboxes, and will be stopped when nothing would be lost with it.
+    #: The machine accepts no new sandboxes, and is stopped as soon as no data would be lost.
     LEAVING = 2
     #: The provider must stop the machine.
     STOPPING = 3
@@ -149,7 +149,7 @@ class RemoveNodeGroup(Struct, frozen=True, array_like=True, gc=False, tag=53):
 
 
 class InstanceChange(Struct, frozen=True, array_like=True, gc=False):
-    """The new state of a machine. A name that is not known yet adds one.
+    """The new state of a machine. An unknown name adds a machine.
 
     Attributes:
         reason: The reason for the change, as a message for operators.

@@ -57,8 +57,8 @@ from prism_control.state.transitions import Cause, next_state
 from prism_control.state.volume_handlers import drop_build_caches
 
 NODE_LOST: Final = "NODE_LOST"
-#: A LOST node is kept for this time, so that operators notice it; then it is removed. One that is
-#: cordoned or has joined with a token stays: it can come back, and operators must know that.
+#: A LOST node is kept for this time, so that operators notice it; then it is removed. A node that
+#: is cordoned or has joined with a token is kept, because operators must see that it can come back.
 LOST_NODE_KEPT_MS: Final = 24 * 3600 * 1000
 
 
@@ -83,15 +83,15 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
         text = f"{command.name} is being stopped by its node group {instance.group!r}"
         return Refused(RefusalKind.WRONG_STATE, text, "name")
     for group in tables.node_groups.values():
-        is_named_so = re.fullmatch(f"{re.escape(group.name)}-[0-9a-f]{{8}}", command.name)
-        if is_named_so and command.name not in tables.instances:
+        has_group_name = re.fullmatch(f"{re.escape(group.name)}-[0-9a-f]{{8}}", command.name)
+        if has_group_name and command.name not in tables.instances:
             text = f"{command.name} does not belong to node group {group.name!r} any more"
             return Refused(RefusalKind.WRONG_STATE, text, "name")
     if holder is not None and holder is not previous:
         tables.drop_node(holder)
     _drop_old_lost_nodes(tables, command.node_id)
     # An agent chooses its own id, and perhaps its name. Changing either must not end a cordon.
-    before = [each for each in (previous, holder) if each is not None]
+    earlier_rows = [each for each in (previous, holder) if each is not None]
     tables.joining.note_registration(command.name)
     if instance is not None and admission and admission != GROUP_ADMISSION:
         tables.instances[instance.name] = replace(instance, admission=admission)
@@ -115,24 +115,25 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             revision=0,
             create_ms=tables.now_ms if previous is None else previous.create_ms,
             last_seen_ms=tables.now_ms,
-            cordoned=is_leaving or any(each.cordoned for each in before),
-            drain_ms=max((each.drain_ms for each in before), default=0),
+            cordoned=is_leaving or any(each.cordoned for each in earlier_rows),
+            drain_ms=max((each.drain_ms for each in earlier_rows), default=0),
         )
     )
     if previous is None or _offer(previous) != _offer(node):
-        _learn(tables, node, is_new=previous is None)
+        _update_group_from_node(tables, node, is_new=previous is None)
     apply_registration(tables, node, command.reports)
     return NodeOk(node)
 
 
-def _learn(tables: Tables, node: NodeRow, *, is_new: bool) -> None:
-    """Remember what the nodes of a group offer and how long a start takes."""
+def _update_group_from_node(tables: Tables, node: NodeRow, *, is_new: bool) -> None:
+    """Record the capacity, labels, runtimes and boot time of a group's nodes."""
     instance = tables.instances.get(node.name)
     group = None if instance is None else tables.node_groups.get(instance.group)
     if group is None or instance is None:
         return
     boot_ms = tables.now_ms - instance.create_ms
-    if is_new and boot_ms <= group.start_ms:  # otherwise it has been here before
+    if is_new and boot_ms <= group.start_ms:
+        # A longer time means that the machine has registered before.
         group = replace(group, boot_ms=boot_ms)
         tables.put_node_group(group)
     members = [
@@ -145,7 +146,7 @@ def _learn(tables: Tables, node: NodeRow, *, is_new: bool) -> None:
         # the latest machines, because older ones can be of another type.
         latest = heapq.nlargest(3, members, key=lambda row: (row.create_ms, row.name))
         capacities = [tables.nodes[tables.node_names[row.name]].capacity for row in latest]
-        learned = replace(group, capacity=_typical(group.capacity, capacities))
+        learned = replace(group, capacity=_median_capacity(group.capacity, capacities))
     else:
         capacity, labels, runtimes = _offer(node)
         learned = replace(group, capacity=capacity, labels=labels, runtimes=runtimes)
@@ -154,23 +155,25 @@ def _learn(tables: Tables, node: NodeRow, *, is_new: bool) -> None:
 
 
 def _offer(node: NodeRow) -> tuple[ResourceAmounts, Pairs, tuple[RuntimeRow, ...]]:
-    """Return what a node offers, without the images that it has now."""
+    """Return the capacity, labels and runtimes of a node, without its image labels."""
     labels = tuple(label for label in node.labels if not label[0].startswith(IMAGE_LABEL))
     return node.capacity, labels, node.runtimes
 
 
-def _typical(known: ResourceAmounts, capacities: Sequence[ResourceAmounts]) -> ResourceAmounts:
+def _median_capacity(
+    known: ResourceAmounts, capacities: Sequence[ResourceAmounts]
+) -> ResourceAmounts:
     """Return the median of the capacities. Of two middle values, use the one nearer to `known`.
 
     Equal machines differ a little. If the first one was the largest, a sandbox that needs all of it
     would wait for one new node after the other.
     """
-    found = {}
+    medians = {}
     for field in ("cpu_millicores", "memory_bytes", "disk_bytes", "slots"):
         amounts = sorted(getattr(each, field) for each in capacities)
         low, high = amounts[(len(amounts) - 1) // 2], amounts[len(amounts) // 2]
-        found[field] = min(max(getattr(known, field), low), high)
-    return replace(known, **found)
+        medians[field] = min(max(getattr(known, field), low), high)
+    return replace(known, **medians)
 
 
 def suspect(tables: Tables, command: SuspectNode) -> Applied:
@@ -225,13 +228,13 @@ def forget(tables: Tables, command: RemoveNode) -> Applied | Refused:
 
 def _check_removal(tables: Tables, node: NodeRow) -> Refused | None:
     """Return why the removal of a node needs --force; None if the removal is safe."""
-    only = OnlyCopies(tables).on(node)
-    if node.state is NodeState.LOST and not only:
+    only_copies = OnlyCopies(tables).on(node)
+    if node.state is NodeState.LOST and not only_copies:
         return None
     facts = [] if node.state is NodeState.LOST else [f"is {node.state.name}, not LOST"]
     advice = "stop its agent, or use --force"
-    if only:
-        facts.append(f"has {only_copy_of(only)}")
+    if only_copies:
+        facts.append(f"has {only_copy_of(only_copies)}")
         advice = "use --force to give that up"
     return Refused(RefusalKind.WRONG_STATE, f"node {node.name} {', and '.join(facts)}: {advice}")
 
@@ -264,8 +267,9 @@ def drain(tables: Tables, command: DrainNode) -> NodeOk | Refused:
 def move(tables: Tables, command: MoveSandboxes) -> Applied:
     """Start to move sandboxes off a node that is to be empty; delete the others after its deadline.
 
-    The next generation is placed only when the node reports that this one has ended, so that there
-    are never two running copies. Stopped sandboxes stay until `FinishMove` has moved them.
+    The next generation is placed only when the node reports that the current generation has ended,
+    so that there are never two running copies. Stopped sandboxes stay until `FinishMove` has moved
+    them.
     """
     node = tables.nodes.get(command.node_id)
     if node is None or not node.cordoned:
@@ -307,13 +311,14 @@ def _move(tables: Tables, row: SandboxRow, is_overdue: bool) -> None:
         return
     message = f"its node {row.node_name!r} was drained"
     movable = next_state(row.state, Cause.RESCHEDULE) is not None
-    is_kept = can_be_saved(row, tables.nodes[row.node_id])
-    if movable and is_kept and row.state is not SandboxState.QUEUED:
+    can_save = can_be_saved(row, tables.nodes[row.node_id])
+    if movable and can_save and row.state is not SandboxState.QUEUED:
         stays_paused = row.desired is DesiredState.PAUSED
         cause = Cause.EVICT_AND_SAVE_PAUSED if stays_paused else Cause.EVICT_AND_SAVE
         begin_save(tables, row, cause, reason=NODE_DRAINED, message=message + BEING_SAVED)
     elif row.spec.reschedules and row.state is SandboxState.QUEUED:
-        reschedule(tables, row, SandboxState.PENDING, NODE_DRAINED, message)  # nothing must end
+        # The sandbox has no processes that must end first.
+        reschedule(tables, row, SandboxState.PENDING, NODE_DRAINED, message)
     elif row.spec.reschedules and movable:
         tables.update_sandbox(
             row,

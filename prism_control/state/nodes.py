@@ -48,7 +48,7 @@ SNAPSHOTS_LABEL: Final = "prism/snapshots"
 #: Node label: the object store that the agent has, as BUCKET[/PREFIX].
 OBJECT_STORE_LABEL: Final = "prism/object-store"
 
-#: In a stored spec, its value is the id of a node. The scheduler adds it to the labels of nodes.
+#: Selects one node, by id in a stored spec. The scheduler adds this label to every node.
 NODE_LABEL: Final = names.NODE_LABEL
 
 #: Node label: the agent can connect sandboxes by private networks.

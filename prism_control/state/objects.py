@@ -18,7 +18,7 @@ _ROW_BYTES: Final = 1024
 
 
 class Kind(enum.IntEnum):
-    """What an object is. Those of snapshots have the numbers of prism.snapshot.v1.SnapshotKind."""
+    """The kind of an object. Snapshot kinds are numbered as in prism.snapshot.v1.SnapshotKind."""
 
     SNAPSHOT = 0
     #: The files from which forks start.
@@ -82,7 +82,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         reference: Its id with its owner; see `prism_daemon_base.objects`.
         name: The short name under which it was saved, or snapshot://NAME, with the owner.
-        id: What clients see: the digest of the image, or the id of the snapshot.
+        id: The id that clients see: the digest of the image, or the id of the snapshot.
         content_digest: As in prism.image.v1.Image or prism.snapshot.v1.Snapshot.
         node_id: The node that had the first replica.
         copies: How many replicas it should have.
@@ -142,7 +142,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_cache(self) -> bool:
-        """Whether it can be made or copied again, so that nothing is lost with it."""
+        """Whether the object can be built or copied again, so that losing it loses no data."""
         return bool(self.origin) or self.kind in (Kind.BUILD_CACHE, Kind.TEMPLATE)
 
     @property
@@ -152,7 +152,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def content(self) -> tuple[str, str]:
-        """The two digests of an image. Several objects can have the same ones."""
+        """The two digests of an image. Several objects can have the same digests."""
         return self.id, self.content_digest
 
     @property

@@ -23,7 +23,7 @@ from prism_daemon_base.objects import unknown_name
 #: Maximum number of items that a message names for one node. The others are only counted.
 _NAMED_MAX: Final = 10
 #: Machines in these states will be stopped, whatever data they have.
-_GOING: Final = (InstanceState.STOPPING, InstanceState.ENDING)
+_TERMINATING_STATES: Final = (InstanceState.STOPPING, InstanceState.ENDING)
 
 
 class OnlyCopies:
@@ -37,7 +37,7 @@ class OnlyCopies:
         self._nodes = tables.nodes
         self._sandboxes = tables.sandboxes
         self._unreported = tables.catalogue.unreported()
-        #: By the id of the node.
+        #: The local volumes, by the id of their node.
         self._volumes: dict[str, list[VolumeRow]] = {}
         for row in tables.volumes.values():
             if row.node_id and not row.directory and not is_build_cache(row):
@@ -49,23 +49,25 @@ class OnlyCopies:
         self._stores = {object_store_of(node) for node in tables.nodes.values()} - {""}
         for node in tables.nodes.values():
             instance = tables.instances.get(node.name)
-            is_going = node.drain_ms or (instance is not None and instance.state in _GOING)
-            if node.state is NodeState.READY and not is_going:
+            is_leaving = node.drain_ms or (
+                instance is not None and instance.state in _TERMINATING_STATES
+            )
+            if node.state is NodeState.READY and not is_leaving:
                 self._staying.add(node.id)
 
     def on(self, node: NodeRow) -> list[str]:
-        """Return what would be lost with a node, such as "volume data"; empty: nothing."""
-        found = sorted(map(_describe_volume, self._volumes.get(node.id, ())))
+        """Describe the data that would be lost with a node, such as "volume data"."""
+        losses = sorted(map(_describe_volume, self._volumes.get(node.id, ())))
         reported = [*self._catalogue.reported(node.id).values()]
         reported += (
             ReportedObject(it.reference) for it in self._unreported if it.node_id == node.id
         )
-        found += sorted(text for each in reported if (text := self._loss(node.id, each)))
-        more = len(found[_NAMED_MAX:]) + self._catalogue.unlisted(node.id)
-        return [*found[:_NAMED_MAX], f"{more} more"] if more else found
+        losses += sorted(text for each in reported if (text := self._describe_loss(node.id, each)))
+        more = len(losses[_NAMED_MAX:]) + self._catalogue.unlisted(node.id)
+        return [*losses[:_NAMED_MAX], f"{more} more"] if more else losses
 
-    def _loss(self, node_id: str, item: ReportedObject) -> str:
-        """Return the name of something that a node reports, if it would be lost with the node."""
+    def _describe_loss(self, node_id: str, item: ReportedObject) -> str:
+        """Describe a reported object if it would be lost with the node; otherwise return ""."""
         if item.reference.startswith(OTHER_DATA):
             return item.reference.removeprefix(OTHER_DATA)
         catalogue, status = self._catalogue, self._catalogue.status(item.reference)
@@ -79,7 +81,8 @@ class OnlyCopies:
         others = [each for each in catalogue.holders(row) if each != node_id]
         # Each replica of a snapshot has its base too. So a base counts only while a node loads it.
         is_covered = row.kind is Kind.BASE and not (
-            catalogue.is_pinned(row) and self._users.get(row.reference, set()) - {node_id, *others}
+            catalogue.is_pinned(row)
+            and self._pinning_nodes.get(row.reference, set()) - {node_id, *others}
         )
         is_stored = catalogue.store_of(row) in self._stores
         if is_stored or row.is_cache or is_covered or not self._staying.isdisjoint(others):
@@ -91,7 +94,7 @@ class OnlyCopies:
         return text + (_why_not_counted(self._nodes[others[0]]) if others else "")
 
     @functools.cached_property
-    def _users(self) -> dict[str, set[str]]:
+    def _pinning_nodes(self) -> dict[str, set[str]]:
         """By reference: the ids of the nodes whose sandboxes pin it. Their reports can be late."""
         users: dict[str, set[str]] = {}
         for row in self._sandboxes.values():
@@ -99,7 +102,7 @@ class OnlyCopies:
                 users.setdefault(row.pin, set()).add(row.node_id)
         return users
 
-    def let_go(self, node: NodeRow) -> None:
+    def exclude_node(self, node: NodeRow) -> None:
         """Stop counting the replicas on a node, because the node was chosen for removal."""
         self._staying.discard(node.id)
 
@@ -109,9 +112,9 @@ def is_build_cache(volume: VolumeRow) -> bool:
     return plain_name(volume.name).startswith(BUILD_CACHE_VOLUME)
 
 
-def only_copy_of(things: Sequence[str]) -> str:
+def only_copy_of(items: Sequence[str]) -> str:
     """Return a result of `OnlyCopies.on` as a part of a sentence."""
-    return f"the only copy of {', '.join(things)}"
+    return f"the only copy of {', '.join(items)}"
 
 
 def _why_not_counted(node: NodeRow) -> str:

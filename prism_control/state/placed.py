@@ -19,7 +19,7 @@ class PlacedSandboxes:
         self.private_networks: dict[str, dict[str, str]] = {}
         #: Sum of `held_resources` of each node's sandboxes: CPU, memory, disk, slots.
         self._held: dict[str, list[int]] = {}
-        #: The same for devices, by node and kind. Most sandboxes have none.
+        #: The allocated devices, by node and kind. Most sandboxes have none.
         self._held_devices: dict[str, Counter[str]] = {}
 
     def allocated(self, node_id: str) -> ResourceAmounts:
@@ -42,7 +42,7 @@ class PlacedSandboxes:
             self.private_networks.setdefault(row.spec.private.name, {})[row.id] = row.node_id
 
     def remove(self, row: SandboxRow) -> None:
-        """Remove a sandbox. The row must hold the same as when it was added."""
+        """Remove a sandbox. The row must use the same resources as when it was added."""
         node_id, private = row.node_id, row.spec.private
         self.by_node[node_id].remove(row.id)
         self._hold(row, -1)

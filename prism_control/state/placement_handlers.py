@@ -63,7 +63,8 @@ def _place(tables: Tables, placement: Placement) -> bool:
     if spec.private is not None:
         others = tables.placed.private_networks.get(spec.private.name, {})
         if any(node_id != node.id for node_id in others.values()):
-            return False  # all sandboxes of a private network are on one node
+            # All sandboxes of a private network must be on one node.
+            return False
     if spec.volumes:
         if not can_use(tables, spec, node):
             return False
@@ -122,7 +123,8 @@ def _preempt(tables: Tables, preemption: Preemption) -> bool:
             and (row.node_id == preemption.node_id or gang_of(row))
             and row.spec.priority < winner.spec.priority
             and next_state(row.state, Cause.PREEMPT) is not None
-            and not starts_from_saved_copy(row)  # a stop would lose what it has not got yet
+            # A stop would lose the saved memory that the node has not loaded yet.
+            and not starts_from_saved_copy(row)
         ):
             _evict_victim(tables, row, winner)
             names.append(row.name if row.project == winner.project else "one of another project")
@@ -155,8 +157,8 @@ def _evict_victim(tables: Tables, row: SandboxRow, winner: SandboxRow) -> None:
         "displaced_by": winner.id,
     }
     # Either all members of a gang start again from their image, or none does.
-    begins_anew = gang_of(row) and row.spec.on_preemption is OnPreemption.REQUEUE
-    if can_be_saved(row, tables.nodes[row.node_id]) and not begins_anew:
+    restarts_from_image = gang_of(row) and row.spec.on_preemption is OnPreemption.REQUEUE
+    if can_be_saved(row, tables.nodes[row.node_id]) and not restarts_from_image:
         stays_paused = row.desired is DesiredState.PAUSED and not gang_of(row)
         cause = Cause.EVICT_AND_SAVE_PAUSED if stays_paused else Cause.EVICT_AND_SAVE
         begin_save(tables, row, cause, message=text + BEING_SAVED, **changes)
@@ -171,11 +173,13 @@ def _explain(tables: Tables, explanation: Explanation) -> None:
         row = tables.sandboxes.get(key)
         if row is None or not is_waiting(row):
             continue
-        if row.reason == PREEMPTING:  # the place has not become free, and it waits for any other
+        if row.reason == PREEMPTING:
+            # The claimed room has not become free, so the sandbox waits for any node again.
             row = tables.update_sandbox(row, reason="", preemption="", claimed_node_id="")
         reason = explanation.reason
         if reason == NO_SUITABLE_NODE and row.state is SandboxState.QUEUED:
-            reason = ""  # it has a node, so calls must go on waiting for it
+            # The sandbox already has a node, so calls must continue to wait for it.
+            reason = ""
         if row.placement != refusals or row.message != explanation.message:
             tables.update_sandbox(
                 row, message=explanation.message, placement=refusals, wait_reason=reason

@@ -33,8 +33,8 @@ class PrefixIndex:
     def remove(self, *keys: str) -> None:
         """Remove keys that were added."""
         for key in keys:
-            others = self._lists[hash(key) % _LISTS]
-            del others[bisect_left(others, key)]
+            bucket = self._lists[hash(key) % _LISTS]
+            del bucket[bisect_left(bucket, key)]
 
     def with_prefix(self, prefix: str) -> Iterator[str]:
         """Yield the keys that start with `prefix`, in an order that differs between processes."""

@@ -26,7 +26,7 @@ from prism_control.state.tables import Tables
 from prism_control.state.tokens import PutToken
 from prism_daemon_base.isolation import is_isolated
 
-#: Each project costs some KiB of memory on each control node, and a step of each fair decision.
+#: Each project costs some KiB of memory on each control node, and time in each fair-share decision.
 PROJECTS_MAX: Final = 10_000
 #: Memory for the rows of all sandboxes, on each control node: about 950,000 with usual specs. A
 #: sandbox that only waits needs no node, so nothing else limits their number.
@@ -62,7 +62,7 @@ def update_project(tables: Tables, command: UpdateProject) -> ProjectOk | Refuse
     if known is None:
         known = _new_row(tables, "", NO_QUOTA, WEIGHT_DEFAULT, "")
     if known.region:
-        return _elsewhere(tables, known)
+        return _wrong_region(tables, known)
     quota = Quota(
         *(
             getattr(known.quota if value == UNCHANGED else command.quota, field)
@@ -96,7 +96,8 @@ def _check_all_are_isolated(tables: Tables, project: ProjectRow) -> Refused | No
             )
             return Refused(RefusalKind.WRONG_STATE, f"{text}: delete them first", "isolation")
     used = tables.used_elsewhere.get(project.id)
-    if used is not None and used.sandboxes:  # their runtimes are not known here
+    if used is not None and used.sandboxes:
+        # This region does not know the runtimes of sandboxes in other regions.
         text = f"project {name!r} has sandboxes in other regions: delete them first"
         return Refused(RefusalKind.WRONG_STATE, text, "isolation")
     return None
@@ -120,7 +121,7 @@ def delete_project(tables: Tables, command: DeleteProject) -> Applied | Refused:
     if not command.name or command.name not in tables.projects:
         return no_project(command.name)
     if tables.projects[command.name].region:
-        return _elsewhere(tables, tables.projects[command.name])
+        return _wrong_region(tables, tables.projects[command.name])
     count = len(tables.project_indexes[command.name].names)
     if count:
         return Refused(
@@ -156,14 +157,14 @@ def put_token(tables: Tables, command: PutToken) -> Applied | Refused:
 
 
 def sum_projects(tables: Tables, count_max: int) -> list[tuple[str, ProjectAmounts, Quota]]:
-    """Return what the projects use, and their quotas; see `Machine.project_amounts`."""
+    """Return the usage and the quota of each project; see `Machine.project_amounts`."""
     indexes = list(tables.project_indexes.items())
-    found = [(name, index.used, index.quota) for name, index in indexes[:count_max]]
+    amounts = [(name, index.used, index.quota) for name, index in indexes[:count_max]]
     others = [astuple(index.used) for _, index in indexes[count_max:]]
     if others:
         sums = map(sum, zip(*others, strict=True))
-        found.append(("(others)", ProjectAmounts(*sums), NO_QUOTA))
-    return found
+        amounts.append(("(others)", ProjectAmounts(*sums), NO_QUOTA))
+    return amounts
 
 
 def _new_row(tables: Tables, name: str, quota: Quota, weight: int, request_id: str) -> ProjectRow:
@@ -171,7 +172,7 @@ def _new_row(tables: Tables, name: str, quota: Quota, weight: int, request_id: s
     return ProjectRow(name, quota, weight, request_id, tables.now_ms, revision, revision)
 
 
-def _elsewhere(tables: Tables, row: ProjectRow) -> Refused:
+def _wrong_region(tables: Tables, row: ProjectRow) -> Refused:
     region = tables.regions[row.region].name
     text = f"project {row.name!r} belongs to the region {region}: use --region {region}"
     return Refused(RefusalKind.WRONG_STATE, text, "name")
@@ -190,7 +191,7 @@ def check_quota(
     Args:
         quota: The limits of the project.
         used: The resources that the project uses.
-        project: Its name.
+        project: The name of the project.
         new: The new limits of the sandbox.
         old: The limits that it has now; None if it is to be created.
     """
@@ -211,12 +212,12 @@ def check_more(
             f"{added.devices} more",
         )
     for field, what in _AMOUNTS:
-        limit, now, more = getattr(quota, field), getattr(used, field), getattr(added, field)
-        if limit and more > 0 and now + more > limit:
+        limit, in_use, more = getattr(quota, field), getattr(used, field), getattr(added, field)
+        if limit and more > 0 and in_use + more > limit:
             return over_quota(
                 project,
-                f"{_amount(field, now)} of {_amount(field, limit)}{what} in use, and the sandbox "
-                f"needs {_amount(field, more)} more",
+                f"{_amount(field, in_use)} of {_amount(field, limit)}{what} in use, and the "
+                f"sandbox needs {_amount(field, more)} more",
             )
     return None
 

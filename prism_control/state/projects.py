@@ -30,8 +30,9 @@ class Quota(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         creates_per_second: Enforced by the leader before it proposes a create, not by the state
             machine.
-        devices: Their number, of all kinds together.
-        images: Control nodes enforce this and the next limits, because nodes store these things.
+        devices: The number of devices, of all kinds together.
+        images: The limits for images and snapshots are enforced by the control nodes, not by the
+            state machine.
     """
 
     sandboxes: int = 0
@@ -61,7 +62,7 @@ class Placement(enum.StrEnum):
 
 
 class ProjectAmounts(Struct, frozen=True, array_like=True, gc=False):
-    """What the sandboxes and volumes of a project use; the names are those of `Quota`."""
+    """The resources that a project's sandboxes and volumes use, named as in `Quota`."""
 
     sandboxes: int = 0
     cpu_millicores: int = 0
@@ -73,7 +74,7 @@ class ProjectAmounts(Struct, frozen=True, array_like=True, gc=False):
     def plus(self, other: ProjectAmounts, sign: int = 1) -> ProjectAmounts:
         """Return the sum of two amounts, or their difference with sign −1."""
         both = zip(astuple(self), astuple(other), strict=True)
-        return ProjectAmounts(*(mine + sign * its for mine, its in both))
+        return ProjectAmounts(*(left + sign * right for left, right in both))
 
 
 def count_devices(spec: Spec) -> int:
@@ -142,9 +143,9 @@ class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
 
     Attributes:
         name: Empty: the default project.
-        quota: The new limits; those that are UNCHANGED stay.
+        quota: The new limits; a limit that is UNCHANGED keeps its value.
         weight: The new weight, or UNCHANGED.
-        regions, placement, downloads, isolation, history_ms: As in `ProjectRow`; None: they stay.
+        regions, placement, downloads, isolation, history_ms: As in `ProjectRow`; None: unchanged.
     """
 
     name: str
@@ -164,9 +165,9 @@ class DeleteProject(Struct, frozen=True, array_like=True, gc=False, tag=32):
 
 
 class ProjectIndex:
-    """What is known about the sandboxes of a project, derived from their rows.
+    """The index of a project's sandboxes and their resource totals, derived from their rows.
 
-    Each project has its own, so a lookup in one project cannot find anything of another.
+    Each project has its own index, so a lookup cannot find a sandbox of another project.
     """
 
     def __init__(self) -> None:
@@ -183,7 +184,7 @@ class ProjectIndex:
         #: The volumes of the project, and the sum of their sizes.
         self.volume_count = 0
         self.volume_bytes = 0
-        #: Put before the request ids of the project, so that each project has its own. No request
+        #: Prefix that gives the request ids of each project their own namespace. No request
         #: id contains a space, and a later project of the same name has another prefix.
         self.request_prefix = ""
 
@@ -196,7 +197,7 @@ class ProjectIndex:
 
     @property
     def used(self) -> ProjectAmounts:
-        """What the project uses of its quota.
+        """The resources that count towards the project's quota.
 
         Any thread may read this. If the state changes at the same moment, the result can miss some
         sandboxes.

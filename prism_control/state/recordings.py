@@ -15,13 +15,13 @@ from prism_control.state.objects import Kind, SavedRow
 
 def by_recording(rows: Iterable[SavedRow]) -> dict[tuple[str, str], list[SavedRow]]:
     """Return the versions among some rows, the oldest first, by the owner and the recording."""
-    found: dict[tuple[str, str], list[SavedRow]] = {}
+    grouped: dict[tuple[str, str], list[SavedRow]] = {}
     for row in rows:
         if row.kind is Kind.RECORDING and row.is_named:
-            found.setdefault((row.owner, parse_version(row.name)[0]), []).append(row)
-    for versions in found.values():
+            grouped.setdefault((row.owner, parse_version(row.name)[0]), []).append(row)
+    for versions in grouped.values():
         versions.sort(key=lambda row: (parse_version(row.name)[1], row.name))
-    return found
+    return grouped
 
 
 def contains(row: SavedRow, other: SavedRow) -> bool:
@@ -36,8 +36,8 @@ def not_recorded(row: SavedRow) -> list[str]:
 
 def details_for(bases: Sequence[SavedRow], versions: Iterable[SavedRow]) -> bytes:
     """Return the first line of `details` for a new version that contains the `bases`."""
-    within = (row for row in versions if row in bases or any(contains(it, row) for it in bases))
-    return b" ".join(map(_tag, within))
+    contained = (row for row in versions if row in bases or any(contains(it, row) for it in bases))
+    return b" ".join(map(_tag, contained))
 
 
 def heads(versions: Sequence[SavedRow]) -> list[SavedRow]:
@@ -55,7 +55,8 @@ def superseded(
     Args:
         versions: All versions of a recording.
         copies: Returns the number of a version's copies that will stay.
-        is_stored: Returns whether an object store has a version. No number of nodes replaces that.
+        is_stored: Returns whether an object store has a version. Replicas on nodes never replace a
+            stored version.
     """
     return [
         row
@@ -74,8 +75,8 @@ def uncounted(rows: Iterable[SavedRow]) -> set[str]:
 
     All heads count. Users can give any image the name of a version, and then nothing replaces it.
     """
-    found = by_recording(rows).values()
-    return {row.reference for versions in found for row in {*versions} - {*heads(versions)}}
+    recordings = by_recording(rows).values()
+    return {row.reference for versions in recordings for row in {*versions} - {*heads(versions)}}
 
 
 def _tag(row: SavedRow) -> bytes:

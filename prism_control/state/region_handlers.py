@@ -47,9 +47,10 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
     tables.put_region_access(replace(command, used=used))
     # Otherwise everybody could create a token here, and use it there.
     tables.tokens.required |= command.needs_tokens
-    if not region.is_gone:  # it may join again, with the tokens that it had
+    if not region.is_gone:
+        # A region that has left may join again with its old tokens, so its revocations are kept.
         tables.tokens.forget_revoked(command.cluster_id)
-    # Those of all regions, because a revocation can arrive before its token.
+    # Apply the revocations of all regions, because a revocation can arrive before its token.
     for access in tables.region_access.values():
         for token_id in access.revoked:
             tables.tokens.remove(RemoveToken(token_id))
@@ -63,13 +64,15 @@ def set_access(tables: Tables, command: RegionAccess) -> Applied:
                 command.cluster_id, id=shared.id,
             )  # fmt: skip
         elif shared.request_id and not known.request_id and known.id == shared.id:
-            known = replace(known, region=command.cluster_id)  # its region has joined again
+            # The project's region has joined again.
+            known = replace(known, region=command.cluster_id)
         elif known.region != command.cluster_id:
-            continue  # this region has one of the same name
+            # Another project with the same name exists here already.
+            continue
         placement = next((each for each in Placement if each == shared.placement), Placement.HERE)
-        fresh = replace(known, **asdict(shared) | {"placement": placement, "request_id": ""})
-        if fresh != tables.projects.get(shared.name):
-            tables.put_project(fresh)
+        updated = replace(known, **asdict(shared) | {"placement": placement, "request_id": ""})
+        if updated != tables.projects.get(shared.name):
+            tables.put_project(updated)
     return Applied()
 
 

@@ -85,14 +85,14 @@ class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):
 
 
 class SetRegionUse(Struct, frozen=True, array_like=True, gc=False, tag=59):
-    """Replaces what projects use in another region, by their ids. Result: Applied."""
+    """Replaces the usage of projects in another region, by project id. Result: Applied."""
 
     cluster_id: str
     used: tuple[tuple[str, ProjectAmounts], ...]
 
 
 class PassOn(Struct, frozen=True, array_like=True, gc=False, tag=60):
-    """Records that another region creates a sandbox. The other fields are those of `CreateSandbox`.
+    """Records that another region creates a sandbox. The other fields are as in `CreateSandbox`.
 
     Result: Refused (PASSED_ON); or the first result for the request id, if there is one.
     """

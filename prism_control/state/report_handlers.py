@@ -1,6 +1,6 @@
-"""Applies to the tables what agents report about their sandboxes.
+"""Applies the agents' reports about their sandboxes to the tables.
 
-`transitions.TRANSITIONS` says which state follows a report, and `_RULES` here what else happens.
+`transitions.TRANSITIONS` says which state follows a report, and `_RULES` chooses the action.
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
@@ -51,7 +51,7 @@ from prism_control.state.transitions import (
 )
 
 #: Temporary reasons of a running sandbox.
-_PASSING: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
+_TEMPORARY_REASONS: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
 NODE_FORGOT: Final = "NODE_FORGOT"
 _NODE_REBOOTED: Final = "NODE_REBOOTED"
 #: Maximum length of a message from an agent, so that rows stay small.
@@ -70,7 +70,7 @@ _DESIRED_AFTER: Final = {
     SandboxState.DELETED: DesiredState.DELETED,
 }
 #: The desired state after a failed pause or resume: the sandbox stays in its state.
-_DESIRED_OF: Final = {
+_DESIRED_AFTER_FAILED_PAUSE: Final = {
     SandboxState.READY: DesiredState.RUNNING,
     SandboxState.PAUSED: DesiredState.PAUSED,
 }
@@ -100,9 +100,9 @@ def apply_registration(tables: Tables, node: NodeRow, reports: Sequence[Report])
         if one.state is ObservedState.FAILED:
             _recover_failed(tables, node, one)
         _report(tables, node.id, one)
-    has = {(one.sandbox_id, one.generation) for one in reports}
+    reported = {(one.sandbox_id, one.generation) for one in reports}
     for row in tables.placed_on(node.id):
-        if (row.id, row.generation) not in has:
+        if (row.id, row.generation) not in reported:
             _handle_missing(tables, row)
 
 
@@ -116,12 +116,13 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     if report.start_count > row.start_count and row.saved is not None:
         if report.start_count > _START_COUNT_MAX:
             return
-        # The control plane has lost the write that has resumed it, so its copy is outdated.
-        woken = {"state": SandboxState.STARTING, "desired": DesiredState.RUNNING}
-        changes = woken if is_saved_on_node(row) else {}
+        # The control plane has lost the write that resumed the sandbox, so the copy is outdated.
+        resumed = {"state": SandboxState.STARTING, "desired": DesiredState.RUNNING}
+        changes = resumed if is_saved_on_node(row) else {}
         row = tables.update_sandbox(row, start_count=report.start_count, saved=None, **changes)
     if report.state is ObservedState.SAVED and row.desired is DesiredState.STOPPED:
-        report = replace(report, state=ObservedState.STOPPED)  # the node will drop the memory
+        # The node will discard the saved memory.
+        report = replace(report, state=ObservedState.STOPPED)
     state = next_state(row.state, CAUSE_OF_REPORT[report.state])
     if state is None:
         is_current = report.start_count == row.start_count
@@ -135,7 +136,7 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
 
 
 class _ReportKind(enum.IntEnum):
-    """What a report says, compared with the row of its sandbox."""
+    """How a report differs from the row of its sandbox."""
 
     #: The sandbox is LOST, but its node reports it.
     FOUND = enum.auto()
@@ -172,8 +173,8 @@ def _state_in(*states: SandboxState) -> _Condition:
 
 def _has_new_reason(row: SandboxRow, report: Report) -> bool:
     """Return whether a start has made progress, or a temporary reason was set or cleared."""
-    is_passing = report.reason in _PASSING or row.reason in _PASSING
-    if not is_passing and row.state is not SandboxState.STARTING:
+    is_temporary = report.reason in _TEMPORARY_REASONS or row.reason in _TEMPORARY_REASONS
+    if not is_temporary and row.state is not SandboxState.STARTING:
         return False
     return (report.reason, report.message[:_MESSAGE_LENGTH_MAX]) != (row.reason, row.message)
 
@@ -187,7 +188,7 @@ def _lease_expired(row: SandboxRow, report: Report) -> bool:
     return report.reason == LEASE_EXPIRED and row.spec.reschedules and is_meant_to_run(row)
 
 
-def _goes_back_after_reboot(row: SandboxRow, report: Report) -> bool:
+def _must_recover_after_reboot(row: SandboxRow, report: Report) -> bool:
     is_restored = row.spec.on_node_loss is OnNodeLoss.RESTORE
     return report.reason == _NODE_REBOOTED and is_restored and is_meant_to_run(row)
 
@@ -214,19 +215,24 @@ def _record_reason(tables: Tables, row: SandboxRow, report: Report, state: Sandb
 
 def _revert_desired(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Keep the current state as the desired one, because the pause or resume has failed."""
-    desired = _DESIRED_OF.get(state)
-    if desired is None or row.desired not in _DESIRED_OF.values() or row.desired is desired:
-        return  # a newer command has changed the desired state
+    desired = _DESIRED_AFTER_FAILED_PAUSE.get(state)
+    if (
+        desired is None
+        or row.desired not in _DESIRED_AFTER_FAILED_PAUSE.values()
+        or row.desired is desired
+    ):
+        # A newer command has changed the desired state.
+        return
     message = report.message[:_MESSAGE_LENGTH_MAX]
     tables.update_sandbox(row, desired=desired, reason=report.reason, message=message)
 
 
 def _record_state(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
-    """Record the state of a sandbox that has processes. After a failed pause, it stays there."""
+    """Record the state of a sandbox that has processes. A failed pause is not retried."""
     desired = _DESIRED_AFTER.get(state, row.desired)
     is_starting = state is SandboxState.STARTING
     if report.reason in PAUSE_FAILURES:
-        desired = _DESIRED_OF.get(state, desired)
+        desired = _DESIRED_AFTER_FAILED_PAUSE.get(state, desired)
     tables.update_sandbox(
         row,
         state=state,
@@ -251,7 +257,7 @@ def _record_leaving(tables: Tables, row: SandboxRow, report: Report, state: Sand
 
 
 def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
-    """Record an end. The reason of a command, such as a TTL, stays unless the agent has one."""
+    """Record that a sandbox has ended. The agent's reason, if any, replaces the row's."""
     has_failed = state is SandboxState.FAILED and is_meant_to_run(row)
     if has_failed and row.recovery and histories.needs_earlier_step(tables, row):
         reschedule(tables, row, SandboxState.PENDING, row.recovery.cause, row.recovery.message)
@@ -261,10 +267,11 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
         and not report.reason
         and row.desired is not DesiredState.DELETED
     ):
-        # A leader has ordered that, such as after a move, and a recovery has lost the order.
+        # A leader ordered the deletion, for example after a move, but the order was lost when the
+        # control plane was recovered.
         message = f"its node {row.node_name!r} deleted it before the control plane was recovered"
         report = replace(report, reason=NODE_FORGOT, message=message)
-    # If it could not go on from its copy, that copy is all that is left.
+    # If the sandbox failed to resume from its copy, keep the copy: no other data is left.
     keeps_copy = starts_from_saved_copy(row) and state is SandboxState.FAILED
     advice = copy_advice(row) if keeps_copy else ""
     tables.update_sandbox(
@@ -283,18 +290,18 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
 
 def _record_saved(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Record that the memory is saved. After a failed resume, the report gives the reason."""
-    waits = state is SandboxState.QUEUED
+    is_queued = state is SandboxState.QUEUED
     why = row.message.removesuffix(BEING_SAVED) if row.reason else ""
     tables.update_sandbox(
         row,
         state=state,
         desired=DesiredState.SAVED,
         runtime=_runtime(row, report),
-        reason=report.reason or (row.reason if waits else ""),
+        reason=report.reason or (row.reason if is_queued else ""),
         message=report.message[:_MESSAGE_LENGTH_MAX] or why,
         end_ms=tables.now_ms,
         acknowledged=True,
-        displaced_by=row.displaced_by if waits else "",
+        displaced_by=row.displaced_by if is_queued else "",
         memory_format=intern(report.memory_format),
         saved=SavedMemory(),
     )
@@ -316,10 +323,10 @@ def _save_failed(tables: Tables, row: SandboxRow, report: Report) -> None:
     tables.update_sandbox(
         row,
         state=state,
-        desired=_DESIRED_OF[state],
+        desired=_DESIRED_AFTER_FAILED_PAUSE[state],
         reason=report.reason,
         message=message,
-        # Otherwise the drain would try it again and again.
+        # Otherwise the drain would retry the save forever.
         memory_format="" if row.reason == NODE_DRAINED else row.memory_format,
     )
 
@@ -349,9 +356,13 @@ def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: Sandbo
     is_node_lost = tables.nodes[row.node_id].state is NodeState.LOST
     if is_node_lost and state is not SandboxState.DELETED:
         return
-    # If its volumes have moved meanwhile, it would get a second version of them.
-    own = (tables.volumes[mount.name] for mount in row.spec.volumes if not mount.directory)
-    if state is not SandboxState.DELETED and any(each.node_id != row.node_id for each in own):
+    # If the sandbox's volumes have moved meanwhile, recovering it would fork their data.
+    local_volumes = (
+        tables.volumes[mount.name] for mount in row.spec.volumes if not mount.directory
+    )
+    if state is not SandboxState.DELETED and any(
+        each.node_id != row.node_id for each in local_volumes
+    ):
         return
     # Carry out commands from before the loss that the node has not received.
     must_end = row.desired in (DesiredState.STOPPED, DesiredState.SAVED)
@@ -390,13 +401,13 @@ def _stopping_state(row: SandboxRow) -> SandboxState:
     """Return the state in which a LOST sandbox stops, if its node has missed that command."""
     if row.desired is not DesiredState.SAVED:
         return state_after_preemption(row.spec) if row.displaced_by else SandboxState.STOPPING
-    was_to_go_on = row.state_before_loss in (SandboxState.SAVING_TO_QUEUE, SandboxState.QUEUED)
-    return SandboxState.SAVING_TO_QUEUE if was_to_go_on else SandboxState.SAVING
+    was_to_resume = row.state_before_loss in (SandboxState.SAVING_TO_QUEUE, SandboxState.QUEUED)
+    return SandboxState.SAVING_TO_QUEUE if was_to_resume else SandboxState.SAVING
 
 
 def _runtime(row: SandboxRow, report: Report) -> str:
-    # After a move, the next node uses it. So no report may replace the runtime of the spec.
-    # Interned, because many thousand rows have the same text.
+    # After a move, the next node uses this runtime. So no report may replace the runtime of the
+    # spec. Interned, because many thousand rows have the same text.
     return intern(row.spec.runtime or report.runtime) if report.runtime else row.runtime
 
 
@@ -417,7 +428,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
         (_OTHERWISE, _ignore),
     ],
     _ReportKind.CHANGED: [
-        # It starts elsewhere only after its end, so that there are never two running copies.
+        # The sandbox starts elsewhere only after it has ended, so that it never runs twice.
         (_lease_expired, _ignore),
         (_state_in(*SAVING_STATES), _ignore),
         (_state_in(*RESTARTING_STATES), _record_leaving),
@@ -426,7 +437,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
     _ReportKind.ENDED: [
         (_state_in(SandboxState.STOPPING_TO_RESCHEDULE), _move),
         (_lease_expired, _start_elsewhere),
-        (_goes_back_after_reboot, _recover_after_reboot),
+        (_must_recover_after_reboot, _recover_after_reboot),
         (_is_saved, _record_saved),
         (_OTHERWISE, _record_end),
     ],
@@ -437,7 +448,7 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
 
 
 def _recover_failed(tables: Tables, node: NodeRow, report: Report) -> None:
-    """Assign a FAILED sandbox to its node again, which was lost and has kept its files and logs."""
+    """Reassign a FAILED sandbox to its node, which has returned with its files and logs."""
     row = tables.sandboxes.get(report.sandbox_id)
     if (
         row is not None

@@ -13,8 +13,9 @@ from prism_control.state.specs import Spec
 
 #: Request ids are kept for this time, unless one of the following two limits is exceeded.
 REQUEST_KEPT_MS: Final = 3600 * 1000
-#: Maximum number of request ids, at about 800 bytes each. Above it, the project with the most loses
-#: its oldest ones early: retries arrive after seconds, and refusing all creates would be worse.
+#: Maximum number of request ids, at about 800 bytes each. Above it, the project with the most ids
+#: loses its oldest ids early: retries arrive after seconds, and refusing all creates would be
+#: worse.
 REQUESTS_MAX: Final = 500_000
 #: Maximum size of large specs in stored answers; equal specs count once. One spec can have an
 #: environment of 64 KiB.

@@ -124,8 +124,8 @@ def delete(tables: Tables, command: DeleteSandbox) -> Ok | Refused:
     grace_ms = 0 if command.force else command.grace_ms
     # If the sandbox would have run again, clear its reason: it now ends because of this request.
     is_interrupted = row.state in RESTARTING_STATES or row.state in SAVING_STATES
-    is_over = _cleared_pause_failure(row) or is_interrupted or is_waiting(row)
-    reason, message = ("", "") if is_over else (row.reason, row.message)
+    clears_reason = _cleared_pause_failure(row) or is_interrupted or is_waiting(row)
+    reason, message = ("", "") if clears_reason else (row.reason, row.message)
     return Ok(remove(tables, row, grace_ms, reason, message))
 
 
@@ -140,12 +140,12 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     if starts_from_saved_copy(row) or not is_placed(row):
         text = f"sandbox {row.name!r} has lost its node: resume it, and stop it when it runs"
         return Refused(RefusalKind.WRONG_STATE, text, "sandbox")
-    if (refused := _check_counted(tables, row, is_saved=False)) is not None:
+    if (refused := _check_saved_quota(tables, row, is_saved=False)) is not None:
         return refused
-    # It does not start again by itself, and its saved programs are dropped.
+    # After a stop, the sandbox does not restart by itself, and its saved memory is discarded.
     would_start = row.state in RESTARTING_STATES or row.state is SandboxState.QUEUED
     if would_start or row.desired is DesiredState.SAVED:
-        fresh = tables.update_sandbox(
+        updated = tables.update_sandbox(
             row,
             state=state,
             desired=DesiredState.STOPPED,
@@ -155,7 +155,7 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
             displaced_by="",
             saved=None,
         )
-        return Ok(fresh)
+        return Ok(updated)
     if state is row.state:
         return Ok(row)
     return Ok(
@@ -181,21 +181,23 @@ def _start(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Ok | Refus
     state = next_state(row.state, Cause.START)
     if state is None:
         return wrong_state(row, "started")
-    if state is row.state:  # it is QUEUED
+    if state is row.state:
+        # The sandbox is already QUEUED.
         return Ok(row)
-    # It was created before this region has learned of the project's isolation.
+    # The sandbox may have been created before this region learned of the project's isolation.
     if (refused := check_isolation(tables, row.project, row.spec)) is not None:
         return refused
-    if (refused := _check_counted(tables, row, is_saved=False)) is not None:
+    if (refused := _check_saved_quota(tables, row, is_saved=False)) is not None:
         return refused
-    if not is_placed(row):  # only its copy is left
+    if not is_placed(row):
+        # Only the copy of the sandbox is left, so it needs a new node.
         pending, running = SandboxState.PENDING, DesiredState.RUNNING
         return Ok(tables.update_sandbox(row, state=pending, desired=running, message="", end_ms=0))
     if row.spec.volumes:
         refused = check_start(tables, row)
         if refused is not None:
             return refused
-    # On a node that is drained, it would be deleted as soon as it runs.
+    # On a draining node, the sandbox would be deleted as soon as it runs.
     is_drained = tables.nodes[row.node_id].drain_ms > 0
     if is_drained or not can_start_again(tables, row, kept):
         text = f"waits until its node {row.node_name!r} has room"
@@ -229,7 +231,9 @@ def restore(tables: Tables, command: RestoreSandbox) -> Ok | Refused:
     saved = tables.catalogue.rows.get(command.pin)
     if saved is None or not saved.is_named or saved.owner != tables.image_owner(row.project):
         return Refused(RefusalKind.NOT_FOUND, "the snapshot was removed meanwhile", "snapshot")
-    if not HOLDS_ALL_RESOURCES[row.state] and (refused := _check_now(tables, row, command.kept)):
+    if not HOLDS_ALL_RESOURCES[row.state] and (
+        refused := _check_immediate_start(tables, row, command.kept)
+    ):
         return refused
     return Ok(
         tables.update_sandbox(
@@ -246,12 +250,14 @@ def restore(tables: Tables, command: RestoreSandbox) -> Ok | Refused:
     )
 
 
-def _check_now(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Refused | None:
+def _check_immediate_start(
+    tables: Tables, row: SandboxRow, kept: KeptRoom | None
+) -> Refused | None:
     """Return why a sandbox without processes cannot start at once. A restore is never queued."""
     spec = row.spec
     refused = (
         check_isolation(tables, row.project, spec)
-        or _check_counted(tables, row, is_saved=False)
+        or _check_saved_quota(tables, row, is_saved=False)
         or (check_start(tables, row) if spec.volumes else None)
     )
     if refused is not None:
@@ -267,7 +273,7 @@ def _check_now(tables: Tables, row: SandboxRow, kept: KeptRoom | None) -> Refuse
     return Refused(RefusalKind.NO_CAPACITY, text)
 
 
-def _check_counted(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refused | None:
+def _check_saved_quota(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refused | None:
     """Return why the quota does not allow a sandbox to enter or leave SAVED; None if it does."""
     was_saved, quota = row.state is SandboxState.SAVED, tables.project_indexes[row.project].quota
     if was_saved == is_saved or quota is NO_QUOTA:
@@ -279,7 +285,8 @@ def _check_counted(tables: Tables, row: SandboxRow, *, is_saved: bool) -> Refuse
 def can_start_again(tables: Tables, row: SandboxRow, kept: KeptRoom | None = None) -> bool:
     """Return whether the node of a stopped sandbox has room to start the sandbox again."""
     node = tables.nodes.get(row.node_id)
-    need = replace(needed_resources(row.spec), disk_bytes=0)  # it holds its disk already
+    # The disk space of a stopped sandbox is still allocated.
+    need = replace(needed_resources(row.spec), disk_bytes=0)
     if node is None or not has_room(tables, node, need):
         return False
     return minus(need, tables.placed.free(node, kept)) == NO_RESOURCES
@@ -321,11 +328,12 @@ def _pause_to_disk(tables: Tables, row: SandboxRow) -> Ok | Refused:
             "stop it"
         )
         return Refused(RefusalKind.WRONG_STATE, text, "to_disk")
-    if (refused := _check_counted(tables, row, is_saved=True)) is not None:
+    if (refused := _check_saved_quota(tables, row, is_saved=True)) is not None:
         return refused
     if row.state in SAVING_STATES:
         return Ok(row if state is row.state else tables.update_sandbox(row, state=state))
-    if row.state is SandboxState.QUEUED:  # it stops waiting for a place
+    if row.state is SandboxState.QUEUED:
+        # The sandbox stops waiting for a node.
         cleared = dict.fromkeys(("reason", "message", "displaced_by", "claimed_node_id"), "")
         return Ok(tables.update_sandbox(row, state=state, placement=(), **cleared))
     return Ok(
@@ -341,7 +349,8 @@ def resume(tables: Tables, command: ResumeSandbox) -> Ok | Refused:
         return Ok(row if state is row.state else tables.update_sandbox(row, state=state))
     if row is not None and row.state is SandboxState.SAVED:
         return _start(tables, row, command.kept)
-    if row is not None and has_saved_memory(row):  # it is about to go on
+    if row is not None and has_saved_memory(row):
+        # The sandbox is already about to resume.
         return Ok(row)
     return _set_desired(tables, command, Cause.RESUME, DesiredState.RUNNING, "resumed")
 
@@ -351,14 +360,14 @@ def _set_desired(
     command: PauseSandbox | ResumeSandbox,
     cause: Cause,
     desired: DesiredState,
-    what: str,
+    action: str,
 ) -> Ok | Refused:
     row = tables.sandbox(command.sandbox, command.project)
     if row is None or row.state is SandboxState.DELETED:
         return not_found(command.sandbox)
     state = next_state(row.state, cause)
     if state is None:
-        return wrong_state(row, what)
+        return wrong_state(row, action)
     if row.desired is desired:
         return Ok(row)
     return Ok(
@@ -368,8 +377,8 @@ def _set_desired(
 
 def _cleared_pause_failure(row: SandboxRow) -> dict[str, str]:
     """Return the changes that clear the message of an earlier failed pause, resume or read."""
-    is_over = row.reason in PAUSE_FAILURES or row.reason == DATA_UNAVAILABLE
-    return {"reason": "", "message": ""} if is_over else {}
+    has_failure = row.reason in PAUSE_FAILURES or row.reason == DATA_UNAVAILABLE
+    return {"reason": "", "message": ""} if has_failure else {}
 
 
 def create_all(tables: Tables, creates: Sequence[CreateSandbox]) -> list[Ok | Refused]:
@@ -401,7 +410,8 @@ def expire(tables: Tables, command: ExpireSandboxes) -> Applied:
 def remove(tables: Tables, row: SandboxRow, grace_ms: int, reason: str, message: str) -> SandboxRow:
     """Delete a sandbox that is not DELETED yet: by its node if it is placed, else immediately."""
     if is_placed(row):
-        if row.state is SandboxState.DELETING:  # only a shorter grace period changes anything
+        if row.state is SandboxState.DELETING:
+            # A repeated delete can only shorten the grace period.
             return (
                 row if grace_ms >= row.grace_ms else tables.update_sandbox(row, grace_ms=grace_ms)
             )

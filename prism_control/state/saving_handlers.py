@@ -88,16 +88,17 @@ def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
     """
     if row.saved is None or row.saved.may_have_run or not is_saved_on_node(row):
         return False
-    if not _is_elsewhere(tables, row.saved.copy, row.node_id):
+    if not _has_replica_elsewhere(tables, row.saved.copy, row.node_id):
         return False
-    waits = row.state is SandboxState.QUEUED
+    is_queued = row.state is SandboxState.QUEUED
     tables.update_sandbox(
         row,
-        state=SandboxState.PENDING if waits else SandboxState.SAVED,
-        desired=DesiredState.RUNNING if waits else DesiredState.SAVED,
+        state=SandboxState.PENDING if is_queued else SandboxState.SAVED,
+        desired=DesiredState.RUNNING if is_queued else DesiredState.SAVED,
         generation=row.generation + 1,
         start_count=1,
-        pin=row.pin or tables.catalogue.image_of(row.saved.copy),  # it outlives the copy
+        # Pin the image, because the sandbox needs it for longer than the copy.
+        pin=row.pin or tables.catalogue.image_of(row.saved.copy),
         node_id="",
         node_name="",
         reason="",
@@ -105,12 +106,12 @@ def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
         placement=(),
         claimed_node_id="",
         acknowledged=False,
-        end_ms=0 if waits else row.end_ms,
+        end_ms=0 if is_queued else row.end_ms,
     )
     return True
 
 
-def _is_elsewhere(tables: Tables, reference: str, node_id: str) -> bool:
+def _has_replica_elsewhere(tables: Tables, reference: str, node_id: str) -> bool:
     """Return whether a snapshot has a replica on another node, or in an object store."""
     copy = tables.catalogue.rows.get(reference)
     if copy is None:

@@ -25,7 +25,7 @@ _HOLES_MIN: Final = 1024
 
 
 class SandboxFilter(NamedTuple):
-    """Which sandboxes a list or a watch shows. By default, these are all.
+    """Which sandboxes a list or a watch shows. The default filter matches all.
 
     Attributes:
         project: Name of their project; None: any project.
@@ -103,13 +103,14 @@ class Block:
     def find(self, wanted: SandboxFilter) -> tuple[Sequence[int], int]:
         """Return the positions of all sandboxes that can match a filter, in order.
 
-        There can be others among them. The second result is the number of specs that were read.
+        The positions can include false positives. The second result is the number of specs that
+        were read.
         """
-        found: Sequence[int] = range(len(self._kind_of))
+        positions: Sequence[int] = range(len(self._kind_of))
         if wanted.name_part:
-            found = list(self._lines_with(wanted.name_part))
-        if not found or (wanted.project is None and not wanted.labels):
-            return found, 0
+            positions = list(self._lines_with(wanted.name_part))
+        if not positions or (wanted.project is None and not wanted.labels):
+            return positions, 0
         kinds = {
             number
             for number, (project, spec) in enumerate(self._kinds)
@@ -117,13 +118,14 @@ class Block:
             and (not wanted.labels or wanted.labels <= set(spec.labels))
         }
         if not kinds:
-            found = ()
+            positions = ()
         elif len(kinds) < len(self._kinds):
-            found = [position for position in found if self._kind_of[position] in kinds]
-        return found, len(self._kinds)
+            positions = [position for position in positions if self._kind_of[position] in kinds]
+        return positions, len(self._kinds)
 
     def _lines_with(self, part: str) -> Iterator[int]:
-        if "\n" in part:  # no name has a line break, but it is between the lines
+        if "\n" in part:
+            # No name contains a line break, but it would match the separator of the lines.
             return
         text = self._text
         line = end = 0
@@ -148,7 +150,7 @@ class CreationOrder:
         #: removed.
         self._revisions = array("q")
         self._ids: list[str] = []
-        #: By number. A missing one is made when a search needs it.
+        #: The blocks by number. A missing block is built when a search needs it.
         self._blocks: dict[int, Block] = {}
 
     def add(self, row: SandboxRow) -> None:
@@ -156,7 +158,7 @@ class CreationOrder:
         self._revisions.append(row.create_revision)
         self._ids.append(row.id)
         if not len(self._ids) % _BLOCK_SIZE:
-            # The rows are still in the cache of the processor.
+            # Build the block now, while its rows are still in the CPU cache.
             self._make_block(len(self._ids) // _BLOCK_SIZE - 1)
 
     def update(self, row: SandboxRow) -> None:
@@ -190,29 +192,29 @@ class CreationOrder:
         else:
             position = bisect_right(revisions, after)
         end = 0 if newest_first else len(revisions)
-        found: list[SandboxRow] = []
+        page_rows: list[SandboxRow] = []
         cost = 0
         while position != end and cost < ROWS_READ_MAX:
             number = (position - newest_first) // _BLOCK_SIZE
             candidates, block_cost = self._find(number, wanted)
-            here = bisect_left(candidates, position)
+            offset = bisect_left(candidates, position)
             if newest_first:
-                candidates = candidates[:here][::-1]
+                candidates = candidates[:offset][::-1]
                 position = number * _BLOCK_SIZE
             else:
-                candidates = candidates[here:]
+                candidates = candidates[offset:]
                 position = min((number + 1) * _BLOCK_SIZE, end)
             cost += block_cost + len(candidates)
             while candidates:
-                size = max(limit + 1 - len(found), _CHUNK_MIN)
+                size = max(limit + 1 - len(page_rows), _CHUNK_MIN)
                 rows = self._read(candidates[:size], tombstones=tombstones)
-                found += rows if matches is None else filter(matches, rows)
-                if len(found) > limit:
-                    return found[:limit], found[limit - 1].create_revision
+                page_rows += rows if matches is None else filter(matches, rows)
+                if len(page_rows) > limit:
+                    return page_rows[:limit], page_rows[limit - 1].create_revision
                 candidates = candidates[size:]
         if position == end:
-            return found, 0
-        return found, revisions[position if newest_first else position - 1]
+            return page_rows, 0
+        return page_rows, revisions[position if newest_first else position - 1]
 
     def _find(self, number: int, wanted: SandboxFilter) -> tuple[Sequence[int], int]:
         """Return the positions of the sandboxes in a block that can match a filter, in order.
@@ -227,8 +229,8 @@ class CreationOrder:
         if block is None:
             block = self._make_block(number)
             cost += _BLOCK_SIZE
-        found, specs = block.find(wanted)
-        return [begin + position for position in found], cost + specs
+        positions, specs = block.find(wanted)
+        return [begin + position for position in positions], cost + specs
 
     def _make_block(self, number: int) -> Block:
         ids = self._ids[number * _BLOCK_SIZE : (number + 1) * _BLOCK_SIZE]

@@ -17,16 +17,16 @@ from prism_control.state.secrets import PutSecret, ReencryptSecret, RemoveSecret
 from prism_control.state.specs import Spec, plain_name
 from prism_control.state.tables import Tables
 
-#: Secrets of one project. Each takes up to 43 KiB of memory on each control node.
+#: Maximum number of secrets of one project. Each takes up to 43 KiB of memory on each control node.
 SECRETS_MAX: Final = 100
 #: All credentials of the cluster together must fit into one message to an agent.
 LOGINS_MAX: Final = 64
-#: The same for each project. It is lower because there can be many projects.
+#: The limit for one project. It is lower because there can be many projects.
 PROJECT_LOGINS_MAX: Final = 16
 
 
 def put(tables: Tables, command: PutSecret) -> Applied | Refused:
-    """Store a secret. Does nothing if there is the same one."""
+    """Store a secret. Does nothing if an identical secret exists."""
     secret = command.secret
     project = secret.name.rpartition("/")[0]
     if project not in tables.project_indexes:
@@ -42,11 +42,11 @@ def put(tables: Tables, command: PutSecret) -> Applied | Refused:
             "name",
         )
     if known is not None and known.hosts != secret.hosts:
-        using = _first_user(tables, secret.name)
-        if using:
+        user_name = _first_user(tables, secret.name)
+        if user_name:
             return Refused(
                 RefusalKind.WRONG_STATE,
-                f"hosts: sandbox {using} uses secret {plain_name(secret.name)!r}, so its hosts "
+                f"hosts: sandbox {user_name} uses secret {plain_name(secret.name)!r}, so its hosts "
                 "cannot change: delete the sandboxes that use it first, or create another secret",
                 "hosts",
             )
@@ -67,12 +67,12 @@ def remove(tables: Tables, command: RemoveSecret) -> Applied | Refused:
     """Remove a secret, if there is one with this name."""
     if command.name not in tables.secrets:
         return Applied()
-    using = _first_user(tables, command.name)
-    if using:
+    user_name = _first_user(tables, command.name)
+    if user_name:
         return Refused(
             RefusalKind.WRONG_STATE,
-            f"secret {plain_name(command.name)!r} is used by sandbox {using}: delete the sandboxes "
-            "that use it first, or replace its value",
+            f"secret {plain_name(command.name)!r} is used by sandbox {user_name}: delete the "
+            "sandboxes that use it first, or replace its value",
             "name",
         )
     tables.drop_secret(command.name)
@@ -130,7 +130,8 @@ def check(tables: Tables, spec: Spec) -> Refused | None:
                 f"spec.secrets: there is no secret {plain_name(use.name)!r} in this project",
                 "spec.secrets",
             )
-        if use.hosts != tables.secrets[use.name].hosts:  # changed since the request was checked
+        if use.hosts != tables.secrets[use.name].hosts:
+            # The hosts may have changed since the API checked the request.
             return Refused(
                 RefusalKind.WRONG_STATE,
                 f"spec.secrets: the hosts of secret {plain_name(use.name)!r} have just changed: "

@@ -12,7 +12,7 @@ from msgspec import Struct
 #: Name of the secret with which the control nodes sign tickets. No project has secrets with such a
 #: name, so no client can see, use or change it.
 TICKET_KEY: Final = "/tickets"
-#: Begins each encrypted text. The texts of clients cannot contain this character.
+#: The prefix of each encrypted value. Values from clients cannot contain this character.
 ENCRYPTED: Final = "\0"
 
 
@@ -37,7 +37,7 @@ class SecretRow(Struct, frozen=True, array_like=True, gc=False):
     header: str = ""
 
     def __repr__(self) -> str:
-        """Return a text without the value, because it can get into a log."""
+        """Return a text without the value, so that the value is never logged."""
         return f"SecretRow({self.name!r})"
 
 
@@ -91,5 +91,5 @@ class RegistryLogin(Struct, frozen=True, array_like=True, gc=False):
     project: str = ""
 
     def __repr__(self) -> str:
-        """Return a text without the password, because it can get into a log."""
+        """Return a text without the password, so that the password is never logged."""
         return f"RegistryLogin({self.registry!r}, {self.username!r}, {self.project!r})"

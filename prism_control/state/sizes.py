@@ -10,7 +10,7 @@ from prism_control.state.specs import Spec
 
 #: A row with its indexes, without its spec.
 ROW_BYTES: Final = 2048
-#: What Python needs for a pair of texts or a range of ports, besides the content.
+#: Python's memory overhead for a pair of strings or a range of ports.
 _ITEM_BYTES: Final = 128
 
 #: The spec that was measured last, with its size. Successive sandboxes usually share theirs, and
@@ -19,7 +19,7 @@ _latest: Final[list[tuple[Spec | None, int]]] = [(None, 0)]
 
 
 def spec_bytes(spec: Spec) -> int:
-    """Return the size of a spec. It is counted for each sandbox, also if they share it."""
+    """Return the size of a spec. It is counted for each sandbox, even if sandboxes share it."""
     latest, size = _latest[0]
     if latest is not spec:
         size = _measure(spec)

@@ -244,7 +244,8 @@ def _restore_explanations(explained: _Explained, by_id: dict[str, SandboxRow]) -
         row = by_id.get(key)
         if row is None:
             raise SnapshotError(f"the snapshot has an explanation for {key!r}, but no such sandbox")
-        force_setattr(row, "placement", explained.refusals)  # the row is not used elsewhere yet
+        # Changing the frozen row is safe, because nothing else uses it yet.
+        force_setattr(row, "placement", explained.refusals)
 
 
 def _share_equal_values(sandboxes: list[SandboxRow], requests: list[RequestRow]) -> None:

@@ -47,7 +47,7 @@ class OnPreemption(enum.IntEnum):
 
 
 class ResourceAmounts(Struct, frozen=True, array_like=True, gc=False):
-    """Resources: thousandths of a core, bytes, bytes, sandboxes, and devices of each kind."""
+    """Amounts of CPU, memory, disk space, sandbox slots, and devices of each kind."""
 
     cpu_millicores: int = 0
     memory_bytes: int = 0
@@ -96,7 +96,7 @@ class PrivateNetwork(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         hostnames: Names under which the others find the sandbox.
-        needed: What all its sandboxes need together; the scheduler keeps the room for them.
+        needed: The total resources of all its sandboxes, which the scheduler reserves.
         segments: The parts of the network that the sandbox is in.
     """
 
@@ -134,7 +134,7 @@ class VolumeMount(Struct, frozen=True, array_like=True, gc=False):
         size_bytes: Size of the volume. In a `CreateSandbox`: the size if it must be created.
         directory: As in `VolumeRow`. The state machine sets it, and the next field.
         epoch: The epoch of the volume when the sandbox was placed.
-        no_copy: Whether an empty volume does not get the files of the image.
+        no_copy: If true, the files of the image are not copied into an empty volume.
     """
 
     name: str
@@ -199,8 +199,8 @@ class Spec(Struct, frozen=True, array_like=True, gc=False):
         devices: The devices that it gets exclusively.
         gang: The sandboxes that were created together with it; None: none.
         downloads: As in prism.sandbox.v1.SandboxSpec, with the owner; see `owned_downloads`.
-        memory_format: What a node must support to resume the memory in its snapshot; empty: there
-            is no saved memory.
+        memory_format: The format that a node must support to resume the memory in its snapshot;
+            empty: there is no saved memory.
         privileged: Whether its programs need all privileges in their kernel.
         image_object: The reference of the object that `image` meant at the create; empty: none. In
             a command it is only a hint for the scheduler: the state machine looks the name up.

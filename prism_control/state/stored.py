@@ -1,4 +1,4 @@
-"""What the object store has, and which of its folders can be removed (docs/adr/0139).
+"""The copies in the object store, and the folders that can be removed (docs/adr/0139).
 
 A folder is first an upload, then needed by copies, and then garbage. It never goes back, and its
 name is never used again. So any node can remove garbage at any time, however late, and however

@@ -102,7 +102,7 @@ class Tables:
         self.node_groups: dict[str, NodeGroupRow] = {}
         #: The machines of the node groups, by name.
         self.instances: dict[str, InstanceRow] = {}
-        #: All regions, also this one, by the id of the cluster.
+        #: All regions, including this region, by the id of the cluster.
         self.regions: dict[str, RegionRow] = {}
         #: The copies of the tokens and projects of other regions, by the id of the cluster.
         self.region_access: dict[str, RegionAccess] = {}
@@ -116,7 +116,7 @@ class Tables:
         # Derived from the rows.
         #: By name of the project; always has the default project.
         self.project_indexes: dict[str, ProjectIndex] = {"": ProjectIndex()}
-        #: By id of the project: the sum of what it uses in the other regions, if anything.
+        #: By id of the project: its total usage in the other regions, if it has any.
         self.used_elsewhere: dict[str, ProjectAmounts] = {}
         #: Ids of the sandboxes in each state.
         self.by_state: list[set[str]] = [set() for _ in range(max(SandboxState) + 1)]
@@ -151,7 +151,7 @@ class Tables:
         return row
 
     def used_everywhere(self, project: str) -> ProjectAmounts:
-        """Return what counts towards the quota of a project: its use in all regions."""
+        """Return a project's usage in all regions, which counts towards its quota."""
         here = self.project_indexes[project].used
         elsewhere = self.used_elsewhere.get(self.project_id(project) or "")
         return here if elsewhere is None else here.plus(elsewhere)
@@ -173,20 +173,20 @@ class Tables:
 
         DELETED sandboxes are left out. The search ends when `count_max` are found.
         """
-        found: set[str] = set()
+        matching_ids: set[str] = set()
         index = self.project_indexes.get(project)
         if index is None:
-            return found
+            return matching_ids
         for key in index.prefixes.with_prefix(prefix):
             owner = index.names.get(key)
             if owner is not None:
-                found.add(owner)
+                matching_ids.add(owner)
             row = self.sandboxes.get(key)
             if row is not None and row.project == project and row.state is not SandboxState.DELETED:
-                found.add(key)
-            if len(found) >= count_max:
+                matching_ids.add(key)
+            if len(matching_ids) >= count_max:
                 break
-        return found
+        return matching_ids
 
     def node(self, reference: str) -> NodeRow | None:
         """Return a node by id or exact name."""
@@ -227,7 +227,7 @@ class Tables:
             choices.append([self.by_state[state] for state in wanted.states])
         if wanted.node:
             node = self.node(wanted.node)
-            # These may still have the id and the name of the node where they were.
+            # LOST and DELETED sandboxes keep the id and the name of their last node.
             unplaced = [self.by_state[SandboxState.LOST]]
             if SandboxState.DELETED in wanted.states:
                 unplaced.append(self.by_state[SandboxState.DELETED])
@@ -256,9 +256,9 @@ class Tables:
         """Return the interned spec, with its image and mounts resolved to the current objects."""
         if spec.image_mounts:
             spec = self.with_mounted_objects(spec)
-        found = "" if spec.image == HOST_IMAGE else self.catalogue.reference_of(spec.image)
+        reference = "" if spec.image == HOST_IMAGE else self.catalogue.reference_of(spec.image)
         return self.intern(
-            spec if found == spec.image_object else replace(spec, image_object=found)
+            spec if reference == spec.image_object else replace(spec, image_object=reference)
         )
 
     def with_mounted_objects(self, spec: Spec) -> Spec:
@@ -281,41 +281,42 @@ class Tables:
 
     def update_sandbox(self, row: SandboxRow, **changes: object) -> SandboxRow:
         """Change fields of a row, and give it the next revision."""
-        fresh = replace(row, revision=self.revision + 1, **changes)
-        if row.wait_reason and fresh.message != row.message and "wait_reason" not in changes:
-            fresh = replace(fresh, wait_reason="")  # it belongs to the scheduler's message
-        has_others = row.saved or fresh.saved or row.restore or fresh.restore
-        if fresh.pin or has_others or fresh.spec.image_mounts:
-            fresh = self._update_pins(row, fresh)
-        self._emit(SandboxChanged(fresh, row))
-        self.sandboxes[fresh.id] = fresh
-        self._reindex(row, fresh)
-        if fresh.state is SandboxState.DELETED and row.state is not fresh.state:
+        updated = replace(row, revision=self.revision + 1, **changes)
+        if row.wait_reason and updated.message != row.message and "wait_reason" not in changes:
+            # The wait reason is valid only together with the scheduler's message.
+            updated = replace(updated, wait_reason="")
+        has_other_pins = row.saved or updated.saved or row.restore or updated.restore
+        if updated.pin or has_other_pins or updated.spec.image_mounts:
+            updated = self._update_pins(row, updated)
+        self._emit(SandboxChanged(updated, row))
+        self.sandboxes[updated.id] = updated
+        self._reindex(row, updated)
+        if updated.state is SandboxState.DELETED and row.state is not updated.state:
             self.catalogue.keep_history(row.id, self.now_ms)
-        if row.spec.volumes and is_placed(row) and not is_placed(fresh):
+        if row.spec.volumes and is_placed(row) and not is_placed(updated):
             self._release_volumes(row)
         if self.moves:
-            for move in [each for each in self.moves.values() if each.concerns(fresh)]:
-                if not is_at_rest(fresh, self.nodes[move.source_id]):
+            for move in [each for each in self.moves.values() if each.concerns(updated)]:
+                if not is_at_rest(updated, self.nodes[move.source_id]):
                     self.drop_move(move, is_done=False)
-        return fresh
+        return updated
 
-    def _update_pins(self, row: SandboxRow, fresh: SandboxRow) -> SandboxRow:
-        """Return a changed sandbox that pins only what it still needs, and tell the catalogue."""
-        state, pin, before = fresh.state, fresh.pin, pins_of(row)
+    def _update_pins(self, row: SandboxRow, updated: SandboxRow) -> SandboxRow:
+        """Drop the pins that a sandbox no longer needs, in its row and in the catalogue."""
+        state, pin, before = updated.state, updated.pin, pins_of(row)
         has_failed = state is SandboxState.FAILED
-        if state is SandboxState.DELETED or (has_failed and not fresh.image_digest):
+        if state is SandboxState.DELETED or (has_failed and not updated.image_digest):
             pin = ""
-        elif has_failed or self._has_its_snapshot(fresh):
+        elif has_failed or self._has_its_snapshot(updated):
             pin = self.catalogue.image_of(pin)
-        if pin != fresh.pin:
-            fresh = replace(fresh, pin=pin)
-        if (after := pins_of(fresh)) != before:
+        if pin != updated.pin:
+            updated = replace(updated, pin=pin)
+        if (after := pins_of(updated)) != before:
             for reference in after:
                 self.catalogue.pin(reference)
             for reference in before:
                 self.catalogue.unpin(reference)
-        return fresh
+        return updated
 
     def _has_its_snapshot(self, row: SandboxRow) -> bool:
         """Return whether a sandbox has started from a snapshot of which its node has all data.
@@ -325,8 +326,8 @@ class Tables:
         snapshot = self.catalogue.rows.get(row.pin)
         if snapshot is None or not snapshot.is_snapshot or may_be_rescheduled(row.spec):
             return False
-        is_maker = snapshot.node_id == row.node_id and row.pin in self.catalogue.awaited
-        has_all = is_maker or row.node_id in self.catalogue.holders(snapshot)
+        is_origin_node = snapshot.node_id == row.node_id and row.pin in self.catalogue.awaited
+        has_all = is_origin_node or row.node_id in self.catalogue.holders(snapshot)
         return has_all and row.state in _STARTED
 
     def set_report(
@@ -355,15 +356,15 @@ class Tables:
     def put_node(self, row: NodeRow) -> NodeRow:
         """Add or replace a node. The caller must ensure that its name is free."""
         previous = self.nodes.get(row.id)
-        fresh = replace(row, revision=self.revision + 1)
+        updated = replace(row, revision=self.revision + 1)
         if previous is not None:
             del self.node_names[previous.name]
-        self._emit(NodeChanged(fresh, previous))
-        self.nodes[fresh.id] = fresh
-        self.node_names[fresh.name] = fresh.id
-        if fresh.state is NodeState.LOST or (previous and previous.cordoned != fresh.cordoned):
-            self.cancel_moves(fresh.id)
-        return fresh
+        self._emit(NodeChanged(updated, previous))
+        self.nodes[updated.id] = updated
+        self.node_names[updated.name] = updated.id
+        if updated.state is NodeState.LOST or (previous and previous.cordoned != updated.cordoned):
+            self.cancel_moves(updated.id)
+        return updated
 
     def drop_node(self, row: NodeRow) -> None:
         """Remove a node. Sandboxes that refer to it keep its name."""
@@ -394,10 +395,10 @@ class Tables:
 
     def put_project(self, row: ProjectRow) -> ProjectRow:
         """Add or replace a project."""
-        fresh = replace(row, revision=self.revision + 1)
-        self._emit(ProjectChanged(fresh))
-        self._load_project(fresh)
-        return fresh
+        updated = replace(row, revision=self.revision + 1)
+        self._emit(ProjectChanged(updated))
+        self._load_project(updated)
+        return updated
 
     def drop_project(self, name: str) -> None:
         """Remove a project without sandboxes, with its tokens, logins and secrets.
@@ -411,13 +412,13 @@ class Tables:
             self.drop_secret(secret)
         self._emit(ProjectRemoved(name, self.revision + 1))
         del self.projects[name], self.project_indexes[name]
-        kept: deque[str] = deque()
+        remaining: deque[str] = deque()
         for key in self.tombstones:
             if self.sandboxes[key].project == name:
                 self._drop_tombstone(key)
             else:
-                kept.append(key)
-        self.tombstones = kept
+                remaining.append(key)
+        self.tombstones = remaining
 
     def _load_project(self, row: ProjectRow) -> None:
         self.projects[row.name] = row
@@ -427,10 +428,10 @@ class Tables:
     def put_region(self, row: RegionRow) -> None:
         """Add or replace a region. The region authenticates with its secret, like a token."""
         self.regions[row.cluster_id] = row
-        proof = TokenRow(
+        token = TokenRow(
             row.cluster_id, f"(region {row.name})", OPERATOR, "", row.digest, row.change_ms
         )
-        self.tokens.set_others(f"region {row.cluster_id}", () if row.is_gone else (proof,))
+        self.tokens.set_others(f"region {row.cluster_id}", () if row.is_gone else (token,))
 
     def put_region_access(self, access: RegionAccess) -> None:
         """Accept the tokens of a region, and count what projects use there."""
@@ -458,7 +459,8 @@ class Tables:
     def put_volume(self, row: VolumeRow) -> None:
         """Add or replace a volume."""
         self._emit(VolumeChanged(row, self.revision + 1))
-        if row.name not in self.volumes:  # the size of a volume does not change
+        if row.name not in self.volumes:
+            # Count only new volumes, because the size of a volume never changes.
             self._count_volume(row, 1)
         self.volumes[row.name] = row
 
@@ -561,10 +563,10 @@ class Tables:
         for row in view.sandboxes:
             self.intern(row.spec)
             self._add(row, self.project_indexes[row.project])
-        dead = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
-        dead.sort(key=attrgetter("revision"))
-        self.tombstones.extend(row.id for row in dead)
-        self._tombstone_bytes = sum(spec_bytes(row.spec) for row in dead)
+        deleted = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
+        deleted.sort(key=attrgetter("revision"))
+        self.tombstones.extend(row.id for row in deleted)
+        self._tombstone_bytes = sum(spec_bytes(row.spec) for row in deleted)
         for node in view.nodes:
             self.nodes[node.id] = node
             self.node_names[node.name] = node.id
@@ -616,34 +618,36 @@ class Tables:
         index.row_bytes += size
         self.row_bytes += size
 
-    def _reindex(self, row: SandboxRow, fresh: SandboxRow) -> None:
+    def _reindex(self, row: SandboxRow, updated: SandboxRow) -> None:
         """Update the indexes for a changed row. Most changes affect only the state."""
-        before, state = row.state, fresh.state
+        before, state = row.state, updated.state
         if before is not state:
             members = self.by_state[before]
             members.remove(row.id)
             if not members:
-                self.by_state[before] = set()  # release memory: a set never shrinks
+                # Replace the empty set to release its memory, because a set never shrinks.
+                self.by_state[before] = set()
             self.by_state[state].add(row.id)
         if (
             HOLDS_ALL_RESOURCES[before]
-            and holds_all_resources(fresh)
-            and row.node_id == fresh.node_id
-            and row.spec is fresh.spec
+            and holds_all_resources(updated)
+            and row.node_id == updated.node_id
+            and row.spec is updated.spec
         ):
-            return  # the usual case: the allocation does not change
-        if row.spec is not fresh.spec or SandboxState.SAVED in (before, state):
+            # This is the usual case: the allocation does not change.
+            return
+        if row.spec is not updated.spec or SandboxState.SAVED in (before, state):
             index = self.project_indexes[row.project]
             self._count(index, row, -1)
-            self._count(index, fresh, 1)
-        if row.spec is not fresh.spec:
-            self._order.update(fresh)
+            self._count(index, updated, 1)
+        if row.spec is not updated.spec:
+            self._order.update(updated)
         if state is SandboxState.DELETED and before is not state:
-            self._reindex_deleted(fresh)
+            self._reindex_deleted(updated)
         if is_placed(row):
             self.placed.remove(row)
-        if is_placed(fresh):
-            self.placed.add(fresh)
+        if is_placed(updated):
+            self.placed.add(updated)
 
     def _reindex_deleted(self, row: SandboxRow) -> None:
         """Update the indexes for a sandbox that has become DELETED."""
@@ -658,6 +662,7 @@ class Tables:
 
     def _drop_volume_user(self, name: str, sandbox_id: str) -> None:
         users = self.volume_users.get(name, set())
-        users.discard(sandbox_id)  # a sandbox can use a volume twice
+        # The id may be gone already, because a sandbox can mount a volume twice.
+        users.discard(sandbox_id)
         if not users:
             self.volume_users.pop(name, None)

@@ -62,7 +62,7 @@ class TokenRow(Struct, frozen=True, array_like=True, gc=False):
         return self.name.rpartition("/")[2].partition(LOGIN_MARK)[0]
 
     def __repr__(self) -> str:
-        """Return a text without the digest, because it can get into a log."""
+        """Return a text without the digest, so that the digest is never logged."""
         return f"TokenRow({self.id!r}, {self.name!r}, role={self.role}, project={self.project!r})"
 
 
@@ -79,7 +79,7 @@ class PutToken(Struct, frozen=True, array_like=True, gc=False, tag=40):
 
 
 class RemoveToken(Struct, frozen=True, array_like=True, gc=False, tag=41):
-    """Revokes a token, also one of another region. Result: Applied."""
+    """Revokes a token of this or another region. Result: Applied."""
 
     token_id: str
 
@@ -92,7 +92,7 @@ class AccessState(Struct, frozen=True, array_like=True):
 
 
 class TokenTable:
-    """The tokens by id and by digest. From the first token on, each call needs one.
+    """The tokens by id and by digest. From the first token on, each call needs a token.
 
     This also holds after all tokens were removed. Otherwise, removing the last token would open the
     cluster to everybody.
@@ -116,7 +116,7 @@ class TokenTable:
         self._suspended: set[str] = set()
         #: The ids of the projects, by their names.
         self._project_ids: dict[str, str] = {"": ""}
-        #: All tokens by digest, also copies that are not valid here. Check with `with_digest`.
+        #: All tokens by digest, including copies that are not valid here. Check with `with_digest`.
         self.by_digest: dict[bytes, TokenRow] = {}
 
     def find(self, token_id: str) -> TokenRow | None:

@@ -72,7 +72,7 @@ _ENDS: Final = {
     _C.REPORT_SAVED: _S.SAVED,
     _C.REPORT_FAILED: _S.FAILED,
 }
-#: The same for a sandbox that is to start again with its files.
+#: The node reports the end of a sandbox that must start again with its files.
 _ENDS_TO_QUEUE: Final = _ENDS | {_C.REPORT_STOPPED: _S.QUEUED, _C.REPORT_SAVED: _S.QUEUED}
 #: The node reports that the sandbox has processes.
 _RUNS: Final = {
@@ -136,7 +136,8 @@ TRANSITIONS: Final[Mapping[SandboxState, Mapping[Cause, SandboxState]]] = {
         _C.PLACE: _S.STARTING,
         _C.START: _S.QUEUED,
         _C.STOP: _S.STOPPED,
-        _C.SAVE: _S.SAVED,  # only if its programs are saved
+        # The handler allows this only if the sandbox's memory is saved.
+        _C.SAVE: _S.SAVED,
         _C.RESCHEDULE: _S.PENDING,
     },
     _S.SAVED: {

@@ -44,15 +44,15 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
         return wrong_state(row, "changed")
     labels = dict(row.spec.labels)
     labels.update(command.labels)
-    kept = pairs({key: value for key, value in labels.items() if value})
-    if len(kept) > LABELS_MAX:
+    new_labels = pairs({key: value for key, value in labels.items() if value})
+    if len(new_labels) > LABELS_MAX:
         return Refused(
             RefusalKind.INVALID,
-            f"labels: sandbox {row.name!r} would have {len(kept)}; at most {LABELS_MAX}",
+            f"labels: sandbox {row.name!r} would have {len(new_labels)}; at most {LABELS_MAX}",
             "labels",
         )
     expire_ms = tables.now_ms + command.ttl_ms if command.ttl_ms else row.expire_ms
-    spec = replace(row.spec, labels=kept)
+    spec = replace(row.spec, labels=new_labels)
     if command.has_limits:
         spec = resized(spec, command)
         index = tables.project_indexes[row.project]
@@ -129,16 +129,17 @@ def _limits_refusal(
     # Only limits that increase count: the node may have returned with less than is allocated.
     more = minus(needed_resources(spec), needed_resources(row.spec))
     unused, free = tables.placed.free(node), tables.placed.free(node, kept)
-    if row.state is SandboxState.STOPPED:  # it takes the rest when it starts
+    if row.state is SandboxState.STOPPED:
+        # A stopped sandbox takes CPU and memory only when it starts.
         free = replace(unused, disk_bytes=free.disk_bytes)
-    for what, added, left, with_kept in (
+    for what, added, available, unallocated in (
         ("CPU", more.cpu_millicores, free.cpu_millicores, unused.cpu_millicores),
         ("memory", more.memory_bytes, free.memory_bytes, unused.memory_bytes),
         ("disk", more.disk_bytes, free.disk_bytes, unused.disk_bytes),
     ):
-        if added > left:
-            text = f"{_amount(what, added)} more of {what}: {_amount(what, left)} is free"
-            if added <= with_kept:
+        if added > available:
+            text = f"{_amount(what, added)} more of {what}: {_amount(what, available)} is free"
+            if added <= unallocated:
                 text += ", and the rest is kept for other sandboxes: try again in a few minutes"
             return Refused(RefusalKind.NO_CAPACITY, f"node {node.name!r} has no room for {text}")
     return None

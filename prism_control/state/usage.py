@@ -1,7 +1,7 @@
-"""What the sandboxes of projects have used, by day, for bills.
+"""The resource usage of each project, by day, for billing.
 
-Nodes report totals that only grow. What is new since the last report counts for the current day. So
-a report can be lost, repeated or late, and the sums are still right.
+Nodes report totals that only grow. The increase since the last report counts for the current day.
+So a report can be lost, repeated or late, and the sums are still right.
 
 See `state.commands` before you change a command, and `state.model` before you change a row.
 """
@@ -18,8 +18,8 @@ from prism_control.state.results import Applied
 
 #: Days that are kept: a year and a month, for yearly bills.
 DAYS_MAX: Final = 400
-#: Rows of each kind. A row takes about 200 bytes of memory on each control node. Only agents add
-#: rows. A project with sandboxes needs one for each day, and one for each node.
+#: Maximum number of rows of each kind. A row takes about 200 bytes of memory on each control node.
+#: Only agents add rows. A project with sandboxes needs one for each day, and one for each node.
 _ROWS_MAX: Final = 200_000
 #: Above any amount that a cluster can reach. Sums stop here, because snapshots have only 64 bits.
 USED_MAX: Final = 1 << 60
@@ -65,7 +65,7 @@ class NodeTotals(Struct, frozen=True, array_like=True, gc=False):
 
 
 class UsageRow(Struct, frozen=True, array_like=True, gc=False):
-    """What the sandboxes of a project have used on one day (UTC), in days since 1970."""
+    """The resource usage of a project on one day. `day` counts UTC days since 1970."""
 
     day: int
     project: str
@@ -90,7 +90,7 @@ class UsageTable:
         self._today = 0
 
     def record(self, command: RecordUsage, now_ms: int) -> Applied:
-        """Add what is new in the totals of nodes to the current day."""
+        """Add the increase in each node's totals to the current day."""
         self._begin_day(max(self._today, now_ms // _DAY_MS))
         for new in command.totals:
             key = new.node_id, new.project
@@ -112,13 +112,13 @@ class UsageTable:
         return is_known or max(len(self.totals), len(self.days)) < _ROWS_MAX
 
     def _begin_day(self, day: int) -> None:
-        """Remove what is too old, once a day."""
+        """Remove expired rows, once a day."""
         if day == self._today:
             return
         self._today = day
         oldest = day - DAYS_MAX
         self.days = {key: used for key, used in self.days.items() if key[0] > oldest}
-        # The node is gone, or has had no sandbox of the project for so long.
+        # A total expires if its node is gone, or has had no sandbox of the project for that long.
         self.totals = {key: row for key, row in self.totals.items() if row.day > oldest}
 
     def rows(self) -> tuple[UsageRow, ...]:

@@ -37,7 +37,7 @@ _NAMED_MAX: Final = 5
 
 
 def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
-    """Add a volume. Does nothing if there is the same one already."""
+    """Add a volume. Does nothing if an identical volume exists."""
     known = tables.volumes.get(command.name)
     if known is not None:
         if known.size_bytes == command.size_bytes:
@@ -81,10 +81,10 @@ def remove(tables: Tables, command: RemoveVolume) -> Applied | Refused:
     row = tables.volumes.get(command.name)
     if row is None:
         return Applied()
-    using = users(tables, command.name)
-    if using:
-        names = ", ".join(each.name for each in using[:_NAMED_MAX])
-        others = f" and {len(using) - _NAMED_MAX} more" if len(using) > _NAMED_MAX else ""
+    user_rows = users(tables, command.name)
+    if user_rows:
+        names = ", ".join(each.name for each in user_rows[:_NAMED_MAX])
+        others = f" and {len(user_rows) - _NAMED_MAX} more" if len(user_rows) > _NAMED_MAX else ""
         return Refused(
             RefusalKind.WRONG_STATE,
             f"volume {plain_name(command.name)!r} is used by {names}{others}: delete these "
@@ -115,8 +115,8 @@ def check_quota(
 
     Args:
         tables: The state.
-        index: What the project has.
-        project: Its name.
+        index: The index of the project.
+        project: The name of the project.
         sizes: The sizes of the new volumes in bytes.
         disk_bytes: Disk limit of the sandbox that is created with them.
     """
@@ -126,11 +126,11 @@ def check_quota(
     used = tables.used_everywhere(project)
     if quota.volumes and used.volumes + len(sizes) > quota.volumes:
         return over_quota(project, f"{used.volumes} of {quota.volumes} volumes in use")
-    more, now = sum(sizes), used.disk_bytes + disk_bytes
-    if quota.disk_bytes and now + more > quota.disk_bytes:
+    more, in_use = sum(sizes), used.disk_bytes + disk_bytes
+    if quota.disk_bytes and in_use + more > quota.disk_bytes:
         return over_quota(
             project,
-            f"{format_amount(now)} of {format_amount(quota.disk_bytes)} of disk in use, and the "
+            f"{format_amount(in_use)} of {format_amount(quota.disk_bytes)} of disk in use, and the "
             f"volume{'s need' if len(sizes) > 1 else ' needs'} {format_amount(more)} more",
         )
     return None
@@ -245,14 +245,14 @@ def bind(tables: Tables, spec: Spec, node: NodeRow) -> Spec:
             epoch = row.epoch + 1 if row.directory else 0
             row = replace(row, node_id=node.id, node_name=node.name, epoch=epoch)
         if not row.directory:
-            row = replace(row, last_use=_needs(spec))
+            row = replace(row, last_use=_placement_requirements(spec))
         if row != tables.volumes[mount.name]:
             tables.put_volume(row)
         mounts.append(replace(mount, epoch=row.epoch))
     return replace(spec, volumes=tuple(mounts)) if spec.volumes[0].directory else spec
 
 
-def _needs(spec: Spec) -> Spec:
+def _placement_requirements(spec: Spec) -> Spec:
     """Return a spec with only the fields that say which nodes can run a sandbox."""
     needed = needed_resources(spec)
     # `needed_resources` adds the overhead of the runtime again.

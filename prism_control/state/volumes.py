@@ -15,14 +15,14 @@ class VolumeRow(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         name: Unique among all volumes: NAME, or PROJECT/NAME outside the default project.
-        id: Names the files on the node. Never used again, also not for a volume of the same name.
+        id: Names the files on the node. Never reused, not even for a volume of the same name.
         node_id: The node that has the files. Empty until the first sandbox with it is placed.
             A network volume only has a node as long as a sandbox with it is placed there.
         node_name: The name of this node at that time.
         directory: Id of the directory that several nodes have and that has the files; empty: the
             volume is on a node's disk.
         epoch: Number of times that a network volume got a node.
-        last_use: What the last sandbox with this volume needed of a node. The volume only moves to
+        last_use: The node requirements of the volume's last sandbox. The volume only moves to
             a node on which such a sandbox can run. None for a network volume, or if it has no node
             yet.
     """

@@ -332,7 +332,7 @@ def _choose(machine: Machine, request: pb.PullImageRequest, owner: str) -> NodeR
     name = add_owner(owner, request.image)
     image = machine.catalogue.reference_of(name) or name
     views = (NodeView(row, machine.allocated(row.id), "") for row in machine.nodes())
-    suitable = [view for view in views if view.is_schedulable and view.gets_image(image)]
+    suitable = [view for view in views if view.is_schedulable and view.can_fetch_image(image)]
     if not suitable:
         what = "snapshots" if image.startswith(SNAPSHOT) else "images"
         raise WrongStateError(

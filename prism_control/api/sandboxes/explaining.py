@@ -7,7 +7,7 @@ from typing import Final
 from prism_contract.causes import DATA_UNAVAILABLE, REQUESTED
 from prism_control.api.records import holders
 from prism_control.api.waiter import condition_of
-from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_resting
+from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_stopped
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     NO_SUITABLE_NODE,
@@ -86,7 +86,7 @@ def _explain_saved(machine: Machine, row: SandboxRow, saved: SavedMemory) -> Ite
         if places
         else "It has no copy in another place yet, so it would be lost with its node."
     )
-    shape = shape_of_resting(row)
+    shape = shape_of_stopped(row)
     views = (NodeView(node, NO_RESOURCES, "") for node in machine.nodes())
     for view in islice((each for each in views if not each.could_run(shape)), REFUSALS_MAX):
         yield f"Node {view.row.name} {view.refusal(shape)}."

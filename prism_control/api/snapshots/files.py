@@ -174,7 +174,7 @@ def _choose(machine: Machine, rows: Sequence[SavedRow]) -> NodeRow:
         pairs = zip(rows, holders, strict=True)
         # A node reports a new snapshot only after a moment.
         return all(
-            node.id in ids or node.id == row.node_id or view.gets_image(row.reference)
+            node.id in ids or node.id == row.node_id or view.can_fetch_image(row.reference)
             for row, ids in pairs
         )
 

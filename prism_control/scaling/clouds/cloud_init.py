@@ -1,10 +1,11 @@
 """The settings of new machines, for cloud-init.
 
 Sandboxes must not read the metadata of their machine, because the first key of the agent can be
-there. Their connections come from sockets of the machine, so its firewall refuses new connections
-to the metadata each time before the agent starts. Programs of the cloud on the machine cannot make
-them either. Names (port 53) stay open, because two clouds have their DNS server at these addresses.
-cloud-init reads the metadata, and tells Azure that the machine is ready, before the agent starts.
+there. Their connections come from sockets of the machine itself. So before each start of the agent,
+a firewall rule blocks all new connections to the metadata service, including those of the cloud's
+own programs on the machine. DNS (port 53) stays open, because two clouds have their DNS server at
+these addresses. cloud-init reads the metadata, and tells Azure that the machine is ready, before
+the agent starts.
 """
 
 import json
@@ -15,7 +16,7 @@ _FIREWALL: Final = "/etc/prism/metadata.nft"
 _UNIT_SETTINGS: Final = "/etc/systemd/system/prism-agent.service.d/cloud.conf"
 #: The first two lines replace the table if it exists. 168.63.129.16 gives out settings on Azure.
 #: Only the first packet of a connection is refused: Azure checks machines from this address.
-_CLOSE_METADATA: Final = """\
+_BLOCK_METADATA: Final = """\
 table inet prism-metadata
 delete table inet prism-metadata
 table inet prism-metadata {
@@ -49,9 +50,9 @@ def user_data(given: dict[str, Any], name: str) -> str:
     }
     lines = "".join(f"{key}={value}\n" for key, value in settings.items())
     files: list[dict[str, object]] = [
-        # After the settings of the image: the last value of a variable counts.
+        # Append to the settings of the image, because the last value of a variable wins.
         {"path": _SETTINGS, "content": f"\n{lines}", "append": True},
-        {"path": _FIREWALL, "content": _CLOSE_METADATA},
+        {"path": _FIREWALL, "content": _BLOCK_METADATA},
         {"path": _UNIT_SETTINGS, "content": _LOAD_FIREWALL},
         *({"path": f"/etc/prism/tls/{kind}.pem", "content": text} for kind, text in tls.items()),
     ]

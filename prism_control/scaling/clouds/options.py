@@ -4,7 +4,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-#: Without slashes, and without a point at the beginning, a name cannot lead to another path.
+#: A name has no slashes and no leading dot, which prevents path traversal.
 _NAME: Final = re.compile(r"[A-Za-z0-9_(][A-Za-z0-9_().:-]*")
 
 

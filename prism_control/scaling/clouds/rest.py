@@ -27,7 +27,7 @@ class Machines(Protocol):
     """The machines of a node group."""
 
     def existing(self) -> Iterable[str]:
-        """Return the names of those that exist."""
+        """Return the names of the machines that exist."""
 
     def start(self) -> None:
         """Start machines."""
@@ -90,9 +90,10 @@ class RestApi:
             return answer.json() if answer.content else {}
         try:
             error = answer.json()["error"]
-            # Google has the name in a list, and Azure has no list.
+            # Google returns a list of errors, each with a reason. Azure returns one code.
             code = error["errors"][0]["reason"] if "errors" in error else error["code"]
             message = error["message"]
-        except (ValueError, KeyError, TypeError):  # from something in between
+        except (ValueError, KeyError, TypeError):
+            # The response is not from the cloud's API, but for example from a proxy.
             code, message = "", f"HTTP status {answer.status_code}"
         raise RefusedError(str(code), message, answer.status_code)

@@ -51,7 +51,7 @@ class _Machine(NamedTuple):
 
 
 def _machines(ec2: Any, given: dict[str, Any]) -> list[_Machine]:
-    """Return the machines of the group, also those that ended in the last hour."""
+    """Return the machines of the group, including those that ended in the last hour."""
     pages = ec2.get_paginator("describe_instances").paginate(
         Filters=[{"Name": f"tag:{key}", "Values": [value]} for key, value in _tags(given).items()]
     )
@@ -76,7 +76,7 @@ def _list(ec2: Any, given: dict[str, Any]) -> None:
     machines = [each for each in _machines(ec2, given) if each.state in ("pending", "running")]
     ending = set()
     if any(each.is_spot for each in machines):
-        # AWS marks a machine two minutes before it takes it away.
+        # AWS marks a machine two minutes before it reclaims the machine.
         marked = [{"Name": "status-code", "Values": ["marked-for-termination"]}]
         pages = ec2.get_paginator("describe_spot_instance_requests").paginate(Filters=marked)
         ending = {each["InstanceId"] for page in pages for each in page["SpotInstanceRequests"]}
@@ -102,8 +102,8 @@ def _run(ec2: Any, given: dict[str, Any], name: str, ended: int) -> None:
         ec2: The client.
         given: The provider's input; see `scaling.provider`.
         name: Name of the machine.
-        ended: How many machines with this name have ended. AWS may take away one that has just
-            started, and never starts another one for the same token.
+        ended: How many machines with this name have ended. AWS may reclaim a machine that has just
+            started, and never starts a second machine for the same client token.
     """
     token = hashlib.sha256(f"{given['cluster']} {name} {ended}".encode()).hexdigest()
     tags = {"Name": name, **_tags(given)}
@@ -134,7 +134,7 @@ def _run(ec2: Any, given: dict[str, Any], name: str, ended: int) -> None:
 
 
 def _placement(options: dict[str, str]) -> dict[str, Any]:
-    found: dict[str, Any] = {
+    parameters: dict[str, Any] = {
         parameter: options[key]
         for key, parameter in (
             ("type", "InstanceType"),
@@ -144,12 +144,12 @@ def _placement(options: dict[str, str]) -> dict[str, Any]:
         if key in options
     }
     if "security_group" in options:
-        found["SecurityGroupIds"] = options["security_group"].split(",")
+        parameters["SecurityGroupIds"] = options["security_group"].split(",")
     if options.get("spot") == "true":
-        found["InstanceMarketOptions"] = {"MarketType": "spot"}
+        parameters["InstanceMarketOptions"] = {"MarketType": "spot"}
     if "template" in options:
-        found["LaunchTemplate"] = {"LaunchTemplateId": options["template"]}
-    return found
+        parameters["LaunchTemplate"] = {"LaunchTemplateId": options["template"]}
+    return parameters
 
 
 def _stop(ec2: Any, given: dict[str, Any]) -> None:

@@ -1,11 +1,11 @@
-"""Runs nodes on Azure. Needs azure-identity, and finds credentials as its users do.
+"""Runs nodes on Azure. Needs azure-identity, and finds credentials in that library's usual way.
 
 Options: `subscription`, `resource_group`, `location`, `size`, `image` and `subnet` are needed;
 `disk`, the size of the disk in GB, and `spot=true`. The image has the Debian package, and its
 settings.
 
-Azure removes a spot machine that it takes away, and the disk and the network interface of all
-machines with them.
+Azure deletes a spot machine when it reclaims it. Deleting any machine also deletes its disk and its
+network interface.
 """
 
 import base64
@@ -37,14 +37,14 @@ _USER: Final = "azureuser"
 _STARTS_MAX: Final = 100
 _PARALLEL_CALLS: Final = 8
 #: Azure accepts starts for which it has no machine, and refuses them after some seconds.
-_FOLLOW_S: Final = 30.0
+_START_WAIT_S: Final = 30.0
 #: Azure limits the number of calls in three minutes.
 _POLL_S: Final = 3.0
 _NO_CAPACITY: Final = ("AllocationFailed", "OverconstrainedAllocationRequest", "SkuNotAvailable")
 
 
 def _public_key() -> str:
-    """Return an SSH key for which nobody has the private key. Azure starts no machine without."""
+    """Return an SSH key for which nobody has the private key. Azure requires an SSH key."""
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048).public_key()
     return key.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()
 
@@ -63,17 +63,17 @@ class _ResourceGroup:
 
     def existing(self) -> list[str]:
         """Return the names of the machines, without those that Azure removes now."""
-        found: list[str] = []
+        names: list[str] = []
         page = self._api.call("GET", self._machines, _VERSION)
         while True:
-            found += (
+            names += (
                 each["name"]
                 for each in page["value"]
                 if self._tags.items() <= each.get("tags", {}).items()
                 and each["properties"]["provisioningState"] != "Deleting"
             )
             if not page.get("nextLink"):
-                return found
+                return names
             page = self._api.call("GET", page["nextLink"])
 
     def start(self) -> None:
@@ -84,10 +84,10 @@ class _ResourceGroup:
         with ThreadPoolExecutor(_PARALLEL_CALLS) as pool:
             # The first failure cancels the calls that have not begun.
             is_new = list(pool.map(lambda name: self._create(name, key), missing))
-            self._follow(pool, list(itertools.compress(missing, is_new)))
+            self._wait_for_start(pool, list(itertools.compress(missing, is_new)))
 
     def _create(self, name: str, key: str) -> bool:
-        """Start a machine. Return False if there is one with this name, perhaps of others."""
+        """Start a machine. Return False if the name is taken, perhaps by another owner."""
         content = {
             "location": self._options["location"],
             "tags": self._tags,
@@ -116,7 +116,7 @@ class _ResourceGroup:
         address = {"name": "nodes", "properties": {"subnet": {"id": subnet}}}
         interface = {"primary": True, "deleteOption": "Delete", "ipConfigurations": [address]}
         key_file = {"path": f"/home/{_USER}/.ssh/authorized_keys", "keyData": key}
-        found: dict[str, Any] = {
+        properties: dict[str, Any] = {
             "hardwareProfile": {"vmSize": options["size"]},
             "storageProfile": {"imageReference": {"id": image}, "osDisk": disk},
             "networkProfile": {
@@ -139,16 +139,16 @@ class _ResourceGroup:
         if options.get("spot") == "true":
             # -1: pay up to the price of a regular machine.
             price = {"maxPrice": -1}
-            found |= {"priority": "Spot", "evictionPolicy": "Delete", "billingProfile": price}
-        return found
+            properties |= {"priority": "Spot", "evictionPolicy": "Delete", "billingProfile": price}
+        return properties
 
-    def _follow(self, pool: ThreadPoolExecutor, names: list[str]) -> None:
-        """Wait until machines run, but not for long. Remove those that Azure cannot start.
+    def _wait_for_start(self, pool: ThreadPoolExecutor, names: list[str]) -> None:
+        """Wait a limited time until the machines run. Remove those that Azure cannot start.
 
         Raises:
             RefusedError: Azure cannot start one.
         """
-        end_s = time.monotonic() + _FOLLOW_S
+        end_s = time.monotonic() + _START_WAIT_S
         problem: RefusedError | None = None
         while names:
             results = dict(zip(names, pool.map(self._result, names), strict=True))
@@ -168,7 +168,7 @@ class _ResourceGroup:
         """Return True if a machine runs, the reason if it cannot start, and None before that."""
         view = self._api.call("GET", f"{self._machines}/{name}/instanceView", _VERSION)
         statuses = {each["code"]: each.get("message", "") for each in view["statuses"]}
-        # Also one that Azure calls failed, because it did not report in time.
+        # This includes a machine that Azure marks as failed because it did not report in time.
         if "PowerState/running" in statuses:
             return True
         for code, message in statuses.items():
@@ -193,11 +193,11 @@ def _explain(error: RefusedError) -> str:
         return "Azure does not accept the credentials of this control node"
     if error.code.replace("Zonal", "") in _NO_CAPACITY:
         return "Azure has no free machine of this size in this location now"
-    if found := re.search(r"exceeding approved (.+?) quota", error.message):
-        return f"this subscription has reached its quota {found[1]}: ask Azure for a higher one"
+    if match := re.search(r"exceeding approved (.+?) quota", error.message):
+        return f"this subscription has reached its quota {match[1]}: ask Azure for a higher one"
     # The last action is the one that is missing.
-    if error.status == 403 and (found := re.search(r".*perform action '([^']+)'", error.message)):
-        return f"the credentials of this control node do not allow {found[1]}"
+    if error.status == 403 and (match := re.search(r".*perform action '([^']+)'", error.message)):
+        return f"the credentials of this control node do not allow {match[1]}"
     return f"Azure refused a call: {' '.join(error.message.split()).split('. ')[0].rstrip('.')}"
 
 

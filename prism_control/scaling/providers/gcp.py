@@ -1,10 +1,10 @@
-"""Runs nodes on Google Compute Engine. Needs google-auth, and finds credentials as its users do.
+"""Runs nodes on Google Compute Engine. Needs google-auth, and finds credentials in the usual way.
 
 Options: `project`, `zone`, `type` and `image` are needed; `subnet`, and `spot=true`. `template` is
 the name of an instance template for everything else, such as disks and GPUs; it may also have the
 type and the image. The image has the Debian package, and its settings.
 
-Google removes a spot machine that it takes away, and the disks of all machines with them.
+Google deletes a spot machine when it reclaims it. Deleting any machine also deletes its disks.
 """
 
 import json
@@ -29,7 +29,7 @@ _SCOPE: Final = "https://www.googleapis.com/auth/compute"
 _STARTS_MAX: Final = 100
 _PARALLEL_CALLS: Final = 8
 #: Google accepts starts for which it has no machine, and refuses them after some seconds.
-_FOLLOW_S: Final = 30.0
+_START_WAIT_S: Final = 30.0
 _LEAVING: Final = ("PENDING_STOP", "STOPPING", "DEPROVISIONING")
 
 
@@ -51,13 +51,13 @@ class _Zone:
             "filter": " ".join(f'(labels.{key} = "{each}")' for key, each in self._labels.items()),
             "fields": "items(name,status),nextPageToken",
         }
-        found: list[str] = []
+        names: list[str] = []
         while True:
             page = self._api.call("GET", f"{self._path}/instances", parameters)
             items = page.get("items", ())
-            found += (each["name"] for each in items if each["status"] not in _LEAVING)
+            names += (each["name"] for each in items if each["status"] not in _LEAVING)
             if "nextPageToken" not in page:
-                return found
+                return names
             parameters["pageToken"] = page["nextPageToken"]
 
     def start(self) -> None:
@@ -67,7 +67,7 @@ class _Zone:
         with ThreadPoolExecutor(_PARALLEL_CALLS) as pool:
             # The first failure cancels the calls that have not begun.
             operations = [each for each in pool.map(self._insert, missing) if each]
-        self._follow(operations)
+        self._wait_for_start(operations)
 
     def _insert(self, name: str) -> str | None:
         """Start a machine. Return the operation; None if the machine exists."""
@@ -92,34 +92,34 @@ class _Zone:
     def _placement(self) -> dict[str, Any]:
         """Return the fields that a template may have instead."""
         options = self._options
-        found: dict[str, Any] = {}
+        fields: dict[str, Any] = {}
         if "type" in options:
-            found["machineType"] = f"zones/{options['zone']}/machineTypes/{options['type']}"
+            fields["machineType"] = f"zones/{options['zone']}/machineTypes/{options['type']}"
         if "image" in options:
             image = options["image"]
             source = image if "/" in image else f"global/images/{image}"
             disk = {"boot": True, "autoDelete": True, "initializeParams": {"sourceImage": source}}
-            found["disks"] = [disk]
+            fields["disks"] = [disk]
         if "subnet" in options:
             subnet, region = options["subnet"], options["zone"].rpartition("-")[0]
             path = subnet if "/" in subnet else f"regions/{region}/subnetworks/{subnet}"
-            found["networkInterfaces"] = [{"subnetwork": path}]
+            fields["networkInterfaces"] = [{"subnetwork": path}]
         elif "template" not in options:
-            found["networkInterfaces"] = [{"network": "global/networks/default"}]
+            fields["networkInterfaces"] = [{"network": "global/networks/default"}]
         if options.get("spot") == "true":
-            found["scheduling"] = {
+            fields["scheduling"] = {
                 "provisioningModel": "SPOT",
                 "instanceTerminationAction": "DELETE",
             }
-        return found
+        return fields
 
-    def _follow(self, operations: list[str]) -> None:
-        """Wait until machines have started, but not for long.
+    def _wait_for_start(self, operations: list[str]) -> None:
+        """Wait a limited time until the machines have started.
 
         Raises:
             RefusedError: Google cannot start one.
         """
-        end_s = time.monotonic() + _FOLLOW_S
+        end_s = time.monotonic() + _START_WAIT_S
         for operation in operations:
             path = f"{self._path}/operations/{operation}/wait"
             try:
@@ -151,10 +151,10 @@ def _explain(error: RefusedError) -> str:
         return "Google does not accept the credentials of this control node"
     if error.code.startswith("ZONE_RESOURCE_POOL_EXHAUSTED"):
         return "Google has no free machine of this type in this zone now"
-    if found := re.search(r"Quota '(\w+)' exceeded", error.message):
-        return f"this project has reached its quota {found[1]}: ask Google for a higher one"
-    if found := re.search(r"Required '([\w.]+)' permission", error.message):
-        return f"the credentials of this control node do not allow {found[1]}"
+    if match := re.search(r"Quota '(\w+)' exceeded", error.message):
+        return f"this project has reached its quota {match[1]}: ask Google for a higher one"
+    if match := re.search(r"Required '([\w.]+)' permission", error.message):
+        return f"the credentials of this control node do not allow {match[1]}"
     return f"Google refused a call: {' '.join(error.message.split()).rstrip('.')}"
 
 

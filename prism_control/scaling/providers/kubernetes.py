@@ -22,9 +22,9 @@ _NAMESPACE: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount/namespac
 _ENDED: Final = ("Succeeded", "Failed")
 _STARTING: Final = ("ContainerCreating", "PodInitializing")
 #: An autoscaler needs this time to add a machine for a pod.
-_PATIENCE: Final = timedelta(minutes=3)
-#: For a connection, and for an answer. The client tries some calls four times, and must end before
-#: the cluster gives up.
+_SCHEDULING_TIMEOUT: Final = timedelta(minutes=3)
+#: The connect timeout and the read timeout. The client tries some calls four times, and must end
+#: before the cluster gives up.
 _TIMEOUTS_S: Final = (5.0, 20.0)
 
 
@@ -43,12 +43,12 @@ class _Namespace:
         self._labels = {"prism-cluster": given["cluster"], "prism-group": given["group"]}
 
     def _pods(self) -> list[Any]:
-        """Return the pods of the group, also those that have ended."""
+        """Return the pods of the group, including those that have ended."""
         selector = ",".join(f"{key}={value}" for key, value in self._labels.items())
-        found = self._core.list_namespaced_pod(
+        response = self._core.list_namespaced_pod(
             self._name, label_selector=selector, _request_timeout=_TIMEOUTS_S
         )
-        return list(found.items)
+        return list(response.items)
 
     def show(self) -> None:
         """Print the names of the pods that run or start, and why one cannot start."""
@@ -65,7 +65,7 @@ class _Namespace:
         name = pod.metadata.name
         for each in pod.status.conditions or ():
             waits = each.type == "PodScheduled" and each.reason == "Unschedulable"
-            if waits and datetime.now(UTC) - each.last_transition_time > _PATIENCE:
+            if waits and datetime.now(UTC) - each.last_transition_time > _SCHEDULING_TIMEOUT:
                 reason = (each.message or "").split(". ")[0].rstrip(".")
                 return f"Kubernetes has no machine for the pod {name}: {reason}"
         for each in pod.status.container_statuses or ():
@@ -110,7 +110,8 @@ class _Namespace:
                 _request_timeout=_TIMEOUTS_S,
             )  # fmt: skip
         except Exception:
-            self._delete([pod])  # it would wait for the secret
+            # Without its secret, the pod would wait forever.
+            self._delete([pod])
             raise
 
     def _pod(self, template: Any, name: str, secret: str) -> Any:
@@ -147,7 +148,7 @@ class _Namespace:
         return self._api.V1ObjectMeta(name=name, labels=labels, owner_references=[reference])
 
     def stop(self) -> None:
-        """Let the agents with the given names end. Their pods have the time that they need."""
+        """Delete the pods with the given names. Each pod gets its full grace period."""
         self._delete([pod for pod in self._pods() if pod.metadata.name in self._given["names"]])
 
     def _delete(self, pods: list[Any]) -> None:
@@ -169,8 +170,8 @@ def _explain(error: Any, namespace: str) -> str:
         message = str(error.reason)
     if error.status == 401:
         return "Kubernetes does not accept the credentials of this control node"
-    if found := re.search(r'cannot (\w+) resource "(\w+)"', message):
-        return f"this control node may not {found[1]} {found[2]} in the namespace {namespace}"
+    if match := re.search(r'cannot (\w+) resource "(\w+)"', message):
+        return f"this control node may not {match[1]} {match[2]} in the namespace {namespace}"
     if "violates PodSecurity" in message:
         return (
             f"the namespace {namespace} does not allow privileged pods: run `kubectl label "

@@ -2,7 +2,7 @@
 
 The administrator allows it with LOCAL_NODES_DIRECTORY, where the agents keep their data. Clients of
 the API must not choose files and addresses of a control node, so the only options are `boot_s`, a
-time to wait before each start, as clouds need it, and the flags of `prism-agent` in `_OPTIONS`.
+delay before each start that simulates a cloud, and the flags of `prism-agent` in `_OPTIONS`.
 """
 
 import json
@@ -20,7 +20,7 @@ from prism_daemon_base.exposure import agent_environment
 
 _DIRECTORY: Final = "LOCAL_NODES_DIRECTORY"
 _OPTIONS: Final = ("boot_s", "cpu", "disk", "label", "max_starts", "memory", "runtime", "slots")
-_STOP_S: Final = 30.0
+_STOP_TIMEOUT_S: Final = 30.0
 _AGENT: Final = (sys.executable, "-c", "from prism_agent.main import main; main()")
 
 
@@ -34,7 +34,7 @@ def _pid(directory: Path) -> int:
     return pid if str(directory).encode() in command else 0
 
 
-def _last(directory: Path) -> str:
+def _log_tail(directory: Path) -> str:
     """Return the last line of an agent's log."""
     log = directory / "log"
     lines = log.read_text(encoding="utf-8", errors="replace").split("\n") if log.exists() else ()
@@ -76,7 +76,7 @@ def _stop(directory: Path) -> None:
         return
     if pid := _pid(directory):
         os.kill(pid, signal.SIGTERM)
-    end = time.monotonic() + _STOP_S
+    end = time.monotonic() + _STOP_TIMEOUT_S
     while _pid(directory):
         if time.monotonic() > end:
             raise SystemExit(f"agent {directory.name} does not end")
@@ -86,7 +86,9 @@ def _stop(directory: Path) -> None:
     with (directory / "log").open("ab") as log:
         if subprocess.call(purge, stdin=subprocess.DEVNULL, stdout=log, stderr=log):  # noqa: S603
             # Without its directory, the next attempt could not find them.
-            raise SystemExit(f"agent {directory.name} may have left sandboxes: {_last(directory)}")
+            raise SystemExit(
+                f"agent {directory.name} may have left sandboxes: {_log_tail(directory)}"
+            )
     shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -105,7 +107,7 @@ def main() -> None:
             if _pid(each):
                 print(each.name)
             else:
-                print(f"{each.name} ended\n! the agent {each.name} has ended: {_last(each)}")
+                print(f"{each.name} ended\n! the agent {each.name} has ended: {_log_tail(each)}")
         return
     for name in given["names"]:
         (_start(parent / name, given) if sys.argv[1] == "start" else _stop(parent / name))

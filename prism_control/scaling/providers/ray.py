@@ -33,10 +33,10 @@ _RESOURCES: Final = {
     "resources": "entrypoint_resources",
 }
 #: The agent deletes its sandboxes in 30 s.
-_LEAVE_S: Final = 120
-#: If a machine leaves Ray, Ray kills the process group of the job. So the script has its own one,
-#: and gets SIGTERM when this shell ends. Other users of the machine can see this command, but not
-#: the variable with the script.
+_GRACE_PERIOD_S: Final = 120
+#: If a machine leaves Ray, Ray kills the process group of the job. So the script has its own
+#: process group, and gets SIGTERM when this shell ends. Other users of the machine can see this
+#: command, but not the variable with the script.
 _ENTRYPOINT: Final = """\
 trap 'kill $! || exit' TERM
 setsid setpriv --pdeathsig TERM sh -c \
@@ -100,17 +100,18 @@ def _jobs(given: Mapping[str, Any]) -> dict[str, bool]:
 
 def _resources(options: Mapping[str, str]) -> dict[str, Any]:
     """Return the resources that Ray reserves for each job."""
-    if "cpus" not in options:  # without any resources, Ray runs all jobs on its head
+    if "cpus" not in options:
+        # Ray runs a job that requests no resources on its head node.
         raise SystemExit("the option `cpus` is missing: how many CPUs each node gets from Ray")
-    found = {}
+    resources = {}
     for key, parameter in _RESOURCES.items():
         if key in options:
             text = options[key]
             try:
-                found[parameter] = _bytes(text) if key == "memory" else json.loads(text)
+                resources[parameter] = _bytes(text) if key == "memory" else json.loads(text)
             except ValueError:
                 raise SystemExit(f"the option `{key}` is not valid: {text}") from None
-    return found
+    return resources
 
 
 def _bytes(text: str) -> int:
@@ -127,7 +128,8 @@ def _start(given: Mapping[str, Any]) -> None:
     host = f"$(python3 -c {shlex.quote(_OWN_ADDRESS)} {shlex.quote(control)})"
     jobs = _jobs(given)
     for name, exists in jobs.items():
-        if not exists:  # Ray would keep it forever, and refuse another one with this name
+        if not exists:
+            # Ray would keep the ended job forever, and refuse a new job with this name.
             _call("DELETE", name)
     for name in given["names"]:
         if jobs.get(name):
@@ -135,7 +137,7 @@ def _start(given: Mapping[str, Any]) -> None:
         script = agent_job.script(given, name, options, host)
         variables = {
             "AGENT_JOB": base64.b64encode(script.encode()).decode(),
-            "RAY_JOB_STOP_WAIT_TIME_S": str(_LEAVE_S),
+            "RAY_JOB_STOP_WAIT_TIME_S": str(_GRACE_PERIOD_S),
         }
         job = {
             "submission_id": name,

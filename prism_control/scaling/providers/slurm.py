@@ -21,7 +21,7 @@ _SBATCH: Final = frozenset((
     "partition", "qos", "reservation", "time", "tmp",
 ))  # fmt: skip
 #: How long before its time limit a job is asked to end. The agent deletes its sandboxes in 30 s.
-_LEAVE_S: Final = 120
+_GRACE_PERIOD_S: Final = 120
 #: A job takes no new sandboxes when its time limit is nearer than this.
 _ENDING_MINUTES: Final = 10
 
@@ -47,14 +47,14 @@ class _Job(NamedTuple):
 def _run(*command: str, text: str = "") -> str:
     """Run a program of Slurm, and return its output."""
     try:
-        done = subprocess.run(  # noqa: S603
+        result = subprocess.run(  # noqa: S603
             command, input=text, capture_output=True, text=True, check=False
         )
     except FileNotFoundError:
         raise SystemExit(f"{command[0]} is missing: install Slurm's commands here") from None
-    if done.returncode:
-        raise SystemExit(done.stderr.strip() or f"{command[0]} ended with {done.returncode}")
-    return done.stdout
+    if result.returncode:
+        raise SystemExit(result.stderr.strip() or f"{command[0]} ended with {result.returncode}")
+    return result.stdout
 
 
 def _comment(group: str) -> str:
@@ -66,8 +66,8 @@ def _jobs(group: str) -> list[_Job]:
     """Return the jobs of a group that wait, run or end."""
     states = "--states=PENDING,RUNNING,SUSPENDED,COMPLETING"
     lines = _run("squeue", "--me", "--noheader", states, "--format=%A %T %L %j %k").splitlines()
-    found = (line.strip().split(" ", 4) for line in lines)
-    return [_Job(*each[:4]) for each in found if each[4:] == [_comment(group)]]
+    rows = (line.strip().split(" ", 4) for line in lines)
+    return [_Job(*each[:4]) for each in rows if each[4:] == [_comment(group)]]
 
 
 def _start(given: Mapping[str, Any]) -> None:
@@ -82,10 +82,10 @@ def _start(given: Mapping[str, Any]) -> None:
             "--nodes=1", "--ntasks=1",
             # The environment of the control node has its settings, and perhaps secrets.
             "--export=NONE", "--chdir=/", "--no-requeue", "--open-mode=append",
-            f"--signal=B:TERM@{_LEAVE_S}",
+            f"--signal=B:TERM@{_GRACE_PERIOD_S}",
             f"--output={os.path.join(options['logs'], name)}.log" if "logs" in options
             else "--output=/dev/null",
-            # Slurm shows it only to the owner of the job.
+            # Slurm shows the script only to the owner of the job.
             text=agent_job.script(given, name, options, "$(hostname)"),
         )  # fmt: skip
 
