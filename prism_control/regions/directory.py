@@ -101,18 +101,7 @@ class OwnRegion:
         stamp = machine, machine.list_changes.get("tokens"), machine.list_changes.get("projects")
         if self._directory is None or self._directory[0] != stamp:
             projects = tuple(
-                SharedProject(
-                    row.name,
-                    row.quota,
-                    row.weight,
-                    row.regions,
-                    row.placement,
-                    row.create_ms,
-                    row.request_id,
-                    row.id,
-                    row.downloads,
-                    row.isolation,
-                )
+                SharedProject(*(getattr(row, name) for name in SharedProject.__struct_fields__))
                 for row in machine.projects()
                 if row.name and not row.region
             )

@@ -59,6 +59,7 @@ class SharedProject(Struct, frozen=True, array_like=True, gc=False):
     id: str = ""
     downloads: str = ""
     isolation: str = ""
+    history_ms: int = 0
 
 
 class RegionAccess(Struct, frozen=True, array_like=True, gc=False, tag=57):

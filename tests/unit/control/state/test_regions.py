@@ -9,6 +9,7 @@ from prism_control.state.projects import (
     CreateProject,
     DeleteProject,
     ProjectAmounts,
+    ProjectRow,
     Quota,
     UpdateProject,
 )
@@ -49,6 +50,11 @@ def test_tokens_of_a_region_work_until_it_leaves_and_its_projects_stay():
     assert driver.machine.project("search").region == ""
     driver.run(PutRegions((WEST,)))
     assert driver.machine.regions() == [], "the row is older than its end"
+
+
+def test_other_regions_get_every_setting_of_a_project():
+    local = {"region", "revision", "create_revision"}
+    assert set(SharedProject.__struct_fields__) == set(ProjectRow.__struct_fields__) - local
 
 
 def test_a_project_with_sandboxes_stays_when_its_region_removes_it():
