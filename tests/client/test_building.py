@@ -111,7 +111,7 @@ def test_tar_files_cannot_fill_the_memory(tmp_path: Path) -> None:
     common = {f"key{number}": "x" for number in range(200)}
     with tarfile.open(tmp_path / "common.tar", "w", pax_headers=common) as archive:
         archive.addfile(tarfile.TarInfo("a"))
-    with pytest.raises(ClientError, match="too many attributes"):
+    with pytest.raises(ClientError, match="too many global PAX headers"):
         list(unpack(tmp_path / "common.tar"))
 
 

@@ -39,7 +39,7 @@ async def suite(world: World) -> None:
         f"{MADE}/busy?...",
         f"{MADE}/private?...",
     ]
-    with pytest.raises(WrongStateError, match="has it"):
+    with pytest.raises(WrongStateError, match="uses it"):
         await world.prism.recordings.delete("suite")
     # The answers that an agent has not saved outlive it.
     await world.restart("two")
