@@ -8,6 +8,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -99,9 +100,10 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checkout:
 def test_directory_with_other_files_is_rejected(checkout: Checkout, command: str) -> None:
     checkout.run.mkdir()
     (checkout.run / "notes").write_text("mine")
-    cluster = checkout.cluster()
-    with pytest.raises(cluster.ClusterError, match="set PRISM_RUN_DIR to a new directory"):
-        getattr(cluster, command)()
+    prismctl = str(Path(sys.executable).with_name("prismctl"))
+    result = checkout.call("env", f"PRISM_RUN_DIR={checkout.run}", prismctl, command)
+    assert result.returncode != 0
+    assert "set PRISM_RUN_DIR to a new directory" in " ".join(result.stderr.split())
     assert [path.name for path in checkout.run.iterdir()] == ["notes"]
 
 

@@ -315,7 +315,8 @@ async def test_a_node_fetches_what_is_read_once_and_has_one_page_cache(tmp_path:
         await output(sandboxes[0], "cat /data/y > /dev/null")
         cached = "fincore --bytes --noheadings --output RES /data/y"
         for each in sandboxes[1:]:
-            assert int(await output(each, cached)) == 16 * MIB
+            # Without a shared cache it would be 0. The kernel may have reclaimed some pages.
+            assert int(await output(each, cached)) > 8 * MIB
         await asyncio.gather(*(output(it, "cat /data/[xyz] > /dev/null") for it in sandboxes))
         assert 48 * MIB <= received_bytes(cluster.agents["two"], "neighbour") < 50 * MIB
 

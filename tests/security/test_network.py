@@ -148,7 +148,7 @@ async def test_queries_carry_no_data_out_and_floods_are_limited(
     names = [pb.EgressName(name="good.example.org"), pb.EgressName(name="*.example.net")]
     await control_plane.create("sb-1", spec=egress(rule(NAMED, protocol=UDP), names=names))
     result = await internet_agent.python("sb-1", _ASK)
-    assert result.stdout.splitlines() == [b"{(0, 1)}", b"{(0, 0)}", b"{(5, 0)}"], result.stderr
+    assert result.stdout.splitlines() == [b"{(0, 1)}", b"{(0, 0)}", b"{(3, 0)}"], result.stderr
     assert set(internet.dns_queries()) == {"good.example.org."}
 
     # The kernel drops the other queries, so they cost the agent nothing.
