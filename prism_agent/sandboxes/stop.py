@@ -80,11 +80,12 @@ class StopHandler:
         history = self._histories.find(handle.record.sandbox_id)
         if delete and runtime is not None and history is None:
             await runtime.prepare_delete(handle.record)
+        if not delete and handle.running is not None:
+            # A stopped sandbox pays for its disk, which can be measured only while it runs.
+            usage.count_now(state, handle)
         retry_s = limits.DELETE_RETRY_S
         while True:
             try:
-                if not delete:
-                    usage.count_before_stop(state, handle)
                 await self._terminate(handle, grace)
                 if runtime is not None:
                     usage.count_end(state, handle)

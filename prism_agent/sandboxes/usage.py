@@ -94,12 +94,12 @@ def count_start(state: AgentState, handle: SandboxHandle) -> None:
     state.ledger.start(handle.record.sandbox_id, state.project_of(handle.record.sandbox_id))
 
 
-def count_before_stop(state: AgentState, handle: SandboxHandle) -> None:
-    """Record the usage of a sandbox while it still runs: its disk cannot be measured afterwards."""
-    sandbox_id = handle.record.sandbox_id
-    if handle.running is not None and state.ledger.runs(sandbox_id):
-        reading = _reading(handle.running.guest.usage(), handle.spec.limits)
-        state.ledger.count(sandbox_id, state.project_of(sandbox_id), reading)
+def count_now(state: AgentState, handle: SandboxHandle) -> Reading | None:
+    """Record the current usage of a sandbox, and return it; None if the sandbox does not run."""
+    sandbox_id, running = handle.record.sandbox_id, handle.running
+    reading = None if running is None else _reading(running.guest.usage(), handle.spec.limits)
+    state.ledger.count(sandbox_id, state.project_of(sandbox_id), reading)
+    return reading
 
 
 def count_end(state: AgentState, handle: SandboxHandle) -> None:
@@ -139,14 +139,9 @@ async def _count_all(state: AgentState) -> None:
     for handle in list(state.handles.values()):
         # Reading the files of one sandbox takes about 0.2 ms. Other work goes on in between.
         await asyncio.sleep(0)
-        if state.handles.get(handle.record.sandbox_id) is handle:
-            running, limits = handle.running, handle.spec.limits
-            reading = None if running is None else _reading(running.guest.usage(), limits)
-            state.ledger.count(
-                handle.record.sandbox_id, state.project_of(handle.record.sandbox_id), reading
-            )
-            if reading is not None:
-                _add_sample(handle, reading)
+        is_current = state.handles.get(handle.record.sandbox_id) is handle
+        if is_current and (reading := count_now(state, handle)) is not None:
+            _add_sample(handle, reading)
 
 
 def _reading(usage: Usage, limits: sandbox_pb2.Limits) -> Reading:

@@ -86,7 +86,7 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
         return refused
     spec = tables.with_image_object(command.spec)
     owner, image = split_owner(spec.image)
-    # A node does not know whether the shared images that it has still have their names.
+    # A node does not know whether an operator has removed a shared image that it still stores.
     if image.startswith("sha256:") and tables.catalogue.is_withdrawn(owner, image):
         text = f"the shared image {image} was removed or replaced: use the name of an image"
         return Refused(RefusalKind.NOT_FOUND, text, "spec.image")
