@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any, Final
 #: Stands for too many or too few positional arguments.
 POSITIONAL: Final = "*"
 _COMMAND_HINTS: Final = {
-    POSITIONAL: 'give one text, or one list such as `command=["python3", "-c", code]`',
+    POSITIONAL: 'give one string, or one list such as `command=["python3", "-c", code]`',
     "cmd args argv": "use `command=`",
     "envs environment env_vars": "use `env=`",
     "workdir working_dir work_dir": "use `cwd=`",
     "timeout_s timeout_sec timeout_seconds": "use `timeout=`",
-    "shell executable": "a text always runs in sh, or with `bash=True` in bash",
+    "shell executable": "a string always runs in sh, or with `bash=True` in bash",
     "capture_output text encoding stdout stderr demux": (
         "leave it out: you get `result.stdout` and `result.stdout_bytes`"
     ),

@@ -121,7 +121,7 @@ class Catalogue:
         return min(matches, default="")
 
     def is_withdrawn(self, owner: str, digest: str) -> bool:
-        """Return whether a digest names a removed shared image, and no image that `owner` can use."""
+        """Return whether a digest names a removed shared image, and no image that `owner` has."""
         shared = [it for it in self.of_owner(SHARED) if it.id == digest]
         if not shared or any(row.is_named for row in shared):
             return False
