@@ -1,4 +1,4 @@
-"""Calls the cluster for commands, and reports failures of several objects or nodes."""
+"""RPC helpers for CLI commands, with error reports per object or node."""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
@@ -63,6 +63,6 @@ def remove_each(
 
 
 def check_project(client: Client) -> None:
-    """Raise NotFoundError if the chosen project does not exist, instead of an empty list."""
+    """Raise NotFoundError for an unknown project, so that commands do not print an empty list."""
     if client.connection.config.project:
         client.call(lambda stubs: stubs.projects.GetProject, project_pb2.GetProjectRequest())

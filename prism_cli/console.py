@@ -13,7 +13,7 @@ from prism_cli.settings import Format, Settings
 from prism_cli.terminal.local import has_desktop
 from prism_cli.terminal.output import write_change
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.regions import HERE, is_choice
+from prism_contract.regions import HERE, is_region_pattern
 
 #: Time for the gateway to answer.
 _TIMEOUT_S: Final = 5.0
@@ -47,7 +47,10 @@ def make_link(gateway: str, token: str, project: str = "", region: str = "") -> 
     Browsers do not send the fragment after the `#`, so the token appears in no server log.
     """
     page = _page_of(gateway)
-    shown = {"project": project, "region": "" if is_choice(region) or region == HERE else region}
+    shown = {
+        "project": project,
+        "region": "" if is_region_pattern(region) or region == HERE else region,
+    }
     query = urlencode({key: value for key, value in shown.items() if value})
     if not token:
         return f"{page}#/?{query}" if query else page

@@ -25,9 +25,9 @@ def main() -> None:
 
     try:
         if COMPLETE_VARIABLE in os.environ:
-            from prism_cli.shell_scripts import answer_shell
+            from prism_cli.shell_scripts import print_completions
 
-            answer_shell(app)
+            print_completions(app)
         app(prog_name="prismctl")
     except SystemExit as error:
         _exit(error.code)

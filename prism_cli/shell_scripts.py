@@ -14,7 +14,7 @@ from prism_cli.settings import COMPLETE_VARIABLE, Settings
 _WORD_BREAKS: Final = (":", "=")
 
 
-def answer_shell(root: click.Command) -> NoReturn:
+def print_completions(root: click.Command) -> NoReturn:
     """Print the completions that the script's environment variables ask for, and exit."""
     from click.shell_completion import CompletionItem, add_completion_class
     from typer._completion_classes import BashComplete, completion_init

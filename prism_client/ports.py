@@ -12,7 +12,7 @@ from prism_contract.specs import PUBLIC_PORT_LABEL
 
 #: Length of one part of a host name.
 _LABEL_MAX: Final = 63
-#: With this label, a request to a port, or ssh, wakes a paused or stopped sandbox.
+#: With this label, a request to a port or an SSH connection wakes a paused or stopped sandbox.
 WAKE: Final = {"prism/wake": "true"}
 
 

@@ -44,7 +44,7 @@ def validate_patterns(patterns: str, field: str) -> str:
     return patterns
 
 
-def is_choice(region: str) -> bool:
+def is_region_pattern(region: str) -> bool:
     """Return whether a value of `--region` lets the cluster choose among several regions."""
     return region == ANY or "*" in region or "," in region
 

@@ -113,14 +113,14 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--join-secret",
     default="",
     metavar="TEXT",
-    help="A long secret that all control nodes have. With it, new ones trust each other by this "
-    "secret, and not by their addresses. Prefer the variable PRISM_JOIN_SECRET.",
+    help="A long secret that all control nodes have. New control nodes then authenticate each "
+    "other with it, instead of by address. Prefer the variable PRISM_JOIN_SECRET.",
 )
 @click.option(
     "--operator-token-file",
     default="",
     metavar="FILE",
-    help="File with a long secret that becomes an operator's token, for installations by programs. "
+    help="File with a long secret that becomes an operator's token, for automated installations. "
     "The same for all control nodes.",
 )
 @settings.boolean_option("--agent", True, "Start prism-agent, so that this machine runs sandboxes.")
@@ -178,8 +178,8 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--login-config",
     default="",
     metavar="FILE",
-    help="TOML file with the identity provider (OpenID Connect) with which people log in, and who "
-    "gets which role.",
+    help="TOML file that configures the identity provider (OpenID Connect) for logins, and "
+    "the mapping of users to roles.",
 )
 @click.option(
     "--secrets-key",

@@ -23,7 +23,7 @@ def check_json(text: bytes | str) -> None:
         InvalidArgumentError: The document has too many values.
     """
     data = text.encode(errors="replace") if isinstance(text, str) else text
-    # Most texts need no closer look, such as those with a long string.
+    # Fast path: the document is small, or has few separators even with those inside strings.
     if len(data) <= _SMALL_BYTES or not _has_too_many([data]):
         return
     # Ignore the contents of strings.

@@ -168,7 +168,7 @@ class Committer:
         copy = Path(
             stack.enter_context(tempfile.TemporaryDirectory(dir=self._store.scratch)), "disk"
         )
-        if disk.guest.share_disk(copy):
+        if disk.guest.reflink_disk(copy):
             mount = Disks.mount(copy)
             stack.callback(discard, mount)
         else:

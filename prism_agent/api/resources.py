@@ -121,9 +121,9 @@ def score(
 ) -> float:
     """Return how suitable the node is for one more sandbox, from 0 to 100.
 
-    The weights are: CPU 30 %, memory 40 %, disk 20 %, load 10 %. For CPU, memory and disk the
-    smaller share counts: the part that is not allocated, or the part that is not in use. A node
-    without a free slot scores 0.
+    The weights are: CPU 30 %, memory 40 %, disk 20 %, load 10 %. CPU, memory and disk each score
+    the smaller of two fractions: the unallocated one and the unused one. A node without a free slot
+    scores 0.
     """
     if allocated.slots >= offered.slots:
         return 0.0

@@ -47,7 +47,10 @@ _PATH_ERRNOS: Final = frozenset({errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno
 
 
 class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
-    """Serves control nodes. Requests name a sandbox by its id, and a snapshot by its reference."""
+    """Reads the files of snapshots and sandboxes. Only control nodes call this service.
+
+    Requests name a sandbox by its id, and a snapshot by its reference.
+    """
 
     def __init__(self, views: Views) -> None:
         self._views = views
@@ -104,7 +107,7 @@ class SnapshotFileService(files_pb2_grpc.SnapshotFileServiceServicer):
             since = await reader.snapshot(request.since) if request.since else None
             if request.sandbox:
                 new, record = await reader.sandbox(request.sandbox)
-                old = since or await reader.start_of(new, record)
+                old = since or await reader.initial_files_of(new, record)
             else:
                 new = await reader.snapshot(request.snapshot)
                 old = since or FileState(new.image, (), new.spec)

@@ -155,7 +155,7 @@ class ViewReader:
             blobs = [blob_id for blob_id, _ in saved.layers]
             return self._pin(image, blobs, record.wanted.spec), copy.copy(record)
 
-    async def start_of(self, state: FileState, record: Record) -> FileState:
+    async def initial_files_of(self, state: FileState, record: Record) -> FileState:
         """Return the files that a sandbox had at its creation.
 
         The arguments are the result of `sandbox`.

@@ -260,7 +260,7 @@ class CgroupsBase:
     #: The file that a single-threaded process writes to in order to enter a cgroup.
     _entry = "cgroup.procs"
     #: What to write to the `_freezer` file to freeze and to thaw.
-    _freeze_words = ("1", "0")
+    _freezer_states = ("1", "0")
 
     def __init__(self, roots: Sequence[Path]) -> None:
         self._roots = list(roots)
@@ -348,7 +348,7 @@ class CgroupsBase:
         deadline_s = time.monotonic() + _FREEZE_TIMEOUT_S
         attempt_s = _FREEZE_ATTEMPT_S
         while True:
-            write_text(file, self._freeze_words[0])
+            write_text(file, self._freezer_states[0])
             if self._wait_frozen(name, min(deadline_s, time.monotonic() + attempt_s)):
                 return
             # Version 1 can miss a process that is just being forked, and then never reports
@@ -371,7 +371,7 @@ class CgroupsBase:
         file = self._freezer(name)
         if file is not None and file.exists():
             with contextlib.suppress(FileNotFoundError):
-                write_text(file, self._freeze_words[1])
+                write_text(file, self._freezer_states[1])
 
     def remove(self, name: str) -> None:
         """Kill all processes in a cgroup, and remove it."""

@@ -25,7 +25,7 @@ from prism_agent.linux.cgroups import (
 
 logger = logging.getLogger(__name__)
 
-#: Weight of a cgroup that reserves no CPU time, and the highest one; from kernel/sched/sched.h.
+#: The default and the maximum of cpu.shares, from kernel/sched/sched.h.
 _CPU_SHARES_DEFAULT: Final = 1024
 _CPU_SHARES_MAX: Final = 262_144
 
@@ -41,7 +41,7 @@ class CgroupsV1(CgroupsBase):
     # Moving a process takes a lock against all forks on the machine, which takes about 12 ms.
     # Moving only the current thread does not.
     _entry = "tasks"
-    _freeze_words = ("FROZEN", "THAWED")
+    _freezer_states = ("FROZEN", "THAWED")
 
     def __init__(self, mounts: dict[str, Path], node_id: str) -> None:
         self._controllers = {
@@ -101,7 +101,7 @@ class CgroupsV1(CgroupsBase):
         )
 
     def unwritten_bytes(self, name: str) -> int:
-        """Return how much data that a cgroup has written to files is still only in memory."""
+        """Return the size of a cgroup's dirty and writeback pages, which are not on disk yet."""
         file = self._file(name, "memory.stat")
         return read_field(file, "dirty") + read_field(file, "writeback")
 

@@ -1,7 +1,7 @@
 """The connection logs: the connections that each sandbox has made, and those that were refused.
 
 A log has two files in the sandbox's directory. The relay counts its connections in a table
-(`relay_table.py`). The other file has what the agent knows: refused names, requests to its proxy,
+(`relay_table.py`). The agent's own file holds refused DNS names, requests to its proxy,
 and the tables of earlier relays. A reader gets the sum of both (docs/adr/0153).
 """
 
@@ -54,14 +54,14 @@ _SAVED_BYTES_PER_S: Final = 20_000
 
 @dataclass(frozen=True, slots=True)
 class DnsLog:
-    """Callbacks from a sandbox's DNS server to `ConnectionLogs.name_addresses` and `add`."""
+    """Callbacks from a sandbox's DNS server to `ConnectionLogs.record_dns_answer` and `add`."""
 
     answered: Callable[[str, Sequence[Address]], None] = lambda _name, _addresses: None
     add: Callable[[pb.Connection], None] = lambda _: None
 
 
 class _Entries:
-    """The entries of one log. A repeated connection changes only the numbers of its entry."""
+    """The entries of one log. A repeated connection only updates the counters of its entry."""
 
     def __init__(self, *parts: pb.ListConnectionsResponse) -> None:
         self.message = pb.ListConnectionsResponse()
@@ -74,10 +74,10 @@ class _Entries:
         for connection in part.connections:
             self.add(connection)
         if part.dropped.ByteSize():
-            _add_numbers(self.message.dropped, part.dropped, _DROPPED_COUNTER_FIELDS)
+            _add_counters(self.message.dropped, part.dropped, _DROPPED_COUNTER_FIELDS)
 
     def add(self, new: pb.Connection) -> None:
-        """Add connections with their times. If the log is full, they only count as dropped."""
+        """Add an entry whose timestamps are set. If the log is full, count it as dropped."""
         for name in _TEXT_FIELDS:
             if text := getattr(new, name):
                 setattr(new, name, _printable(text))
@@ -90,7 +90,7 @@ class _Entries:
         is_refused = new.result == pb.CONNECTION_RESULT_REFUSED
         kind = is_refused, new.protocol if new.protocol in _SEPARATELY_LIMITED_PROTOCOLS else 0
         if entry is not None:
-            _add_numbers(entry, new, _COUNTER_FIELDS)
+            _add_counters(entry, new, _COUNTER_FIELDS)
             if new.last_time.ToNanoseconds() >= entry.last_time.ToNanoseconds():
                 # Update in place: protobuf does not free the memory of a replaced field.
                 entry.last_time.FromNanoseconds(new.last_time.ToNanoseconds())
@@ -110,10 +110,10 @@ class _Entries:
                 sent_bytes=new.sent_bytes,
                 received_bytes=new.received_bytes,
             )
-            _add_numbers(self.message.dropped, dropped, _DROPPED_COUNTER_FIELDS)
+            _add_counters(self.message.dropped, dropped, _DROPPED_COUNTER_FIELDS)
 
 
-def _add_numbers(total: object, part: object, fields: tuple[str, ...]) -> None:
+def _add_counters(total: object, part: object, fields: tuple[str, ...]) -> None:
     for name in fields:
         setattr(total, name, min(getattr(total, name) + max(getattr(part, name), 0), _SUM_MAX))
 
@@ -134,9 +134,9 @@ class _OpenLog:
     is_changed: bool = False
     #: The file is not written again before this time.
     next_save_s: float = 0.0
-    #: The names that the relay is known to have, and the DNS answers written since this cache was
-    #: cleared.
+    #: The mappings from addresses to names that were sent to the relay.
     names: dict[Address, str] = field(default_factory=dict)
+    #: The number of DNS answers written since `names` was cleared.
     answer_count: int = 0
 
     def encode(self) -> bytes:
@@ -210,8 +210,8 @@ class ConnectionLogs:
 
         Args:
             sandbox_id: The sandbox.
-            connection: Its texts may be hostile. This call cleans them, sets the times, and sets
-                a count of 0 to 1. Entries with the same texts, port, protocol and result are
+            connection: Its string fields are untrusted. This call cleans them, sets the times, and
+                sets a count of 0 to 1. Entries with the same strings, port, protocol and result are
                 added up.
         """
         log = self._open.get(sandbox_id)
@@ -222,7 +222,7 @@ class ConnectionLogs:
             log.entries.add(connection)
             log.is_changed = True
 
-    def name_addresses(self, sandbox_id: str, name: str, addresses: Sequence[Address]) -> None:
+    def record_dns_answer(self, sandbox_id: str, name: str, addresses: Sequence[Address]) -> None:
         """Log later connections to these addresses under a name.
 
         Call this before the sandbox gets the DNS response.

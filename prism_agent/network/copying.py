@@ -26,7 +26,7 @@ class Endpoint(asyncio.Protocol):
         self.transport: asyncio.Transport = None  # type: ignore[assignment]
         self._other: Endpoint | None = None
         self._buffer = bytearray()
-        self._has_ended = self._has_data = False
+        self._has_received_eof = self._has_data = False
         #: Set when data arrives or the connection ends.
         self._readable = asyncio.Event()
         self._closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -54,7 +54,7 @@ class Endpoint(asyncio.Protocol):
 
     async def read(self, size: int) -> bytes:
         """Return the next `size` bytes, or fewer if the connection ends first."""
-        while len(self._buffer) < size and not self._has_ended and not self._closed.done():
+        while len(self._buffer) < size and not self._has_received_eof and not self._closed.done():
             self._readable.clear()
             await self._readable.wait()
         data = bytes(self._buffer[:size])
@@ -76,7 +76,7 @@ class Endpoint(asyncio.Protocol):
                 if side._buffer:
                     receiver.transport.write(bytes(side._buffer))
                 side.transport.resume_reading()
-                if side._has_ended:
+                if side._has_received_eof:
                     receiver.transport.close()
                 elif side._closed.done():
                     receiver.interrupt()
@@ -116,22 +116,31 @@ class Endpoint(asyncio.Protocol):
         if is_cut_off(self.transport):
             return  # `connection_lost` follows
         # TLS does not support half-closed connections, so this closes both directions.
-        self._has_ended = True
+        self._has_received_eof = True
         if self._other is not None:
             self._other.transport.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Interrupt the other connection, unless one of them has ended."""
+        """Reset the other connection, unless either side has received EOF."""
         self._readable.set()
-        if self._is_server and exc is not None and not self._has_ended and self._other is not None:
+        if (
+            self._is_server
+            and exc is not None
+            and not self._has_received_eof
+            and self._other is not None
+        ):
             rest = _read_rest(self.transport)
             # The kernel resets the connection of a program that has responded and exited without
             # reading all input. The client must still get that response.
-            self._has_ended = self._has_data or bool(rest)
-            if self._has_ended:
+            self._has_received_eof = self._has_data or bool(rest)
+            if self._has_received_eof:
                 self._other.transport.write(rest)
                 self._other.transport.close()
-        if self._other is not None and not self._has_ended and not self._other._has_ended:
+        if (
+            self._other is not None
+            and not self._has_received_eof
+            and not self._other._has_received_eof
+        ):
             self._other.interrupt()
         if not self._closed.done():
             self._closed.set_result(None)

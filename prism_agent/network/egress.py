@@ -297,7 +297,7 @@ class NetworkManager:
         try:
             find_peer = partial(self.private_networks.find, sandbox_id)
             log = DnsLog(
-                partial(self.connections.name_addresses, sandbox_id),
+                partial(self.connections.record_dns_answer, sandbox_id),
                 partial(self.connections.add, sandbox_id),
             )
             await self.dns_servers.add(

@@ -12,7 +12,7 @@ _NETLINK_NETFILTER: Final = 12
 _SOL_NETLINK, _NETLINK_NO_ENOBUFS = 270, 5
 #: Length, type, flags, sequence number and sender of a netlink message.
 _HEADER: Final = struct.Struct("=IHHII")
-_CONFIGURE, _REQUEST_WITH_ANSWER = 0x0401, 0x0005
+_CONFIGURE, _NLM_F_REQUEST_ACK = 0x0401, 0x0005
 _COMMAND, _MODE, _QUEUE_LENGTH = 1, 2, 5
 _BIND, _COPY_PACKET = 1, 2
 #: Enough for the longest IPv4 header and a TCP header.
@@ -36,9 +36,10 @@ def listen() -> int:
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
     with socket.socket(socket.AF_NETLINK, kind, _NETLINK_NETFILTER) as reports:
         reports.setsockopt(_SOL_NETLINK, _NETLINK_NO_ENOBUFS, 1)
-        header = _HEADER.pack(_HEADER.size + len(body), _CONFIGURE, _REQUEST_WITH_ANSWER, 0, 0)
+        header = _HEADER.pack(_HEADER.size + len(body), _CONFIGURE, _NLM_F_REQUEST_ACK, 0, 0)
         reports.send(header + body)
-        # The kernel has replied when `send` returns. No report comes first: there is no device yet.
+        # The kernel has replied when `send` returns. No packet log can arrive before the reply,
+        # because the network interface does not exist yet.
         (code,) = struct.unpack_from("=i", reports.recv(4096), _HEADER.size)
         if code:
             hint = ": run 'modprobe nfnetlink_log'" if -code == errno.EINVAL else ""

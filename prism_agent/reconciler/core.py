@@ -323,7 +323,7 @@ class Reconciler(Transitions):
     def start_is_slow(self, sandbox_id: str) -> list[Action]:
         """Handle a `Start` that may take minutes. It no longer counts for `starts_max`."""
         self._starting.discard(sandbox_id)
-        self._slow.add(sandbox_id)
+        self._slow_starts.add(sandbox_id)
         return self._start_next()
 
     def image_missing(self, sandbox_id: str) -> list[Action]:

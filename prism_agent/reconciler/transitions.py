@@ -90,11 +90,11 @@ class Transitions:
     #: Invariant: together, these two sets hold exactly the IDs of the sandboxes that are STARTING.
     #: Only `_starting` counts for `starts_max`.
     _starting: set[str] = field(default_factory=set, init=False)
-    _slow: set[str] = field(default_factory=set, init=False)
+    _slow_starts: set[str] = field(default_factory=set, init=False)
 
     def _end_start(self, sandbox_id: str) -> None:
         self._starting.discard(sandbox_id)
-        self._slow.discard(sandbox_id)
+        self._slow_starts.discard(sandbox_id)
 
     def _enqueue(self, sandbox: Sandbox) -> list[Action]:
         sandbox.phase = Phase.QUEUED
@@ -178,9 +178,9 @@ class Transitions:
         if sorted(queued) != sorted(self._queue):
             raise AssertionError(f"{queued} are QUEUED, but the queue holds {list(self._queue)}")
         starting = {key for key, each in self.sandboxes.items() if each.phase is Phase.STARTING}
-        if not self._slow <= starting:
-            raise AssertionError(f"{self._slow} start slowly, but {starting} are STARTING")
-        starting -= self._slow
+        if not self._slow_starts <= starting:
+            raise AssertionError(f"{self._slow_starts} start slowly, but {starting} are STARTING")
+        starting -= self._slow_starts
         if starting != self._starting:
             raise AssertionError(f"{starting} are STARTING, but {self._starting} are counted")
         if len(starting) > self.starts_max:

@@ -94,7 +94,7 @@ class FakeGuest:
     async def thaw(self) -> None:
         """Do nothing."""
 
-    def share_disk(self, target: Path) -> bool:
+    def reflink_disk(self, target: Path) -> bool:
         """Return False: it has no disk."""
         del target
         return False

@@ -34,7 +34,7 @@ class SandboxLocation:
     """The user id, disk and cgroup by which the node knows a sandbox.
 
     Attributes:
-        uid: The host's id of its root.
+        uid: The host uid of the sandbox's root user.
         disk: Its own disk.
         cgroups: The cgroups of all sandboxes; None: this one has none.
         cgroup: The name of its cgroup.
@@ -97,7 +97,7 @@ class ProcessGuest:
         return 0
 
     async def find_user(self, text: str) -> User:
-        """Find a user in the node's view of its /etc/passwd and /etc/group."""
+        """Look up a user in the sandbox's /etc/passwd and /etc/group, read from the node."""
         if is_root(text):
             return ROOT
         if self._is_closed:
@@ -119,7 +119,7 @@ class ProcessGuest:
             return self._file_server.open_root()
 
     def open_files(self, access: FileAccess) -> Files:
-        """Begin a file call below its root directory."""
+        """Begin a file call under the sandbox's root directory."""
         return NodeFiles(self._open_root(), self._location.uid, access)
 
     def connect(self, link: SupervisorLink) -> PortForward:
@@ -148,7 +148,7 @@ class ProcessGuest:
         if self._location.cgroups is not None:
             await asyncio.to_thread(self._location.cgroups.thaw, self._location.cgroup)
 
-    def share_disk(self, target: Path) -> bool:
+    def reflink_disk(self, target: Path) -> bool:
         """Copy the mounted disk with a reflink. Return False if the node's file system cannot."""
         return freeze.reflink_mounted_disk(self._location.disk, target)
 

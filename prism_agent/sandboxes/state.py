@@ -137,7 +137,9 @@ class AgentState:
         try:
             self.journal.write(record)
         except OSError as error:
-            log_warning("a failed sandbox keeps its memory", record, error)
+            log_warning(
+                "cannot record a sandbox's failure; its output stays in memory", record, error
+            )
             return
         await handle.execs.move_output_to_disk()
 

@@ -138,8 +138,8 @@ async def _find_problem(
     region = connection.region
     if region and tag_of_sandbox(sandbox.id) != tag_of_region(region):
         return (
-            f"the sandbox is older than the region {region}, so only a gateway in that region "
-            "can open the URL: set PRISM_GATEWAY"
+            f"the sandbox was created before its cluster became the region {region}, so only a "
+            "gateway in that region can open the URL: set PRISM_GATEWAY"
         )
     try:
         async with asyncio.timeout(timeout_s or _CHECK_TIMEOUT_S):

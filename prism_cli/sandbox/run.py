@@ -88,9 +88,9 @@ def run(
     request = make_request(name, **given)
     if snapshot:
         # Imported here, because most runs do not need it.
-        from prism_cli.sandbox.create.start import start_from_snapshot
+        from prism_cli.sandbox.create.start import apply_snapshot_option
 
-        start_from_snapshot(settings, request, snapshot)
+        apply_snapshot_option(settings, request, snapshot)
     terminal = local_terminal(tty)
     start = make_start(
         argv, stdin=interactive, tty=tty, env=None, cwd=cwd, user=user, timeout=timeout

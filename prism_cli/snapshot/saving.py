@@ -148,7 +148,7 @@ def fork(
     request = make_request(new_name, **given)
     client = Client(settings.client_config())
     batch = fork_sandbox(client.connection, name, request, count, memory=not without_memory)
-    run_creates(settings, client, batch, wait=True, is_one_call=True)
+    run_creates(settings, client, batch, wait=True, fails_as_a_whole=True)
     forks = batch.succeeded.values()
     if not without_memory and any(it.runtime == "vm" and not it.can_save_memory for it in forks):
         print_message(

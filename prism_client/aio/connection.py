@@ -42,7 +42,7 @@ from prism_client.members import ASK_INTERVAL_S, members_of
 from prism_contract import limits
 from prism_contract.addresses import is_local
 from prism_contract.errors import OverloadedError, PrismError
-from prism_contract.regions import HERE, is_choice
+from prism_contract.regions import HERE, is_region_pattern
 from prism_contract.rpc.status import RemoteError
 from prism_contract.rpc.trust import Authorities, UntrustedError
 
@@ -180,7 +180,7 @@ class Connection:
 
     def in_one_region(self) -> "Connection":
         """Return a connection whose new sandboxes are never passed on to another region."""
-        cluster_chooses = not self.config.region or is_choice(self.config.region)
+        cluster_chooses = not self.config.region or is_region_pattern(self.config.region)
         return self.in_region(HERE) if cluster_chooses else self
 
     def name_of(self, sandbox: sandbox_pb2.Sandbox) -> str:
@@ -192,7 +192,7 @@ class Connection:
     def region(self) -> str:
         """The name of the region that serves all calls. Empty if the cluster chooses."""
         region = self.config.region
-        return "" if region == HERE or is_choice(region) else region
+        return "" if region == HERE or is_region_pattern(region) else region
 
     @property
     def address(self) -> str:

@@ -50,7 +50,7 @@ class AsyncSnapshots:
         return SnapshotInfo.from_proto(await get_snapshot(self._connection, name))
 
     async def open(self, name: str) -> AsyncSnapshot:
-        """Return a snapshot as `Sandbox.snapshot` does, to read and compare its files.
+        """Return a handle for reading and comparing the files of a snapshot.
 
         Raises:
             NotFoundError: This region has no snapshot with this name.
@@ -153,7 +153,7 @@ class AsyncImages:
         node_selector: Mapping[str, str] | None = None,
         on_result: Callable[[WarmedImage], None] | None = None,
     ) -> Sequence[WarmedImage]:
-        """Prepare the images of a whole suite, so that their sandboxes start within a second.
+        """Pull many images in advance, so that their sandboxes start within a second.
 
         Each image is pulled on one node. Other nodes then fetch from that node only the data that
         their sandboxes read. An image that fails or does not fit raises no error: see its `reason`.

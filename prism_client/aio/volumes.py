@@ -45,7 +45,7 @@ class AsyncVolumes:
                 loss of a node. All nodes must mount it (`prism-agent --network-volumes`).
 
         Raises:
-            AlreadyExistsError: There is a volume with this name that is different.
+            AlreadyExistsError: A volume with this name exists, but has other settings.
             WrongStateError: The nodes have no network storage in common.
         """
         request = pb.CreateVolumeRequest(

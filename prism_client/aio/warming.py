@@ -20,7 +20,7 @@ from prism_contract.image_names import parse_image
 
 #: Default and maximum number of concurrent pulls. Registries limit the pulls of one client.
 JOBS, JOBS_MAX = 8, 256
-#: The fraction of a node's disk space for images that a suite gets by default. The size of an image
+#: The default budget, as a fraction of a node's image cache. The size of an image
 #: is known only after its pull, and a node that runs out of space evicts the images of earlier
 #: pulls.
 _DEFAULT_DISK_FRACTION: Final = 0.8
@@ -31,7 +31,7 @@ _NODE_PULLS_MAX: Final = 3
 _CONCURRENT_QUERIES_MAX: Final = 32
 #: The reason for an image that did not fit.
 NO_ROOM: Final = "NO_ROOM"
-_CACHED: Final = "the node has an earlier pull, which is ready"
+_CACHED: Final = "using the image that is cached on the node"
 _NODE_IS_FULL: Final = "IMAGE_DISK_FULL"
 _NODE_IS_GONE: Final = "NODE_UNREACHABLE"
 
@@ -47,8 +47,8 @@ class _Node:
     #: The sizes of the suite's layers by their digests. Images can share them.
     layers: dict[str, int] = field(default_factory=dict)
     pulls: int = 0
-    #: Whether an image smaller than the whole budget did not fit. If so, the node gets no more
-    #: images of unknown size.
+    #: Whether an image did not fit, although it would fit into an empty budget. If so, the node
+    #: gets no more images of unknown size.
     is_full: bool = False
     #: Why the node is unreachable; None if it is reachable.
     failure: PrismError | None = None
@@ -80,7 +80,7 @@ async def warm_images(
             results[reference] = await warming.warm(reference)
             on_result(results[reference])
 
-    await warming.note_images()
+    await warming.load_initial_images()
     async with TaskGroup() as workers:
         for _ in range(jobs):
             workers.create_task(work())
@@ -129,7 +129,7 @@ class _Warming:
         self._nodes = {node.name: node for node in nodes}
         self._pull_has_ended = asyncio.Condition()
 
-    async def note_images(self) -> None:
+    async def load_initial_images(self) -> None:
         """Record which images the nodes already have."""
         for image in (await list_images(self._connection))[0]:
             for copy in image.copies:

@@ -194,8 +194,8 @@ def _part(files: list[File], span: range | None = None) -> Part:
     key = hashlib.sha256(b"" if span is None else b"%d %d " % (span.start, span.stop))
     size_bytes = len(_CUT) if span is None else 0
     for file in files:
-        path, kind, size, version, is_program = file
-        key.update(b"%s\0%s %d %d %s\0" % (path, kind.value, size, is_program, version))
+        path, kind, size, version, is_executable = file
+        key.update(b"%s\0%s %d %d %s\0" % (path, kind.value, size, is_executable, version))
         start, stop = (0, size) if span is None else (span.start, span.stop)
         size_bytes += stop - start + (-size % BLOCK if stop == size else 0)
         if not start:
@@ -206,7 +206,7 @@ def _part(files: list[File], span: range | None = None) -> Part:
 
 def _header(file: File) -> bytes:
     """Return the header of a file. All users of a sandbox may read the file."""
-    mode = 0o644 if file.kind is Kind.FILE and not file.is_program else 0o755
+    mode = 0o644 if file.kind is Kind.FILE and not file.is_executable else 0o755
     target = file.version if file.kind is Kind.SYMLINK else b""
     return encode(Entry(file.path, file.kind, mode, 0, 0, MODIFIED_S * 10**9, file.size, target))
 

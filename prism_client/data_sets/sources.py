@@ -31,7 +31,7 @@ class File(NamedTuple):
     kind: Kind
     size: int = 0
     version: bytes = b""
-    is_program: bool = False
+    is_executable: bool = False
 
 
 class Source(Protocol):
@@ -79,8 +79,8 @@ class _Directory:
                     elif stat.S_ISLNK(status.st_mode):
                         yield File(path, Kind.SYMLINK, 0, os.readlink(entry.path))
                     elif stat.S_ISREG(status.st_mode):
-                        is_program = bool(status.st_mode & stat.S_IXUSR)
-                        yield File(path, Kind.FILE, status.st_size, _version(status), is_program)
+                        is_executable = bool(status.st_mode & stat.S_IXUSR)
+                        yield File(path, Kind.FILE, status.st_size, _version(status), is_executable)
                     else:
                         raise ClientError(
                             f"{os.fsdecode(entry.path)} is a pipe, a socket or a device: a data "

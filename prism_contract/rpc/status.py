@@ -16,7 +16,8 @@ DETAILS_KEY: Final = "grpc-status-details-bin"
 #: Key of the initial metadata that repeats the error status. If a call fails while the client is
 #: still sending, gRPC can lose the final status, but it delivers the initial metadata.
 FAILURE_KEY: Final = "prism-failure-bin"
-#: gRPC drops a response with more than 8 KiB of trailers, which hold the message up to three times.
+#: gRPC drops a response with more than 8 KiB of trailers, and the trailers contain up to three
+#: copies of the error message.
 _MESSAGE_LENGTH_MAX: Final = 1000
 
 #: gRPC status by error class. A class that is missing here has the status of its base class.

@@ -1,6 +1,7 @@
 """SecretService: the secrets of projects, in the replicated state (docs/adr/0073).
 
-No method returns a value. The functions check secrets, and their uses in the spec of a sandbox.
+No RPC returns the value of a secret. The functions of this module validate secrets, and the
+references to secrets in sandbox specs.
 """
 
 import contextlib
@@ -33,7 +34,7 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.forward import Context, accept_missing
-from prism_control.api.waiter import wait_if_leaving
+from prism_control.api.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.results import Refused
@@ -133,7 +134,7 @@ class SecretServicer(secret_pb2_grpc.SecretServiceServicer):
                 for row in machine.sandboxes()
                 if any(use.name == command.name for use in row.spec.secrets)
             ]
-            await wait_if_leaving(self._api, users, left_s)
+            await wait_for_pending_deletes(self._api, users, left_s)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 
@@ -209,7 +210,7 @@ def _parse_header(text: str) -> str:
 
 
 def add_hosts(spec: Spec, find: Callable[[str], SecretRow | None]) -> Spec:
-    """Return a spec whose secrets name the hosts for which they were created.
+    """Return the spec with the allowed hosts of each secret filled in.
 
     Args:
         spec: The spec of a new sandbox.
@@ -259,7 +260,7 @@ def parse_secrets(
         name = validate_secret_name(use.name, field)
         if use.env and use.path:
             raise InvalidArgumentError(
-                f"{field}: secret {name} has both a variable and a path: name it twice instead",
+                f"{field}: secret {name} has both a variable and a path: list it once for each",
                 field=field,
             )
         if use.path:
@@ -270,7 +271,8 @@ def parse_secrets(
         target = use.path or variable
         if target in targets:
             raise InvalidArgumentError(
-                f"{field}: {shorten(target)} has another value already", field=field
+                f"{field}: {shorten(target)} is already set by another secret or variable",
+                field=field,
             )
         targets.add(target)
         parsed.append(SecretUse(name, variable, use.path))

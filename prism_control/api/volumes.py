@@ -23,7 +23,7 @@ from prism_control.api.context import (
 )
 from prism_control.api.forward import Context, accept_missing
 from prism_control.api.validation import format_size
-from prism_control.api.waiter import wait_if_leaving
+from prism_control.api.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import timestamp
 from prism_control.state.machine import Machine
 from prism_control.state.nodes import NETWORK_VOLUMES_LABEL, NodeRow, NodeState
@@ -114,7 +114,7 @@ class VolumeServicer(volume_pb2_grpc.VolumeServiceServicer):
         async def remove(request: pb.DeleteVolumeRequest, left_s: float) -> empty_pb2.Empty:
             machine = self._api.machine()
             _find(machine, request.name)
-            await wait_if_leaving(self._api, machine.sandboxes_with(command.name), left_s)
+            await wait_for_pending_deletes(self._api, machine.sandboxes_with(command.name), left_s)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -339,7 +339,9 @@ def _not_ready(sandbox_id: str, row: SandboxRow | None) -> WrongStateError | San
     return error
 
 
-async def wait_if_leaving(api: ApiContext, users: Collection[SandboxRow], left_s: float) -> None:
+async def wait_for_pending_deletes(
+    api: ApiContext, users: Collection[SandboxRow], left_s: float
+) -> None:
     """If all of these sandboxes are being deleted, wait until they are gone.
 
     Clients often delete a sandbox, and immediately afterwards the volume or the secret that only

@@ -25,7 +25,7 @@ _CPU_SHARE: Final = 0.2
 _BURST_S: Final = 0.5
 
 
-class _Allowance:
+class _TokenBucket:
     """The creates that a project may start now (a token bucket with room for one second)."""
 
     __slots__ = ("creates", "next_retry_s", "updated_s")
@@ -66,7 +66,7 @@ class CreateRates:
         self._machine = machine
         self._now_s = now_s
         #: The allowance of each project that has a rate limit.
-        self._allowances: dict[str, _Allowance] = {}
+        self._allowances: dict[str, _TokenBucket] = {}
 
     def __len__(self) -> int:
         """Return the number of projects whose creates are counted."""
@@ -96,7 +96,7 @@ class CreateRates:
         allowance = self._allowances.get(project)
         if allowance is None:
             self._forget_unlimited()
-            allowance = self._allowances[project] = _Allowance(now_s, per_second)
+            allowance = self._allowances[project] = _TokenBucket(now_s, per_second)
         retry_after_s = allowance.take(now_s, per_second, count)
         if retry_after_s:
             raise QuotaExceededError(

@@ -13,8 +13,7 @@ class InventoryTracker:
 
     def __init__(self) -> None:
         self._objects: dict[str, ReportedObject] = {}
-        #: Numbers of complete objects that the agent has left out, and that this tracker has
-        #: refused.
+        #: Two counts of complete objects: omitted by the agent, and refused by this tracker.
         self._unlisted = self._refused = 0
         #: An ordered set of the references for which the replicated state may be outdated.
         self._changed: dict[str, None] = {}
@@ -40,7 +39,7 @@ class InventoryTracker:
                 self._refused += not each.is_partial
 
     def take_changes(self) -> tuple[Inventory, tuple[str, ...]]:
-        """Return the new and the removed objects since the last call, as for `SetNodeImages`."""
+        """Return the objects added and removed since the last call, for `SetNodeImages`."""
         changed, self._changed = self._changed, {}
         listed = tuple(filter(None, map(self._objects.get, changed)))
         gone = tuple(each for each in changed if each not in self._objects)

@@ -12,7 +12,12 @@ from prism.sandbox.v1 import sandbox_pb2
 
 from prism_contract.image_names import SHARED, SNAPSHOT, add_owner, split_owner, without_owner
 from prism_control.scheduler.assignments import needs_spec
-from prism_control.state.model import NO_SUITABLE_NODE, SandboxRow, is_saved_or_saving, start_image
+from prism_control.state.model import (
+    NO_SUITABLE_NODE,
+    SandboxRow,
+    image_to_start_from,
+    is_saved_or_saving,
+)
 from prism_control.state.nodes import (
     CERTIFIED_LABEL,
     EGRESS_LABEL,
@@ -251,7 +256,7 @@ def assignment_proto(row: SandboxRow, *, with_spec: bool = False) -> agent_pb2.A
         # Clients see names without the project, but agents must tell the projects apart.
         sent = proto.spec  # each access to a message field creates an object
         sent.image, sent.downloads = spec.image, spec.downloads
-        if (image := start_image(row)) != spec.image:
+        if (image := image_to_start_from(row)) != spec.image:
             proto.pin = image
         if row.saved is not None and image == row.saved.copy:
             sent.image = add_owner(split_owner(image)[0], SNAPSHOT + row.saved.name)

@@ -64,7 +64,7 @@ def read_keys(path: Path) -> tuple[bytes, ...]:
 class SecretCipher:
     """Encrypts with the first key that all control nodes have, and decrypts with any key.
 
-    Without keys, texts stay as they are.
+    Without keys, values are stored as plaintext.
 
     Args:
         keys: The keys of this control node. Each has 32 bytes.
@@ -84,7 +84,7 @@ class SecretCipher:
 
     @property
     def key_ids(self) -> tuple[str, ...]:
-        """The ids of the keys, which other members may know."""
+        """The ids of the keys. They are safe to share with other members."""
         return tuple(self._ciphers)
 
     def record_keys(self, member_id: MemberId, key_ids: Collection[str]) -> None:
@@ -94,12 +94,12 @@ class SecretCipher:
     # ── Encryption ───────────────────────────────────────────────────────────────────────────
 
     def encrypt(self, name: str, text: str) -> str:
-        """Return a text for the log.
+        """Return the ciphertext to store in the Raft log.
 
         Args:
             name: The name of the secret in the state, which includes the project. The result can be
                 decrypted only with the same name.
-            text: The text.
+            text: The plaintext.
 
         Raises:
             WrongStateError: The control nodes have different keys.
@@ -112,7 +112,7 @@ class SecretCipher:
         return f"{ENCRYPTED}{key_id}{base64.b64encode(data).decode()}"
 
     def decrypt(self, name: str, value: str) -> str:
-        """Return the text of a value in the state.
+        """Return the plaintext of a stored value.
 
         Raises:
             WrongStateError: This control node does not have its key.
@@ -131,7 +131,7 @@ class SecretCipher:
             nonce, encrypted = data[:_NONCE_BYTES], data[_NONCE_BYTES:]
             return cipher.decrypt(nonce, encrypted, name.encode()).decode()
         except (InvalidTag, ValueError):
-            raise _error("it is damaged in the state of the cluster") from None
+            raise _error("its stored ciphertext is corrupt") from None
 
     def can_decrypt(self, value: str) -> bool:
         """Whether this control node has the key of a value."""
@@ -152,7 +152,7 @@ class SecretCipher:
             "to the file"
         )
 
-    def needs_key(self, value: str, key_id: str) -> bool:
+    def needs_reencryption(self, value: str, key_id: str) -> bool:
         """Whether a value can be encrypted with this key, but is not."""
         return bool(
             key_id

@@ -1,6 +1,6 @@
 """The certificate authority that the control nodes make for themselves (docs/adr/0122).
 
-Each control node has its key in the data directory, and signs its own certificate with it.
+Each control node stores the CA key in its data directory, and signs its own certificate with it.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ logger = logging.getLogger(__name__)
 
 #: All tokens contain the fingerprint of the authority, so it must outlive the cluster.
 _AUTHORITY_DAYS: Final = 30 * 365
-#: First line of the file of an authority that a running cluster has given to this control node.
+#: First line of the CA file if the CA came from a running cluster.
 _FINAL_MARKER: Final = b"# of a cluster\n"
 _RENEWAL_CHECK_INTERVAL_S: Final = 3600.0
 

@@ -47,7 +47,7 @@ async def keep_encrypted(cipher: SecretCipher, replica: Replica, batcher: Batche
             _report_unreadable(
                 cipher, [each for each in stored if not cipher.can_decrypt(each.value)]
             )
-            due = [each for each in stored if cipher.needs_key(each.value, key_id)]
+            due = [each for each in stored if cipher.needs_reencryption(each.value, key_id)]
             if not due:
                 finished = key_id
             elif count := await _reencrypt(cipher, due, batcher):

@@ -160,7 +160,7 @@ class Replicator:
                 row = await sources.with_content_digest(self._api, row)
                 return row, fingerprints_of((row.sandbox_id, row.reference, row.previous))
             await asyncio.sleep(_INTERVAL_S)
-        image, _ = await sources.ask_node(self._api, row, node)
+        image, _ = await sources.check_node_has_object(self._api, row, node)
         # The versions of a data set share chunks, but no layer.
         return row, fingerprints_of(
             (row.id, without_tag(row.name), *image.layer_blobs[:_LAYER_FINGERPRINTS_MAX])

@@ -12,7 +12,7 @@ from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
 from prism_control.api.access.authority import Authority
 from prism_control.api.access.service import AccessServicer
-from prism_control.api.access.wrong_tokens import WrongTokens
+from prism_control.api.access.wrong_tokens import AuthFailureLimiter
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.api.cluster import ClusterView
 from prism_control.api.context import ApiContext
@@ -140,7 +140,7 @@ class ControlNode:
             self._read_barrier,
             directory.path,
             lambda: self._replica.machine.ticket_key,
-            WrongTokens(self._metrics.access),
+            AuthFailureLimiter(self._metrics.access),
             lambda sandbox_id: is_elsewhere(self._replica.machine, self._region(), sandbox_id),
             lambda name, admission: self._replica.machine.admits(name, admission),
             insecure=settings.insecure,

@@ -94,7 +94,9 @@ def send(state: MemberState, replication: Replication) -> None:
         # This leader will step down soon, so the others need all its entries immediately.
         replication.replicates_to_all = True
     replication.send_all(state.commit, state.snapshot)
-    if state.transfer is not None and state.transfer.take_due(replication, state.log.last_index):
+    if state.transfer is not None and state.transfer.take_timeout_now(
+        replication, state.log.last_index
+    ):
         state.outbox.send_now(TimeoutNow(state.config.id, state.transfer.to, state.term))
     if _is_removed(state):
         _step_down(state, replication)

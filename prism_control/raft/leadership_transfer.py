@@ -23,14 +23,13 @@ class Transfer:
         self.to = to
         #: The term in which this member leads.
         self._term = term
-        #: The transfer ends after an election timeout, so that proposals are not refused for
-        #: longer.
+        #: Proposals are refused during a transfer, so it is aborted after one election timeout.
         self._ticks_left = ticks_max
-        #: Whether TimeoutNow was sent. It is sent only once, because the other member may lose the
-        #: election.
+        #: Whether TimeoutNow was sent. It is sent only once: if the target loses the election, a
+        #: repeat would start another election.
         self._was_sent = False
 
-    def take_due(self, replication: Replication, last_index: int) -> bool:
+    def take_timeout_now(self, replication: Replication, last_index: int) -> bool:
         """Return True once, when the other member has all entries and should start an election."""
         if self._was_sent or replication.progress[self.to].match < last_index:
             return False

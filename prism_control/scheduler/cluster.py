@@ -228,7 +228,7 @@ class ClusterView:
 
     def ask_for_kept_room(self, shape: Shape, now_ms: int) -> None:
         """Ask private networks of other projects to release reserved room that a shape needs."""
-        view = self.private_networks.release_room(shape, self.usable(shape), now_ms)
+        view = self.private_networks.release_reservation(shape, self.usable(shape), now_ms)
         if view is not None:
             self.capacity_freed(view)
 

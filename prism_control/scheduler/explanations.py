@@ -13,7 +13,7 @@ from prism_control.scheduler.pending import (
     ShapeQueue,
     no_suitable_node,
 )
-from prism_control.scheduler.private_networks import whole_shape
+from prism_control.scheduler.private_networks import network_total_shape
 from prism_control.scheduler.views import NodeView, Shape
 from prism_control.state.commands import Explanation
 from prism_control.state.model import NO_SUITABLE_NODE, REFUSALS_MAX, PlacementRefusal
@@ -48,7 +48,7 @@ def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int]
     if shape.returns or NODE_LABEL in dict(shape.node_selector) or cluster.tied_to(shape):
         return None
     if shape.private is not None:
-        return whole_shape(shape), 1
+        return network_total_shape(shape), 1
     if not shape.volumes:
         return shape, count
     # The first sandbox decides the node of the volume, so further nodes would be of no use.
@@ -129,7 +129,7 @@ class Explainer:
             return _with_forecast(Diagnosis(KEPT_MESSAGE), scaling)
         if diagnosis := self._explain_tie(queue):
             return diagnosis
-        shape = whole_shape(shape)
+        shape = network_total_shape(shape)
         capable = [view for view in self._nodes.values() if view.could_run(shape)]
         if scaling.message and not capable:
             return scaling
@@ -179,7 +179,7 @@ class Explainer:
             why = cluster.gangs.explain(shape, tied, queue.members)
             if why is not None and (why.reason == NO_SUITABLE_NODE or not tied[0].refusal(shape)):
                 return why
-        needed = shape if has_network else whole_shape(shape)
+        needed = shape if has_network else network_total_shape(shape)
         return cluster.volumes.explain(needed, self._nodes) or cluster.private_networks.explain(
             shape
         )

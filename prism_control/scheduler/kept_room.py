@@ -84,6 +84,6 @@ def _ask_networks(demand: _Demand, cluster: ClusterView, now_ms: int) -> None:
     # A shape always needs a slot, but an update and a move need none.
     spare = ResourceAmounts(slots=1 - more.slots)
     view.allocate(spare, -1)
-    if more != NO_RESOURCES and cluster.private_networks.release_room(shape, [view], now_ms):
+    if more != NO_RESOURCES and cluster.private_networks.release_reservation(shape, [view], now_ms):
         cluster.capacity_freed(view)
     view.allocate(spare, 1)

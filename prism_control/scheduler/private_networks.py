@@ -1,15 +1,15 @@
 """Places the sandboxes of a private network on one node.
 
-The first sandbox of a network binds it to a node that has room for all its sandboxes, and the room
-is kept for those that do not exist yet. Otherwise several networks could each wait for the room
-that the others occupy. The binding ends with the last sandbox.
+Placing the first sandbox of a network binds the network to a node with capacity for all members.
+Capacity is reserved there for the members that do not exist yet. Otherwise several networks could
+each wait for the capacity that the others occupy. The binding ends with the last sandbox.
 
 Reserved room counts towards the share of the network's project. If another project needs the room,
 the network releases it: at once if its project has more than its share, and otherwise after
 `_KEPT_MS`.
 
-The reservation of a network only grows at a placement, or by room that its own sandboxes free.
-Otherwise any change of a sandbox would let the network take room that is held for a turn.
+A reservation grows only when a member is placed or frees resources. Otherwise any change of a
+sandbox would let the network take capacity that is reserved for the next queued sandbox.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from prism_control.state.specs import NO_RESOURCES, ResourceAmounts, plain_name
 
 #: How long a network can keep room that another project needs.
 _KEPT_MS: Final = 120_000
-#: Nodes on which one search looks for kept room.
+#: Maximum number of nodes on which one search looks for reserved capacity.
 _NODES_MAX: Final = 32
 
 
@@ -37,10 +37,10 @@ class _Network:
     def __init__(self, node_id: str, project: str) -> None:
         self.node_id = node_id
         self.project = project
-        #: Since when another project needs the kept room; None: none has needed it.
+        #: When another project first needed the reserved capacity, or None.
         self.wanted_since_ms: int | None = None
         #: Whether the network has released its room to another project.
-        self.has_released_room = False
+        self.has_released_reservation = False
         #: Shapes of the placed sandboxes, by id.
         self.members: dict[str, Shape] = {}
         #: The node of each sandbox. The nodes differ only while the events of a move arrive.
@@ -123,8 +123,8 @@ class PrivateNetworks:
         if view is not None:
             view.allocate(network.kept, -1)
         network.kept = NO_RESOURCES
-        if view is not None and not network.has_released_room:
-            # Only the amount that the first sandbox requested for the network is known to fit.
+        if view is not None and not network.has_released_reservation:
+            # Cap the reservation: only the first sandbox's request was checked against the node.
             missing = _missing(network.members.values())
             network.kept = view.free_part(minus(missing, minus(missing, limit)))
             view.allocate(network.kept, 1)
@@ -136,7 +136,9 @@ class PrivateNetworks:
         if not keeping:
             del self._reserving_by_node[network.node_id]
 
-    def release_room(self, shape: Shape, nodes: Sequence[NodeView], now_ms: int) -> NodeView | None:
+    def release_reservation(
+        self, shape: Shape, nodes: Sequence[NodeView], now_ms: int
+    ) -> NodeView | None:
         """Release room that networks of other projects have reserved, if a shape is entitled to it.
 
         Args:
@@ -153,7 +155,7 @@ class PrivateNetworks:
             else []
         )
         first = int(self._uniform() * len(views)) if len(views) > _NODES_MAX else 0
-        whole = shape if self.is_bound(shape) else whole_shape(shape)
+        whole = shape if self.is_bound(shape) else network_total_shape(shape)
         for view in (views[first:] + views[:first])[:_NODES_MAX]:
             others = [
                 each
@@ -166,7 +168,7 @@ class PrivateNetworks:
             for network in reversed(due):
                 # The newest network releases its room first.
                 if not view.fits(whole) and self._must_release(network, shape.project, now_ms):
-                    network.has_released_room = True
+                    network.has_released_reservation = True
                     self._reserve(network, NO_RESOURCES)
             if due:
                 return view
@@ -183,7 +185,7 @@ class PrivateNetworks:
     def choose(
         self, shape: Shape, suitable: Sequence[NodeView], with_image: Sequence[NodeView]
     ) -> NodeView | None:
-        """Return the node of the network if it has room; for a new network, one with room for all.
+        """Return the network's node if the sandbox fits; for a new network, a node for all members.
 
         Args:
             shape: Shape of a sandbox with a private network.
@@ -194,7 +196,7 @@ class PrivateNetworks:
         if network is not None:
             bound = [view for view in suitable if view.row.id == network.node_id]
             return bound[0] if bound and self._fits(bound[0], shape, network) else None
-        whole = whole_shape(shape)
+        whole = network_total_shape(shape)
         for views in (with_image, suitable):
             with_slots = [view for view in views if view.slots_free >= _slots(shape)]
             view = Candidates(with_slots, whole).choose(whole, self._uniform)
@@ -237,7 +239,7 @@ class PrivateNetworks:
         return fits
 
 
-def whole_shape(shape: Shape) -> Shape:
+def network_total_shape(shape: Shape) -> Shape:
     """Return a shape that is large enough for all sandboxes of its private network together."""
     needed = NO_RESOURCES if shape.private is None else shape.private.needed
     return shape._replace(

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple, TypeAlias
 from prism_contract.downloads import Mode, owned_downloads
 from prism_contract.image_names import SNAPSHOT, forked_from, short_name, without_owner
 from prism_contract.names import HOST_IMAGE
-from prism_control.state.model import SandboxRow, SandboxState, gang_of, start_image
+from prism_control.state.model import SandboxRow, SandboxState, gang_of, image_to_start_from
 from prism_control.state.node_groups import NodeGroupRow
 from prism_control.state.nodes import (
     EGRESS_LABEL,
@@ -150,7 +150,9 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
     """Return the shape of a sandbox that waits. A QUEUED sandbox already has a node."""
     shape = shape_of(row.spec, row.project)
     if row.saved is not None:
-        shape = shape_of_stopped(row)._replace(image=start_image(row), image_name=row.saved.name)
+        shape = shape_of_stopped(row)._replace(
+            image=image_to_start_from(row), image_name=row.saved.name
+        )
     elif row.state is not SandboxState.PENDING:
         shape = shape._replace(memory_format="")
     if row.state is SandboxState.PENDING:

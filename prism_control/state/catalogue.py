@@ -16,7 +16,14 @@ from msgspec.structs import replace
 from prism_contract.image_names import SHARED, add_owner, short_name, split_owner, without_owner
 from prism_contract.limits import MIB
 from prism_control.state.nodes import Inventory, ReportedObject
-from prism_control.state.objects import OF_SANDBOXES, Kind, Lease, NodeReport, SavedRow, Series
+from prism_control.state.objects import (
+    SANDBOX_OWNED_KINDS,
+    Kind,
+    Lease,
+    NodeReport,
+    SavedRow,
+    Series,
+)
 from prism_control.state.stored import StoredCopies
 from prism_daemon_base.objects import (
     is_object,
@@ -354,7 +361,7 @@ class Catalogue:
         while candidates:
             if (row := self.rows.get(reference := candidates.pop())) is None:
                 continue
-            has_name = row.is_named and row.kind not in OF_SANDBOXES
+            has_name = row.is_named and row.kind not in SANDBOX_OWNED_KINDS
             if not (has_name or reference in self._pins or reference in self._children):
                 self._remove(row)
                 candidates += (row.parent, *filter(self._drop_pin, row.mounted))

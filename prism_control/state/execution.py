@@ -215,7 +215,7 @@ def _create_gang(tables: Tables, item: commands.CreateGang) -> GangOk | Refused:
     if repeated or len({each.request_id for each in creates}) < len(creates):
         results = [_execute_once(tables, each) for each in repeated]
         if len(repeated) < len(creates):
-            text = "each sandbox of a gang needs a new request_id, unless all are repeated"
+            text = "the request_ids of a gang must be all new, or all from an earlier request"
             results.append(Refused(RefusalKind.REQUEST_ID_REUSED, text, "request_id"))
     else:
         results = sandbox_handlers.create_all(tables, creates)

@@ -177,7 +177,7 @@ class Restore(Struct, frozen=True, array_like=True, gc=False):
 
 
 class FailedRestore(Struct, frozen=True, array_like=True, gc=False):
-    """Why a node has not carried out the restore with a `Restore.revision`."""
+    """Why a restore failed. `revision` is the `Restore.revision` of that restore."""
 
     revision: int
     message: str
@@ -235,7 +235,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         pin: The object that it protects from garbage collection: first `spec.image_object`. For a
             snapshot, this can later change to the image of the snapshot.
         image_digest: The digest of its image, as its node has reported it.
-        restore: Set from the request for a restore until its node has reported that start.
+        restore: Set from the restore request until the node reports that the restored sandbox has
+            started.
         restored_revision: The `Restore.revision` of the last restore that took effect; 0: none.
         failed_restore: The last restore that has failed.
         recovery: Set if it has recovered from a step of its history.
@@ -356,7 +357,7 @@ def is_saved_or_saving(row: SandboxRow) -> bool:
     return has_saved_memory(row) or row.state in SAVING_STATES
 
 
-def start_image(row: SandboxRow) -> str:
+def image_to_start_from(row: SandboxRow) -> str:
     """Return the image to start from: its object reference if known, otherwise its name."""
     if row.saved is not None and starts_from_saved_copy(row):
         return row.saved.copy
@@ -371,7 +372,9 @@ def is_pending_or_starting(row: SandboxRow) -> bool:
 def has_unresolved_image(row: SandboxRow) -> bool:
     """Return whether a sandbox still needs an image whose name is not resolved to an object."""
     has_image = row.start_count > 1 and bool(row.image_digest)
-    return is_pending_or_starting(row) and not has_image and start_image(row) == row.spec.image
+    return (
+        is_pending_or_starting(row) and not has_image and image_to_start_from(row) == row.spec.image
+    )
 
 
 def pins_of(row: SandboxRow) -> tuple[str, ...]:

@@ -27,7 +27,8 @@ class Kind(enum.IntEnum):
     PAUSED = 2
     #: A template whose program is already running. The gateway can build it again.
     TEMPLATE = 3
-    #: A version of a part of a history. A sandbox can start from the files of its last step.
+    #: One saved version of one part of a sandbox's history. A sandbox can start from the files of
+    #: its last step.
     HISTORY = 4
     #: The files after one step of a history, for the sandboxes that start from them.
     STEP = 5
@@ -35,7 +36,7 @@ class Kind(enum.IntEnum):
     IMAGE = 10
     #: An image that an operator has pulled for all projects.
     PULLED = 11
-    #: The image of snapshots, which came from a registry or from another region. It has no name.
+    #: The base image of snapshots, pulled from a registry or from another region. It has no name.
     BASE = 12
     #: An image after a slow step of a build. Nodes may evict it.
     BUILD_CACHE = 13
@@ -45,7 +46,7 @@ class Kind(enum.IntEnum):
 
 #: Objects that belong to sandboxes. Users can look them up by name, but the name does not protect
 #: them from garbage collection.
-OF_SANDBOXES: Final = frozenset({Kind.FORK, Kind.PAUSED})
+SANDBOX_OWNED_KINDS: Final = frozenset({Kind.FORK, Kind.PAUSED})
 _TEMPORARY: Final = frozenset({Kind.FORK, Kind.BASE, Kind.BUILD_CACHE})
 
 
@@ -54,7 +55,7 @@ class Steps(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         first, last, files, commands, failed, with_files, last_exit_code: As in
-            prism.snapshot.v1.HistoryPart. `files` is -1 if it has none.
+            prism.snapshot.v1.HistoryPart. `files` is -1 if no step has saved files.
         sandbox_name, image, labels, create_ms: The values of the recorded sandbox.
         keep_ms: How long the history stays after its last version, if the sandbox is gone.
     """
@@ -81,7 +82,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         reference: Its id with its owner; see `prism_daemon_base.objects`.
-        name: The short name under which it was saved, or snapshot://NAME, with the owner.
+        name: The short name of the image, or snapshot://NAME, with an owner prefix.
         id: The id that clients see: the digest of the image, or the id of the snapshot.
         content_digest: As in prism.image.v1.Image or prism.snapshot.v1.Snapshot.
         node_id: The node that had the first replica.
@@ -96,7 +97,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
             it. For an image: the reference of an equal image that `node_id` also has.
         parent: The reference of the object that it needs: the image of a snapshot. Empty: none.
         is_named: Whether `name` still points to it.
-        steps: Only for a history.
+        steps: The summary of a history. Not used for other kinds.
         mounted: For a snapshot: the references of the objects that its sandbox had mounted.
     """
 
@@ -205,7 +206,8 @@ class BeginSave(Struct, frozen=True, array_like=True, gc=False, tag=130):
     """Takes the next lease of a series. Result: Leased.
 
     Attributes:
-        sandbox_id: The sandbox that is saved; empty: none. The lease keeps its image.
+        sandbox_id: The sandbox that is saved, or empty. The lease protects the sandbox's image from
+            garbage collection.
         salt: A text that becomes part of the id of the lease.
     """
 
@@ -220,8 +222,8 @@ class FinishSave(Struct, frozen=True, array_like=True, gc=False, tag=131):
 
     A new image takes over the name of an older image, but a new snapshot is refused if its name is
     taken. A copy from another region never takes over the name of an object that was created in
-    this region. If the name of an image still points to its `previous`, that object stays with its
-    replicas, and the new object is dropped.
+    this region. If the name of an image still points to the equal image `previous`, that image is
+    kept with its replicas, and the new object is dropped.
 
     Attributes:
         base: The image of the snapshot in `rows`. It is added unless an object with the same
@@ -237,7 +239,7 @@ class HistoryVersion(Struct, frozen=True, array_like=True, gc=False):
     """A new version of a history.
 
     Attributes:
-        generation: The placement of the sandbox in which its steps were made.
+        generation: The generation of the sandbox when the steps were recorded.
         base: As in `FinishSave`.
     """
 
@@ -266,16 +268,16 @@ class RemoveNames(Struct, frozen=True, array_like=True, gc=False, tag=133):
 
 
 class PinSandboxes(Struct, frozen=True, array_like=True, gc=False, tag=134):
-    """Pins the images of sandboxes that were created before their images. Result: Applied."""
+    """Pins the image of each sandbox that was created before its image existed. Result: Applied."""
 
     sandbox_ids: tuple[str, ...]
 
 
 class PinMounts(Struct, frozen=True, array_like=True, gc=False, tag=136):
-    """Pins the objects of mounts whose names were not resolved. Result: Applied, or Refused.
+    """Resolves the names of mounts, and pins their objects. Result: Applied, or Refused.
 
     Attributes:
-        name: The short name of a tag that their node has pulled; empty: none.
+        name: The short name of the tag that the sandboxes' node has pulled, or empty.
         digest: The digest to which that node has resolved the tag.
         save: Adds that image as an object without a name; None: the image is an object already.
     """

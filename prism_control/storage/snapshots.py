@@ -120,8 +120,8 @@ class SnapshotStore:
 
         Args:
             current: Index of the snapshot that the log continues from; it is kept.
-            newer: Delete newer snapshots too. Use this only at startup: later, a newer one may have
-                been received that the core has not processed yet.
+            newer: Delete newer snapshots too. Use this only at startup. Later, a newer snapshot may
+                be waiting for the Raft core to install it.
         """
         for path in self._path.glob("*.snapshot"):
             index = int(path.stem)

@@ -40,8 +40,8 @@ logger = logging.getLogger(__name__)
 TIMEOUT_DEFAULT_S: Final = 300
 #: The shortest time that E2B keeps a paused sandbox, and the longest that Prism can.
 _RETENTION_MIN_S, _RETENTION_MAX_S = 3600, 365 * 24 * 3600
-#: The TTL is not extended if the deletion is at most this much too early, because clocks differ.
-_EARLY_MAX: Final = timedelta(minutes=5)
+#: Tolerance for clock skew: the TTL is extended only if it is too short by more than this.
+_CLOCK_SKEW_TOLERANCE: Final = timedelta(minutes=5)
 #: Maximum number of concurrent pauses.
 _PAUSES_MAX: Final = 50
 #: Time until the next attempt if the cluster does not answer, or a sandbox cannot be paused.
@@ -83,8 +83,9 @@ async def set_retention(connection: Connection, sandbox: pb.Sandbox, retention_s
 async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bool) -> None:
     """Pause a sandbox. It is deleted when its retention period has passed."""
     handle, end = AsyncSandbox(connection, sandbox), datetime.now(UTC) + _retention_of(sandbox)
-    # Extend the TTL before the pause, because it may be about to end. A sandbox that pauses at its
-    # timeout has enough TTL, and `Pauser` would undo the change, so its TTL is set afterwards.
+    # Extend the TTL before the pause, because it may be about to end. If the sandbox pauses at its
+    # timeout, set the TTL after the pause instead: its TTL is long enough, and `Pauser` would undo
+    # an earlier change.
     pauses_at_timeout = bool(read_record(sandbox.spec.labels).pause_s)
     if not pauses_at_timeout:
         await _set_expiration(connection, sandbox, end)
@@ -98,7 +99,7 @@ async def pause(connection: Connection, sandbox: pb.Sandbox, *, keeps_memory: bo
         await _set_expiration(connection, sandbox, end)
 
 
-def end_of(sandbox: pb.Sandbox) -> datetime | None:
+def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:
     """Return when the timeout of a sandbox ends; None if it has none."""
     record = read_record(sandbox.spec.labels)
     if not record.pause_s:
@@ -131,13 +132,13 @@ async def _set_expiration(
 def _expires_too_early(sandbox: pb.Sandbox, end: datetime) -> bool:
     """Return whether a sandbox that is paused at `end` would be deleted too early.
 
-    A sandbox that a request has woken has only the rest of its retention period.
+    After an automatic resume, the TTL is only the remainder of the retention period.
     """
     wanted = min(
         end + _retention_of(sandbox), datetime.now(UTC) + timedelta(seconds=_RETENTION_MAX_S)
     )
     has_end = sandbox.HasField("expire_time")
-    return has_end and to_datetime(sandbox.expire_time) < wanted - _EARLY_MAX
+    return has_end and to_datetime(sandbox.expire_time) < wanted - _CLOCK_SKEW_TOLERANCE
 
 
 class Pauser:
@@ -174,7 +175,7 @@ class Pauser:
         request = pb.ListSandboxesRequest(label_selector=PAUSED_AT_TIMEOUT, all_projects=True)
         while True:
             try:
-                # Another region may have no gateway.
+                # Watch all regions, because some may have no gateway of their own.
                 async for region, found in RegionWatch(
                     self._cluster.own,
                     lambda regional, timeout_s: list_and_watch(regional, request, timeout_s),
@@ -200,18 +201,18 @@ class Pauser:
     def _schedule(self, sandbox: pb.Sandbox) -> None:
         """Record when to pause a sandbox, or when to postpone its deletion."""
         self._running.pop(sandbox.id, None)
-        if sandbox.state == pb.SANDBOX_STATE_READY and (end := end_of(sandbox)):
+        if sandbox.state == pb.SANDBOX_STATE_READY and (end := timeout_end_of(sandbox)):
             time_s = 0.0 if _expires_too_early(sandbox, end) else end.timestamp()
             self._running[sandbox.id] = time_s, sandbox
         self._changed.set()
 
     async def _pause_or_extend(self, sandbox: pb.Sandbox) -> None:
         connection, _ = self._cluster.find(public_id(sandbox))
-        end = end_of(sandbox)
+        end = timeout_end_of(sandbox)
         try:
             async with self._slots:
                 if end and end > datetime.now(UTC):
-                    # The watch reports this change, so the sandbox is noted again.
+                    # The watch reports this change, so the sandbox is scheduled again.
                     deletion = end + _retention_of(sandbox)
                     await _set_expiration(connection, sandbox, deletion)
                 else:

@@ -31,7 +31,7 @@ _BEGIN_S: Final = 1.0
 #: asks a registry that does not answer for up to 45 s, and proxies wait for a minute.
 _SLOW_BEGIN_S: Final = {"PullImage": 50.0, "ListChanges": 50.0}
 #: Proxies close a connection on which nothing is sent for a minute or so.
-PAUSE_S_MAX: Final = 15.0
+KEEPALIVE_INTERVAL_S: Final = 15.0
 _TIMEOUT_S_MAX: Final = 3600
 #: These calls copy disks or images. Others take as long as the client library allows.
 _SLOW_CALLS: Final = frozenset(
@@ -158,7 +158,7 @@ class _EventSender:
             if self._is_idle or not self.has_begun:
                 await self._write(b":\n\n")
             self._is_idle = True
-            await asyncio.sleep(PAUSE_S_MAX)
+            await asyncio.sleep(KEEPALIVE_INTERVAL_S)
 
     async def _write(self, data: bytes, is_last: bool = False) -> None:
         if not self.has_begun:

@@ -1,4 +1,4 @@
-"""Calls over WebSockets: those with streams in both directions, such as terminals, and watches."""
+"""Serves watches and bidirectional streaming calls, such as terminals, over WebSockets."""
 
 import asyncio
 import time
@@ -18,7 +18,7 @@ from prism_gateway.responses import (
     run_until_first_ends,
     wait_for_disconnect,
 )
-from prism_gateway.rest.calls import PAUSE_S_MAX, Call, add_request_id
+from prism_gateway.rest.calls import KEEPALIVE_INTERVAL_S, Call, add_request_id
 from prism_gateway.rest.errors import describe_error, to_text
 from prism_gateway.rest.messages import (
     LARGE_BYTES,
@@ -51,8 +51,8 @@ async def serve_watch(call: Call, receive: Receive, send: Send) -> None:
 
     async def send_keepalives() -> None:
         while True:
-            await asyncio.sleep(last_s + PAUSE_S_MAX - time.monotonic())
-            if time.monotonic() >= last_s + PAUSE_S_MAX:
+            await asyncio.sleep(last_s + KEEPALIVE_INTERVAL_S - time.monotonic())
+            if time.monotonic() >= last_s + KEEPALIVE_INTERVAL_S:
                 await send_text("{}")
 
     async def forward_responses() -> None:
@@ -90,7 +90,8 @@ async def _serve(
 class SocketCall:
     """Connects a WebSocket with a call. Each text message is the JSON of one message of the call.
 
-    Binary messages are input. If the client asks for it, output is sent in binary messages too.
+    A binary message from the client carries raw input bytes. If the client asks for it, output is
+    sent in binary messages too.
 
     Args:
         call: The call, without requests.

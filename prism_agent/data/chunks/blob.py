@@ -240,7 +240,7 @@ class Blob:
         return [number for number in numbers if number < self.index.count]
 
 
-def note_failure(directory: str, reason: str) -> None:
+def record_read_failure(directory: str, reason: str) -> None:
     """Record in a blob's directory why a read fails. Call this before failing the read."""
     with contextlib.suppress(OSError), open(f"{directory}/{FAILURE}", "wb", buffering=0) as file:
         with contextlib.suppress(OSError):  # if the disk is full, updating the mtime is enough
@@ -250,7 +250,7 @@ def note_failure(directory: str, reason: str) -> None:
 
 
 def read_failure(directory: str) -> tuple[float, str]:
-    """Return the wall clock time and the reason of the last `note_failure`; 0: there was none."""
+    """Return the wall clock time and the reason of the last `record_read_failure`; 0: there was none."""
     try:
         with open(f"{directory}/{FAILURE}", "rb", buffering=0) as file:
             return os.fstat(file.fileno()).st_mtime, file.read().decode(errors="replace")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Protocol, Self
 
-from prism_agent.data.chunks.blob import Blob, blake3_digest, note_failure, read_failure
+from prism_agent.data.chunks.blob import Blob, blake3_digest, read_failure, record_read_failure
 from prism_agent.data.chunks.server import MESSAGE, SOCKET
 from prism_agent.data.chunks.store import ChunkStore
 from prism_contract.causes import DATA_UNAVAILABLE
@@ -443,7 +443,7 @@ class Fetcher:
                 self.waited_s += time.monotonic() - began_s
                 self.failed_reads += bool(problem)
             if problem:
-                note_failure(f"{self._store.directory}/blobs/{blob_id}", problem)
+                record_read_failure(f"{self._store.directory}/blobs/{blob_id}", problem)
                 self._failed_reads[blob_id] = time.time(), problem
                 self.on_failure(blob_id, problem)
             for number, server in batch:

@@ -36,7 +36,7 @@ from prism_agent.data.chunks.blob import (
     FIRST_READS_MAX,
     VERIFIED_MTIME,
     Blob,
-    note_failure,
+    record_read_failure,
 )
 from prism_agent.linux.missing_calls import add_missing_calls
 
@@ -215,7 +215,7 @@ class _Server:
             self._reply(slot, errno.ENOSYS)
         except (OSError, ValueError, IndexError):
             if operation == _READ:
-                note_failure(
+                record_read_failure(
                     f"blobs/{self._ids[file - _ROOT - 1]}", "the node cannot read its disk"
                 )
             self._reply(slot, errno.ENOENT if operation == _LOOKUP else errno.EIO)
@@ -296,7 +296,7 @@ class _Server:
             self._reply_timeout(slot, missing[0][0])
             return None
         if not self._wait(slot, missing):
-            note_failure(blob.path, "too many reads of the node wait for slow sources")
+            record_read_failure(blob.path, "too many reads of the node wait for slow sources")
             self._reply(slot, errno.EIO)
         return None
 
@@ -332,7 +332,7 @@ class _Server:
         self._release(slot)
 
     def _reply_timeout(self, slot: int, blob_id: bytes) -> None:
-        note_failure(f"blobs/{blob_id.decode()}", _TIMEOUT_REASON)
+        record_read_failure(f"blobs/{blob_id.decode()}", _TIMEOUT_REASON)
         self._reply(slot, errno.EIO)
 
     def _release(self, slot: int) -> None:

@@ -15,7 +15,7 @@ class DiskUser(Protocol):
     def memory(self) -> "GuestMemory | None":
         """The interface for saving the guest's memory; None if the runtime lacks `MEMORY`."""
 
-    def share_disk(self, target: Path) -> bool:
+    def reflink_disk(self, target: Path) -> bool:
         """Reflink the guest's disk to a new file; False if the node cannot do that. Blocking."""
 
     def freeze_disk(self) -> AbstractContextManager[None]:

@@ -42,7 +42,7 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def claim(self) -> tuple[str, str]:
-        """The pair (digest, blob id), which the node that indexed the layer claims to match."""
+        """The pair (digest, blob id). The indexing node asserts that the blob has this digest."""
         return self.digest, self.blob
 
 
@@ -52,12 +52,12 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
     Attributes:
         digest: Digest of its configuration.
         layers: Its layers, the lowest first.
-        names: The references of its objects, and its tags of registries, with their owners. The
+        names: The object references and registry tags of this image, with owner prefixes. The
             value is True if the reference protects the image from eviction.
         former_owners: The owners of the references that it has lost, the latest last.
         is_complete: Whether all chunks are here, and this node has indexed or checked each
-            layer. Until then, the layers are only what another node claims.
-        asked_as: The reference, with its owner, for which this node may read it from other nodes.
+            layer. Until then, the layer metadata comes from another node and is unverified.
+        asked_as: The reference (with owner prefix) that authorizes fetching it from other nodes.
         pulled_as: The reference, with its owner, under which it was pulled; empty: no registry.
         boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
         least_bytes: For a data set that this node loads on demand: the space that it needs at
@@ -99,10 +99,10 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
 
     @property
     def owners(self) -> set[str]:
-        """The owners of its references. A sandbox can keep it after it has lost the last one."""
+        """The owners of its references. If no reference is left, the last former owner."""
         return {split_owner(each)[0] for each in self.names} or {*self.former_owners[-1:]}
 
-    def is_open_to(self, owner: str) -> bool:
+    def is_accessible_by(self, owner: str) -> bool:
         """Return whether a project has, or had, a reference. The digest alone grants no access."""
         return not {owner, SHARED}.isdisjoint((*self.owners, *self.former_owners))
 

@@ -61,7 +61,7 @@ class Remote:
         self._registries = registries
 
     def clients(self, name: OwnedName) -> Iterator[RegistryClient]:
-        """Yield the repositories that may have an image: those of mirrors first."""
+        """Yield a client for each mirror, and then one for the image's registry."""
         parsed = parse_image(name.name)
         mirrors = self._registries.registry.get(parsed.registry, RegistrySettings()).mirrors
         for place in (*mirrors, parsed.registry):

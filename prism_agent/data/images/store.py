@@ -201,7 +201,7 @@ class ImageStore:
             ImageError: The image is damaged.
         """
         record = self._table.records.get(digest)
-        if record is None or (owner is not None and not record.is_open_to(owner)):
+        if record is None or (owner is not None and not record.is_accessible_by(owner)):
             return None
         return self._use(record, OwnedName(owner or "", digest))
 

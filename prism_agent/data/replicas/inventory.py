@@ -49,6 +49,6 @@ def _snapshots(images: ImageStore, snapshots: SnapshotStore) -> dict[str, bool]:
         lacks_image = False
         if snapshot.is_copy and snapshot.image_digest:
             image = complete_images.get(snapshot.image_digest)
-            lacks_image = not (image and image.is_open_to(snapshot.owner))
+            lacks_image = not (image and image.is_accessible_by(snapshot.owner))
         is_partial_by_reference[snapshot.reference] = snapshot.is_partial or lacks_image
     return is_partial_by_reference

@@ -116,7 +116,7 @@ def clone_disk(source: SourceDisk, target: Path, marker_directory: Path) -> None
 
     with contextlib.ExitStack() as stack:
         if source.guest is not None:
-            if source.guest.share_disk(target):
+            if source.guest.reflink_disk(target):
                 return
             stack.enter_context(recording_freeze(marker_directory, source.path))
             stack.enter_context(source.guest.freeze_disk())

@@ -13,7 +13,7 @@ from prism_contract.names import generate_id
 
 
 def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
-    """Return the message about a snapshot, without the nodes that have it."""
+    """Convert a snapshot to its protobuf message. The list of replicas stays empty."""
     spec = sandbox_pb2.SandboxSpec.FromString(snapshot.spec)
     spec.image, spec.without_memory = snapshot.reference, False
     # A disk cannot shrink, so no copy may ask for less.
@@ -68,7 +68,10 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
     packs = proto.history.packs
     is_valid &= 0 <= packs <= HISTORY_PACKS_MAX
     if not is_valid or not 0 <= len(blobs) - packs <= SNAPSHOT_LAYERS_MAX:
-        raise InvalidArgumentError("snapshot.layers: they are invalid", field="snapshot.layers")
+        raise InvalidArgumentError(
+            "snapshot.layers: a blob id is invalid, or there are too many layers",
+            field="snapshot.layers",
+        )
     expire_time_s = _seconds(proto.expire_time) if proto.HasField("expire_time") else 0.0
     is_temporary = expire_time_s or proto.kind == snapshot_pb2.SNAPSHOT_KIND_FORK
     return Snapshot(

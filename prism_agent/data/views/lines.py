@@ -21,7 +21,7 @@ _Lines = Sequence[bytes]
 
 
 class _Edit(NamedTuple):
-    """Old lines that new lines replace."""
+    """A range of old lines, and the range of new lines that replaces it."""
 
     old_start: int
     old_end: int
@@ -105,7 +105,7 @@ def _anchors(old: _Lines, new: _Lines, part: _Edit) -> list[tuple[int, int]]:
     in_old, in_new = Counter(before), Counter(after)
     places = {it: j for j, it in enumerate(after, part.new_start) if in_new[it] == 1 == in_old[it]}
     pairs = [(i, places[it]) for i, it in enumerate(before, part.old_start) if it in places]
-    #: For each length of an increasing sequence: the pair that ends the best one.
+    #: `ends[k]` is the last pair of the best increasing subsequence of length k + 1.
     ends, previous = list[tuple[int, int]](), dict[int, tuple[int, int] | None]()
     for pair in pairs:
         length = bisect.bisect(ends, pair[1], key=lambda each: each[1])
@@ -125,7 +125,7 @@ class _Search:
 
     def common(self, old: _Lines, new: _Lines) -> list[tuple[int, int]]:
         """Return the positions of the lines that stay; none if the steps are used up."""
-        #: For each number of edits, and each diagonal that they reach: how far in `old`.
+        #: For each number of edits, a row with the furthest position in `old` on each diagonal.
         rows: list[list[int]] = [[-1]]
         while old and new:
             row, edits = list[int](), len(rows) - 1
@@ -145,7 +145,7 @@ class _Search:
 
 
 def _step(earlier: list[int], edits: int, number: int) -> tuple[int, int]:
-    """Return where the best edit onto a diagonal ends, and from which diagonal it comes."""
+    """Return the furthest position on a diagonal after one more edit, and the previous diagonal."""
     if not edits:
         return 0, 0
     if number == 0 or (number < edits and earlier[number - 1] < earlier[number]):

@@ -26,8 +26,8 @@ FetchVersion: TypeAlias = Callable[[pb.RecordingVersion], Awaitable[Image]]
 
 #: From this number of layers on, a new layer also merges the small layers below it.
 _LAYERS_MAX: Final = 16
-#: If the lists of a project's other recordings take this much memory on this node, no further list
-#: is loaded.
+#: If the response lists of a project's other recordings take this much memory on this node, no
+#: further list is loaded.
 _OTHERS_BYTES_MAX: Final = 4 * archive.LISTS_BYTES_MAX
 #: Data that a thread reads at a time.
 _READ_BYTES: Final = 1024 * 1024
@@ -42,7 +42,7 @@ class Recording:
         images: Stores the versions.
         answers: Stores the responses until they are saved.
         fetch: Gets versions from other nodes.
-        of_project: Returns the recordings of its project on this node.
+        project_recordings: Returns the recordings of its project on this node.
     """
 
     def __init__(
@@ -50,9 +50,9 @@ class Recording:
         images: ImageStore,
         answers: AnswerStore,
         fetch: FetchVersion,
-        of_project: Callable[[], Iterable["Recording"]],
+        project_recordings: Callable[[], Iterable["Recording"]],
     ) -> None:
-        self._of_project = of_project
+        self._of_project = project_recordings
         self._images = images
         self._answers = answers
         self._fetch = fetch
@@ -69,7 +69,7 @@ class Recording:
         self._damaged: tuple[list[str], str] | None = None
         #: The responses that are not saved yet, by key. This object pins them.
         self.unsaved: dict[str, Answer] = {}
-        #: The gaps that the versions list, and those that they do not list yet.
+        #: Requests that could not be recorded: saved in a version, and not saved yet.
         self._gaps: set[Gap] = set()
         self.unsaved_gaps: set[Gap] = set()
         #: Held while the versions change, or are extended.
@@ -166,7 +166,9 @@ class Recording:
             owner = split_owner(version.reference)[0]
             image = self._images.load(version.digest, owner) or await self._fetch(version)
             if image.content_digest != version.content_digest:
-                raise WrongStateError("another node has sent other data than the catalogue names")
+                raise WrongStateError(
+                    "data from another node does not match the catalogue's digest"
+                )
             images.append(image)
             with self._images.keep(image):
                 gaps.update(read_gaps(self._images.read_config(image)))
@@ -252,7 +254,7 @@ class Recording:
             if each.head is not None
         }
         if len(layers) >= _LAYERS_MAX:
-            # Each response is written again only when the size of its layer grows by half.
+            # A response is rewritten only if the merged layer is at least 50 % larger.
             size_bytes = layers.pop().size_bytes
             while layers and (len(layers) >= _LAYERS_MAX or layers[-1].size_bytes < 2 * size_bytes):
                 size_bytes += layers.pop().size_bytes
@@ -265,7 +267,7 @@ class Recording:
         item_list = list(items.values())
         listed_bytes = sum(self._listings[each].size_bytes for each in unmerged_blobs)
         if listed_bytes + len(archive.encode_list(item_list)) > archive.LISTS_BYTES_MAX:
-            raise QuotaExceededError("it has too many answers: use several recordings")
+            raise QuotaExceededError("it has too many responses: use several recordings")
         return item_list
 
 

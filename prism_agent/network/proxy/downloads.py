@@ -22,7 +22,7 @@ from prism_contract.downloads import Mode
 #: ends.
 _ATTEMPTS: Final = 5
 #: After this many attempts, the proxy waits for a slow download, because the host is probably slow.
-_IMPATIENT_ATTEMPTS: Final = 2
+_ATTEMPTS_BEFORE_WAITING: Final = 2
 #: The agent inspects this much of a body, or as much as arrives in this time, before it accepts a
 #: response.
 _PREVIEW_BYTES, _PREVIEW_TIMEOUT_S = 256 * 1024, 0.2
@@ -95,7 +95,7 @@ class DownloadExchange(Exchange):
         lookup, request_conditions = sharing.make_lookup(
             request.method, request.target, headers, body
         )
-        if not await self._share(lookup, _Delivery(request_conditions)):
+        if not await self._serve_from_store(lookup, _Delivery(request_conditions)):
             return await super()._answer(request)
         if request.method != b"POST":
             await self._program.receive()  # the end of the request
@@ -112,10 +112,10 @@ class DownloadExchange(Exchange):
                 raise RefusedError(413, "the request is too large for a recording")
         return bytes(body)
 
-    async def _share(self, lookup: Lookup, delivery: _Delivery) -> bool:
+    async def _serve_from_store(self, lookup: Lookup, delivery: _Delivery) -> bool:
         """Give a program its response. Return False if its own request must go to the host."""
         for attempt in range(_ATTEMPTS):
-            lookup = replace(lookup, is_patient=attempt >= _IMPATIENT_ATTEMPTS)
+            lookup = replace(lookup, is_patient=attempt >= _ATTEMPTS_BEFORE_WAITING)
             with contextlib.suppress(_SourceFailedError), await self._site.open_link() as store:
                 match await _ask(store, lookup):
                     case store_link.Found() as found:
@@ -126,7 +126,7 @@ class DownloadExchange(Exchange):
                         return False
                     case _:
                         head, _, body = await self._download(lookup, [])
-                        await self._deliver_own(head, body, lookup, delivery)
+                        await self._deliver_uncached(head, body, lookup, delivery)
                 return True
         raise RefusedError(502, f"{self._site.host} has not sent its whole answer")
 
@@ -161,7 +161,7 @@ class DownloadExchange(Exchange):
             store.close()  # other requests that wait for this download continue
             if conditions and head.status == 304:
                 raise _SourceFailedError
-            await self._deliver_own(head, _chain(start, body), lookup, delivery)
+            await self._deliver_uncached(head, _chain(start, body), lookup, delivery)
             return
 
         async def upload() -> None:
@@ -238,7 +238,7 @@ class DownloadExchange(Exchange):
             self._shared.abort()
             self._shared = None
 
-    async def _deliver_own(
+    async def _deliver_uncached(
         self, head: Head, body: _Body, lookup: Lookup, delivery: _Delivery
     ) -> None:
         """Give a program a response that is not stored."""

@@ -71,7 +71,7 @@ def _check_release(path: str) -> Runsc:
     match = re.match(r"runsc version (\S*?(\d{8})\S*)", lines[0]) if lines else None
     if match is None:
         output = repr(lines[0]) if lines else "nothing"
-        raise NoRunscError(f"{path} --version prints no release date, but {output}: {_HINT}")
+        raise NoRunscError(f"{path} --version printed {output}, without a release date: {_HINT}")
     if int(match[2]) < OLDEST:
         raise NoRunscError(
             f"{path} has release {match[1]}, but {OLDEST} or later is needed: {_HINT}"

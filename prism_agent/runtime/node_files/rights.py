@@ -32,7 +32,7 @@ def _error(code: int) -> OSError:
     return OSError(code, os.strerror(code))
 
 
-class FileRights:
+class FilePermissions:
     """Finds files, and checks them before they are used. Runs in the thread of a file call.
 
     Args:
@@ -45,12 +45,12 @@ class FileRights:
         self._ids = ids
 
     @cached_property
-    def _top(self) -> str:
+    def _root_path(self) -> str:
         return path_in_namespace(self._root)
 
     def refuse_kernel_files(self, descriptor: int, path: str = "") -> None:
         """Raise WrongStateError if a file is an interface of the kernel, or of the supervisor."""
-        refuse_kernel_files(descriptor, self._top, path)
+        refuse_kernel_files(descriptor, self._root_path, path)
 
     def _is_foreign(self, status: os.stat_result) -> bool:
         """Return whether this thread has more privileges over a file than the sandbox has."""

@@ -36,7 +36,7 @@ from prism_agent.runtime.guest import User
 from prism_agent.runtime.node_files.attributes import read_attributes
 from prism_agent.runtime.node_files.description import file_info, refuse_memory
 from prism_agent.runtime.node_files.ids import SandboxIds
-from prism_agent.runtime.node_files.rights import FileRights
+from prism_agent.runtime.node_files.rights import FilePermissions
 from prism_agent.runtime.node_files.user_database import OwnerNames, find_user
 from prism_contract.errors import (
     InvalidArgumentError,
@@ -87,7 +87,7 @@ class SandboxFiles:
         self._working_directory = directory
         self._ended = ended
         self._ids = ids
-        self.rights = FileRights(root, ids)
+        self.rights = FilePermissions(root, ids)
         #: The names of users and groups. They are read when the first file is described.
         self._names: OwnerNames | None = None
         self._open: list[int] = [root]
@@ -156,7 +156,7 @@ class SandboxFiles:
 
         Args:
             path: The path.
-            flags: As for `FileRights.find`.
+            flags: As for `FilePermissions.find`.
             directory: Resolve the path from here; None: from the sandbox's root.
         """
         self.check_running()

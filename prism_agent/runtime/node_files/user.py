@@ -86,7 +86,7 @@ def become_user(uid: int, user: User = ROOT, *, sets_capabilities: bool = False)
     syscall("setresuid", calls[2], *[uid + user.uid] * 3)
     if is_root:
         # Like root inside, the thread may change all files of the sandbox. It could change files of
-        # the node too, so it must find and check all files with `FileRights`.
+        # the node too, so it must find and check all files with `FilePermissions`.
         _thread.capabilities = _FILE_CAPABILITIES | (_CAP_SETFCAP if sets_capabilities else 0)
     _set_effective_capabilities(_thread.capabilities)
     if (

@@ -44,15 +44,16 @@ from prism_formats.archive.system import redirect
 STREAMS_SOCKET: Final = "streams"
 STATUS: Final = "status"
 _STATUS: Final = struct.Struct("=3Q")
-#: Time for one system call of a guest that is not paused. It may wait for data of its image.
+#: Timeout for one system call of a guest that is not paused. The call may block while image data is
+#: fetched.
 _CALL_TIMEOUT_S: Final = 90.0
 #: Timeout for a guest to flush its data to the disk.
 SYNC_TIMEOUT_S: Final = 20.0
 #: Time for an ended file call to remove its unfinished files.
 _CLEAN_UP_S: Final = 5.0
-#: Maximum ended calls of a machine that may still clean up. Each has a thread, which no other limit
-#: counts.
-_CLEANING_MAX: Final = limits.FILE_CALLS_MAX
+#: Maximum number of ended file calls per VM whose cleanup is still running. Each has a thread,
+#: which no other limit counts.
+_STREAMS_IN_CLEANUP_MAX: Final = limits.FILE_CALLS_MAX
 #: A watch polls the guest for this long, and then checks whether it has been ended.
 _WATCH_POLL_S: Final = 0.5
 #: The threads of file calls need no privileges on the node. As this user, they have none.
@@ -137,7 +138,7 @@ def sync_guest(directory: Path) -> None:
             system.begin()
             system.sync()
     except PrismError as error:
-        text = f"the sandbox does not write its disk: {error.message}"
+        text = f"the sandbox failed to sync its disk: {error.message}"
         raise OSError(errno.EIO, text) from None
 
 
@@ -146,7 +147,7 @@ class VmGuest(ProcessGuest):
 
     Args:
         place: The user id, disk and cgroup of the sandbox.
-        runtime_state: The runtime's part of its record.
+        runtime_state: The runtime-specific part of the sandbox's record.
         bridge: The bridge. The guest closes it.
         memory: Saves the machine with its memory.
     """
@@ -165,7 +166,7 @@ class VmGuest(ProcessGuest):
         #: Serializes user lookups, because each lookup needs a thread.
         self._user_lookup_lock = asyncio.Lock()
         #: The streams of ended calls that still clean up, oldest first.
-        self._cleaning: deque[socket.socket] = deque()
+        self._streams_in_cleanup: deque[socket.socket] = deque()
 
     @property
     def memory(self) -> GuestMemory | None:
@@ -202,11 +203,11 @@ class VmGuest(ProcessGuest):
             self._location.uid,
             access,
             lambda: bool(self._runtime_state.is_frozen),
-            self._cleaning,
+            self._streams_in_cleanup,
         )
 
     def connect(self, link: SupervisorLink) -> PortForward:
-        """Return a forward through its supervisor."""
+        """Return a port forwarder that goes through the guest's supervisor."""
         del link
         return _StreamForward(self._directory)
 
@@ -238,7 +239,7 @@ class VmGuest(ProcessGuest):
             size_bytes = self._location.disk.stat().st_size
         return read_own_disk(open_stream(self._directory), parts, is_stopped, size_bytes)
 
-    def share_disk(self, target: Path) -> bool:
+    def reflink_disk(self, target: Path) -> bool:
         """Return False: a running QEMU could change the disk's header during the copy."""
         del target
         return False
@@ -285,7 +286,7 @@ class _GuestFiles(NodeFiles):
         super().__init__(ROOT_DESCRIPTOR, uid, access, SandboxIds(0))
         stream.settimeout(_CALL_TIMEOUT_S)
         self._stream = stream
-        self._cleaning = cleaning
+        self._streams_in_cleanup = cleaning
         self._system = GuestSystem(stream, is_frozen)
         self._has_begun = False
 
@@ -320,14 +321,14 @@ class _GuestFiles(NodeFiles):
             timer = asyncio.get_running_loop().call_later(_CLEAN_UP_S, _interrupt, self._stream)
             closing.add_done_callback(lambda _: timer.cancel())
             closing.add_done_callback(lambda _: self._close_stream())
-            self._cleaning.append(self._stream)
-            if len(self._cleaning) > _CLEANING_MAX:
-                _interrupt(self._cleaning.popleft())
+            self._streams_in_cleanup.append(self._stream)
+            if len(self._streams_in_cleanup) > _STREAMS_IN_CLEANUP_MAX:
+                _interrupt(self._streams_in_cleanup.popleft())
         return closing
 
     def _close_stream(self) -> None:
         with contextlib.suppress(ValueError):
-            self._cleaning.remove(self._stream)
+            self._streams_in_cleanup.remove(self._stream)
         self._stream.close()
 
     def _close(self) -> None:

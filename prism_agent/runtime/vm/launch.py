@@ -1,4 +1,4 @@
-"""Builds the settings for the start of a machine: for its jail on the node, and for its guest."""
+"""Builds the settings for starting a VM: for its jail on the node, and for its guest."""
 
 import hashlib
 import os
@@ -31,7 +31,7 @@ from prism_contract.names import SECRETS_DIRECTORY
 _IMAGE, _VOLUMES = "image", "volumes"
 #: Maximum new streams that can wait until the bridge accepts them.
 _BACKLOG: Final = 1024
-#: A resumed machine has its kernel in its memory. QEMU only checks the beginning of the file.
+#: A resumed VM has its kernel in its memory, so QEMU needs only the header of the kernel image.
 _KERNEL_START_BYTES: Final = 64 * 1024
 #: Saved memory is mapped in a limited number of parts, each a multiple of this size: a process can
 #: have only 65,530 mappings.
@@ -74,7 +74,7 @@ class Launch:
         #: How many directories of each kind the node serves.
         self._shared: dict[str, int] = {}
         #: The socket that gets the connections of a private network, if there is one.
-        self._peers: list[int] = []
+        self._private_listener_fds: list[int] = []
         self._files = Initramfs()
         #: For QEMU's environment.
         self._variables: list[str] = []
@@ -120,7 +120,7 @@ class Launch:
         """Add a read-only disk with a layer, and return its device in the guest."""
         disks = self._hardware.layers
         if len(disks) == qemu.DISKS_MAX - 2:
-            raise StartError(f"a virtual machine can have {len(disks)} layers of images")
+            raise StartError(f"a virtual machine can have at most {len(disks)} image layers")
         disks.append(self._descriptors.add(layer.open_device()))
         return qemu.disk_device(1 + len(disks))
 
@@ -128,7 +128,9 @@ class Launch:
         """Add volumes and other mounts, from the settings that `Volumes.settings` yields."""
         for setting in settings:
             kind = setting.partition("=")[0]
-            if kind == "fill-locks":  # a guest cannot lock it; see `VolumeWriters`
+            if (
+                kind == "fill-locks"
+            ):  # a guest cannot lock a volume on the node; see `VolumeWriters`
                 continue
             is_volume = kind in ("volume", "read-only-volume")
             self.inside.append(f"{kind}={self._share(_VOLUMES, setting)}" if is_volume else setting)
@@ -157,7 +159,7 @@ class Launch:
     def add_private_network(self, namespace_path: Path, address: str) -> None:
         """Give the guest its address, and let other sandboxes connect to it through the bridge."""
         self.inside.append(f"member={address}")
-        self._peers = [self._descriptors.add(listen_on_all_ports(namespace_path))]
+        self._private_listener_fds = [self._descriptors.add(listen_on_all_ports(namespace_path))]
 
     @property
     def can_be_saved(self) -> bool:
@@ -170,8 +172,8 @@ class Launch:
         described = repr((image.content_digest, self.inside, *others))
         return hashlib.sha256(described.encode()).hexdigest()[:32]
 
-    def add_saving(self, library: Path, directory: Path, saved: SavedMemory | None) -> None:
-        """Add the sockets and the library for saves. With `saved`, the machine resumes from it."""
+    def enable_saving(self, library: Path, directory: Path, saved: SavedMemory | None) -> None:
+        """Add the sockets and the preload library for saving. With `saved`, the VM resumes."""
         hardware, add = self._hardware, self._descriptors.add
         hardware.monitor = add(listen(directory / MONITOR_SOCKET, socket.SOCK_STREAM))
         hardware.is_resumed = saved is not None
@@ -224,8 +226,10 @@ class Launch:
             descriptors.add(os.open(directory / STATUS, flags, 0o600)),
             descriptors.add(listen(directory / SAVING_SOCKET)),
         ]
-        numbers = "".join(f"{each}:" for each in self._peers) + ",".join(map(str, bridge_fds))
-        self._add_program(f"bridge={numbers}", [tag], [*self._peers, *bridge_fds])
+        numbers = "".join(f"{each}:" for each in self._private_listener_fds) + ",".join(
+            map(str, bridge_fds)
+        )
+        self._add_program(f"bridge={numbers}", [tag], [*self._private_listener_fds, *bridge_fds])
         return self._jail_settings
 
     def _build_initramfs(self, kernel: Kernel, supervisor: bytes) -> bytes:
@@ -272,7 +276,7 @@ class Launch:
 
 
 def _mapped_parts(blocks: Sequence[int], memory_bytes: int) -> bytes:
-    """Return the file PARTS of `preload/memory.c`."""
+    """Return the memory ranges to map, in the format of the file PARTS of `preload/memory.c`."""
     part_bytes, parts = (memory_bytes // _PART_BYTES // _PARTS_MAX + 1) * _PART_BYTES, array("q")
     for start in dict.fromkeys(each - each % part_bytes for each in blocks if each < memory_bytes):
         if not parts or parts[-2] + parts[-1] != start:

@@ -13,9 +13,10 @@ from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.limits import MIB
 
 #: STREAM_FOR_DISK in `guest/supervisor/src/vm/agent.h`.
-_FOR_DISK: Final = 65_536
+_DISK_STREAM_TYPE: Final = 65_536
 _FREEZE, _THAW = 0xC004_5877, 0xC004_5878
-#: Timeout for each part. A hostile guest can respond slowly, or list files without end.
+#: Timeout for reading one chunk of the disk's data. A hostile guest can respond slowly, or list
+#: files without end.
 _PART_TIMEOUT_S: Final = 120.0
 #: Total timeout: this time plus a second for each MiB that the disk takes, up to the maximum.
 _TOTAL_TIMEOUT_S: Final = 300.0
@@ -40,11 +41,11 @@ class _DiskSystem(GuestSystem):
         super().begin_step()
         self._deadline_s = min(self._end_s, time.monotonic() + _PART_TIMEOUT_S)
 
-    def is_late(self) -> bool:
+    def is_past_deadline(self) -> bool:
         return time.monotonic() >= self._deadline_s
 
     def _has_time(self) -> bool:
-        return not self._is_stopped() and not self.is_late()
+        return not self._is_stopped() and not self.is_past_deadline()
 
     def _transfer(self, move: Callable[[memoryview], int], view: memoryview) -> int:
         if not self._has_time():
@@ -71,7 +72,7 @@ def read_own_disk(
     is_stopped: Callable[[], bool],
     stored_bytes: int,
 ) -> Generator[bytes, None, None]:
-    """Implement `Guest.read_own_disk` with a new stream to the machine, which this closes.
+    """Implement `Guest.read_own_disk`. `stream` is a new stream to the VM; this function closes it.
 
     `stored_bytes` is the space that the disk takes on the node.
     """
@@ -79,7 +80,7 @@ def read_own_disk(
         timeout_s = min(_TOTAL_TIMEOUT_S + stored_bytes / MIB, _TOTAL_TIMEOUT_S_MAX)
         system = _DiskSystem(stream, is_stopped, timeout_s)
         try:
-            system.begin(_FOR_DISK)
+            system.begin(_DISK_STREAM_TYPE)
             disk = system.freeze()
         except OSError as error:
             raise WrongStateError(f"the sandbox cannot freeze its disk: {error.strerror}") from None
@@ -94,7 +95,7 @@ def read_own_disk(
                     return
                 yield data
         except SandboxGoneError:
-            if system.is_late():
+            if system.is_past_deadline():
                 raise WrongStateError("the sandbox takes too long to send its files") from None
             raise
         finally:

@@ -309,7 +309,7 @@ class VmRuntime(CgroupRuntime):
                 launch = self._build_launch(record, limits, disks, hardware, descriptors, saved)
                 if launch.can_be_saved:
                     memory = _saved_memory(disks, source, saved) if saved else None
-                    launch.add_saving(self._library, directory, memory)
+                    launch.enable_saving(self._library, directory, memory)
                 pipe, write_end = os.pipe2(os.O_CLOEXEC)
                 stack.callback(os.close, pipe)
                 settings = ["jail", f"pid={descriptors.add(write_end)}"]

@@ -38,10 +38,11 @@ _DATA_BYTES_MAX: Final = MIB
 _ATTRIBUTE_BYTES_MAX: Final = 64 * KIB
 _PATH_BYTES_MAX: Final = 4096
 _LISTING_BYTES: Final = 32 * KIB
-#: The agent's processor time for one step. It is enough to remove some hundred thousand files.
-#: A hostile guest can list files forever, and would keep the agent busy while a client waits.
+#: The agent's CPU time budget for one step of a file call. It is enough to remove some hundred
+#: thousand files. A hostile guest can list files forever, and would keep the agent busy while a
+#: client waits.
 _STEP_CPU_S: Final = 30.0
-#: `struct stat`: device, inode, links, mode, owner, group, its device, size, blocks, three times.
+#: `struct stat`: device, inode, links, mode, uid, gid, rdev, size, blocks, atime, mtime, ctime.
 _STATUS: Final = struct.Struct("=QQQIII4xQq8xq6q24x")
 #: `struct linux_dirent64` up to the name: its size, and the type of the file.
 _ENTRY: Final = struct.Struct("=16xHB")
@@ -64,10 +65,10 @@ _Name = str | bytes
 
 @dataclass(frozen=True, slots=True)
 class _Out:
-    """An output buffer of a call. `is_counted`: the call's result is the number of filled bytes."""
+    """An output buffer of a call. `size_is_result`: the call's result is the number of filled bytes."""
 
     size: int
-    is_counted: bool = True
+    size_is_result: bool = True
 
 
 def _fd(descriptor: int | None) -> int:
@@ -177,13 +178,13 @@ class GuestSystem(Kernel):
         for index, argument in enumerate(arguments):
             if isinstance(argument, _Out):
                 numbers[index], out = len(memory), argument
-        sizes = (len(memory), len(memory), out.size, out.is_counted)
+        sizes = (len(memory), len(memory), out.size, out.size_is_result)
         self._send(_CALL.pack(_SYSCALL_NUMBERS[name], pointers, *sizes, *numbers) + memory)
         (result,) = _RESULT.unpack(self._receive(_RESULT.size))
         if result < 0:
             code = -result if -result in errno.errorcode else errno.EIO
             raise OSError(code, os.strerror(code))
-        return result, self._receive(min(result, out.size) if out.is_counted else out.size)
+        return result, self._receive(min(result, out.size) if out.size_is_result else out.size)
 
     def _call(self, name: str, *arguments: int | bytes) -> int:
         return self._exchange(name, *arguments)[0]
@@ -408,7 +409,7 @@ class _BrokenError(SandboxGoneError):
 
 @dataclass(frozen=True, slots=True)
 class _Entry:
-    """An `os.DirEntry` that never follows links. `kind` is a type of `stat`; 0: not known."""
+    """An `os.DirEntry` that never follows links. `kind` is the S_IFMT file type; 0 if unknown."""
 
     system: GuestSystem
     directory: int

@@ -1,7 +1,8 @@
 """Writes to the stdin of an exec.
 
-A client can number its input. If its connection breaks, it cannot know how much has arrived, so it
-sends the last part again, and the agent skips the bytes that the exec has already received.
+A client can send a byte offset with its input. If its connection breaks, it cannot know how much
+has arrived, so it sends the last part again, and the agent skips the bytes that the exec has
+already received.
 """
 
 import asyncio
@@ -16,7 +17,7 @@ class ExecInput:
     """The agent's descriptor for the stdin of one exec, if it has one.
 
     Attributes:
-        sequence: Number of bytes of numbered input that the exec has got. None: not known, because
+        sequence: The offset up to which the exec has received input. None: not known, because
             an earlier agent process wrote them.
     """
 
@@ -50,7 +51,7 @@ class ExecInput:
         Args:
             data: Bytes to write.
             reopen: Called if there is no descriptor. Returns one, or -1 if stdin is closed.
-            sequence: Number of bytes of numbered input, including this data; 0: not numbered.
+            sequence: The stream offset of the end of `data`; 0 if the client sends no offsets.
 
         Raises:
             InvalidArgumentError: Input before this data is missing.

@@ -127,7 +127,7 @@ class Recorder:
 
     @property
     def problem(self) -> str:
-        """Why the catalogue lacks steps after `Histories.flush`; empty: it does not."""
+        """Why steps are missing from the catalogue after `Histories.flush`; empty if none are."""
         return self.refusal or (self.gap if self._unstored else "")
 
     @property

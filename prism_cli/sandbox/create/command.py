@@ -10,11 +10,11 @@ from prism_cli.sandbox import options
 from prism_cli.sandbox.create import flags
 from prism_cli.sandbox.create.request import make_request
 from prism_cli.sandbox.create.start import (
+    apply_snapshot_option,
     create_many,
     create_one,
     numbered_requests,
-    refuse_options_beside_file,
-    start_from_snapshot,
+    reject_options_with_file,
     start_from_snapshots,
 )
 from prism_cli.settings import Settings
@@ -100,7 +100,7 @@ def _create_services(
     from prism_cli.sandbox.create.compose import create_services
 
     shared = {key: given.pop(key) for key in ("name", "label", "ttl", "idle_timeout", "history")}
-    refuse_options_beside_file({**given, **others}, "--compose")
+    reject_options_with_file({**given, **others}, "--compose")
     create_services(settings, compose, profiles, **shared)
 
 
@@ -109,7 +109,7 @@ def _create_from_file(settings: Settings, file: str, wait: bool, given: dict[str
     from prism_cli.sandbox.create.spec_file import read_specs
 
     waits_for_node = given.pop("wait_for_node")
-    refuse_options_beside_file(given)
+    reject_options_with_file(given)
     specs = read_specs(file)
     snapshots = [spec.pop("snapshot", "") for spec in specs]
     requests = [make_request(**spec, wait_for_node=waits_for_node) for spec in specs]
@@ -129,7 +129,7 @@ def _create(
     """Create one sandbox, or `count` identical ones; `gang` has the options for their placement."""
     request = make_request(**given)
     if snapshot:
-        start_from_snapshot(settings, request, snapshot)
+        apply_snapshot_option(settings, request, snapshot)
     if count is None:
         for name, value in gang.items():
             if value:

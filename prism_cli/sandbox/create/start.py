@@ -137,7 +137,7 @@ async def _show_quota(connection: Connection, show: Callable[[str], None]) -> No
             show(text)
 
 
-def start_from_snapshot(settings: Settings, request: pb.CreateSandboxRequest, name: str) -> None:
+def apply_snapshot_option(settings: Settings, request: pb.CreateSandboxRequest, name: str) -> None:
     """Apply the option --snapshot to the request that the other options have made."""
     if request.spec.image:
         raise typer.BadParameter("cannot be combined with --image", param_hint="'--snapshot'")
@@ -178,7 +178,7 @@ def numbered_requests(
     return requests
 
 
-def refuse_options_beside_file(given: Mapping[str, Any], with_option: str = "-f") -> None:
+def reject_options_with_file(given: Mapping[str, Any], with_option: str = "-f") -> None:
     """Check that --file is not combined with an option that the file sets for each sandbox.
 
     Args:
@@ -224,11 +224,11 @@ def run_creates(
     batch: Batch[pb.CreateSandboxRequest],
     wait: bool,
     *,
-    is_one_call: bool = False,
+    fails_as_a_whole: bool = False,
 ) -> None:
     """Send a batch that creates sandboxes, as `create_many` does, and close the client.
 
-    With `is_one_call`, all requests fail together with the same error, which is then raised.
+    With `fails_as_a_whole`, all requests fail together with the same error, which is then raised.
     """
     requests = batch.requests
     #: Sandboxes that were created and did not become READY.
@@ -246,7 +246,7 @@ def run_creates(
 
     with client, write_results_at_end(batch, write, "created"):
         send_all(batch, "creating sandboxes")
-        if is_one_call and batch.failed:
+        if fails_as_a_whole and batch.failed:
             error = batch.failed[0]
             batch.failed.clear()
             raise error
@@ -265,7 +265,7 @@ def _hint(not_ready: Sequence[tuple[str, PrismError]]) -> str:
         return f"; {_WAIT_FOR_NODE}"
     states = {error.metadata.get("state") for _, error in not_ready}
     if "FAILED" in states:
-        return "; new sandboxes can have their names. To remove them: prismctl rm NAME"
+        return "; their names can be reused. To remove them: prismctl rm NAME"
     return ""
 
 

@@ -23,7 +23,8 @@ Result = TypeVar("Result")
 #: Runs an awaitable in the event loop of the connection, and returns its result.
 Run: TypeAlias = Callable[[Awaitable[Any]], Any]
 
-#: Minimum number of attempts for a copy. A large copy may break long after the last attempt began.
+#: Minimum number of attempts for a copy. A deadline is not enough, because one attempt at a large
+#: copy can outlast it.
 _ATTEMPTS: Final = 5
 ReadRequest = pb.ReadArchiveRequest | ReadSnapshotArchiveRequest
 
@@ -57,7 +58,8 @@ def retry(timeout_s: float, attempt: Callable[[], Result]) -> Result:
         except RemoteError as error:
             delay_s = resume_delay_s(error, backoff)
             if error.status_code is grpc.StatusCode.RESOURCE_EXHAUSTED:
-                # Retry if there are too many file calls. A full disk has no retry delay.
+                # Retry if there are too many file calls. The error for a full disk has no
+                # `retry_after_s`, so it is not retried.
                 delay_s = error.retry_after_s
             deadline = deadline or Deadline(timeout_s)
             if delay_s is None or (number >= _ATTEMPTS and delay_s >= deadline.left_s):

@@ -22,7 +22,7 @@ from prism_contract.rpc.tls import PeerRole
 from prism_control.api.access import rules
 from prism_control.api.access.hidden import value_remover
 from prism_control.api.access.last_uses import LastUses
-from prism_control.api.access.wrong_tokens import WrongTokens
+from prism_control.api.access.wrong_tokens import AuthFailureLimiter
 from prism_control.state.joining import locked_out_message
 from prism_control.state.specs import plain_name
 from prism_control.state.tokens import TokenRow, TokenTable
@@ -98,7 +98,7 @@ class Authority:
         confirm: Callable[[], Awaitable[None]],
         directory: Path,
         ticket_key: Callable[[], bytes],
-        wrong_tokens: WrongTokens,
+        wrong_tokens: AuthFailureLimiter,
         is_elsewhere: Callable[[str], bool] = lambda _: False,
         admits: Callable[[str, str], bool] = lambda _name, _admission: True,
         *,

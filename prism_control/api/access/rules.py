@@ -177,7 +177,7 @@ ROLES: Final[dict[str, Role]] = {
     for method, role in methods.items()
 }
 #: Calls that show the state of the control plane, and so must work without a leader. Their tokens
-#: are checked against the copy that this node has, however old it is.
+#: are checked against this node's copy of the state, even if that copy is stale.
 DIAGNOSTIC: Final = frozenset(
     {
         "/prism.cluster.v1.ClusterService/GetCluster",

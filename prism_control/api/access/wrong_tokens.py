@@ -22,8 +22,8 @@ from prism_daemon_base.grpc_server.local_user import peer_address
 
 logger = logging.getLogger(__name__)
 
-#: Rate limit for the wrong tokens of one address that are answered without delay: the burst, and
-#: the rate per second. Few programs with an expired token send more.
+#: The burst and the rate of failed authentications per address. Above this limit, responses are
+#: delayed. A normal client with an expired token rarely exceeds the limit.
 _BURST: Final = 100
 _PER_SECOND: Final = 1.0
 #: Delay of the responses above the rate limit.
@@ -36,8 +36,8 @@ _ADDRESSES_MAX: Final = 10_000
 _IPV6_PREFIX: Final = 64
 
 
-class _Allowance:
-    """A token bucket that limits how many wrong tokens of an address are answered at once."""
+class _TokenBucket:
+    """The rate limiter (a token bucket) for the failed authentications of one address."""
 
     __slots__ = ("is_logged", "left", "updated_s")
 
@@ -59,7 +59,7 @@ class _Allowance:
         return True
 
 
-class WrongTokens:
+class AuthFailureLimiter:
     """Counts the wrong tokens of each address, and delays the answers if there are many.
 
     Args:
@@ -78,7 +78,7 @@ class WrongTokens:
         self._now_s = now_s
         self._sleep = sleep
         #: The bucket of each address. The most recently used one is last.
-        self._allowances: OrderedDict[str, _Allowance] = OrderedDict()
+        self._allowances: OrderedDict[str, _TokenBucket] = OrderedDict()
         self._delayed = 0
 
     async def refuse(self, peer: str, error: UnauthenticatedError) -> UnauthenticatedError:
@@ -89,7 +89,7 @@ class WrongTokens:
             error: Says what is wrong with the token.
         """
         address, now_s = address_of(peer), self._now_s()
-        allowance = self._allowances.pop(address, None) or _Allowance(now_s)
+        allowance = self._allowances.pop(address, None) or _TokenBucket(now_s)
         self._allowances[address] = allowance
         if len(self._allowances) > _ADDRESSES_MAX:
             self._allowances.popitem(last=False)

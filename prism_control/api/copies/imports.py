@@ -173,7 +173,7 @@ class RegionImports:
         if (transfer := self._transfer_to_other_node(row, reader)) is not None:
             node = self._api.machine().find_node(transfer.node_id)
             try:
-                await sources.ask_node(self._api, row, node)
+                await sources.check_node_has_object(self._api, row, node)
             except PrismError:
                 raise transfer.in_progress() from None
 
@@ -211,7 +211,11 @@ class RegionImports:
         found, sender = search.found
         self._transfers = {key: it for key, it in self._transfers.items() if self.is_arriving(key)}
         self._transfers[row.reference] = _Transfer(reader.id, sender, row.size_bytes, needed_by)
-        answer = sources.describe_snapshot(row) if row.is_snapshot else sources.only_data(found)
+        answer = (
+            sources.describe_snapshot(row)
+            if row.is_snapshot
+            else sources.without_leader_fields(found)
+        )
         answer.sender, answer.is_cache = sender.region, row.kind is Kind.BUILD_CACHE
         return answer
 

@@ -36,7 +36,8 @@ from prism_control.state.objects import Kind, SavedRow, SetContentDigest
 
 #: The description of an image or a snapshot, and a node that can send it.
 Found: TypeAlias = tuple[pb.FindImageResponse, NodeRow]
-#: A node, and the folder of the object store in which it reads; empty: it reads its own replica.
+#: A node, and the object store folder that it reads from. If the folder is empty, the node reads
+#: its own replica.
 _Sender: TypeAlias = tuple[NodeRow, str]
 
 READ_CHUNKS: Final = "/prism.image.v1.ChunkService/ReadChunks"
@@ -61,16 +62,18 @@ async def find_object(api: ApiContext, row: SavedRow) -> list[Found]:
     """
     machine, row = api.machine(), await with_content_digest(api, row)
     found = await records.ask_for_copy(
-        machine, row, partial(ask_node, api, row), lambda each: each[0].is_complete
+        machine, row, partial(check_node_has_object, api, row), lambda each: each[0].is_complete
     )
     if not any(each.is_complete for each, _ in found):
         for node, folder in _store_readers(machine, row):
             with contextlib.suppress(PrismError):
-                return [await ask_node(api, row, node, folder), *found]
+                return [await check_node_has_object(api, row, node, folder), *found]
     return found
 
 
-async def ask_node(api: ApiContext, row: SavedRow, node: NodeRow, folder: str = "") -> Found:
+async def check_node_has_object(
+    api: ApiContext, row: SavedRow, node: NodeRow, folder: str = ""
+) -> Found:
     """Check that a node has an object, or can read it in a folder of the object store.
 
     The row determines the content. So the response of a node cannot make other nodes use different
@@ -95,7 +98,7 @@ async def ask_node(api: ApiContext, row: SavedRow, node: NodeRow, folder: str = 
 
 
 def describe_snapshot(row: SavedRow) -> pb.FindImageResponse:
-    """Return a snapshot for a node that gets it, with references instead of names."""
+    """Describe a snapshot for the receiving node, with references instead of names."""
     snapshot = snapshot_pb2.Snapshot.FromString(row.details)
     snapshot.name = row.reference.removeprefix(SNAPSHOT)
     snapshot.parent, snapshot.spec.image = row.previous.removeprefix(SNAPSHOT), row.reference
@@ -163,10 +166,10 @@ async def _find_image(api: ApiContext, request: pb.FindImageRequest, node: NodeR
     image = await call_agent(agent.FindImage(request, **call_options(AGENT_TIMEOUT_S)), node.name)
     if digest_of(image) != request.digest:
         raise WrongAnswerError(f"node {node.name} has another image")
-    return only_data(image), node
+    return without_leader_fields(image), node
 
 
-def only_data(image: pb.FindImageResponse) -> pb.FindImageResponse:
+def without_leader_fields(image: pb.FindImageResponse) -> pb.FindImageResponse:
     """Return the answer of a node or a region without the fields that only the leader may set."""
     return pb.FindImageResponse(
         config=image.config,
@@ -300,7 +303,7 @@ class ChunkRelay:
 
 
 def unreachable(machine: Machine, row: SavedRow) -> PrismError:
-    """Return the error if no node that can be reached has an object."""
+    """Return the error for an object that no reachable node has."""
     name, why = shorten(row.plain_name), records.why_unreachable(machine, row)
     if row.is_snapshot:
         name = row.plain_name

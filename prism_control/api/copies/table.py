@@ -17,7 +17,7 @@ from prism_control.api.copies.regions import OtherRegions
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.recordings import versions_of
 from prism_control.state.machine import Machine
-from prism_control.state.model import is_pending_or_starting, start_image
+from prism_control.state.model import image_to_start_from, is_pending_or_starting
 
 
 class CopyTable:
@@ -56,7 +56,9 @@ class CopyTable:
         """
         sandboxes = machine.sandboxes_on(node_id)
         uses = [(key, image) for key, (node, image) in self._pulls.items() if node == node_id]
-        uses += ((row.id, start_image(row)) for row in sandboxes if is_pending_or_starting(row))
+        uses += (
+            (row.id, image_to_start_from(row)) for row in sandboxes if is_pending_or_starting(row)
+        )
         uses += ((row.id, row.restore.pin) for row in sandboxes if row.restore is not None)
         uses += ((row.id, row.pin or row.spec.image) for row in sandboxes if with_started)
         uses += (

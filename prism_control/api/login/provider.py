@@ -32,7 +32,7 @@ from prism_daemon_base import caller
 _TIMEOUT_S: Final = 10.0
 _ANSWER_BYTES_MAX: Final = 512 * 1024
 #: How long the provider's discovery document is cached.
-_DESCRIPTION_VALID_S: Final = 3600
+_DISCOVERY_VALID_S: Final = 3600
 _SECRET_LENGTH_MAX: Final = 4096
 _DEVICE_GRANT: Final = "urn:ietf:params:oauth:grant-type:device_code"
 #: Answers that mean: the person has not entered the code yet (RFC 8628, section 3.5).
@@ -90,13 +90,13 @@ class Provider:
         self.config = config
         self._tls = ssl.create_default_context(cafile=config.ca_file)
         self._keys = KeySet(self._fetch_keys)
-        self._description: dict[str, Any] = {}
+        self._discovery_document: dict[str, Any] = {}
         #: Monotonic time at which the discovery document was fetched.
-        self._described_s = float("-inf")
+        self._discovered_s = float("-inf")
         self._call_queue = ProviderCallQueue()
 
     async def make_url(self, redirect_uri: str, state: str, code_challenge: str) -> str:
-        """Return the page with which a person logs in (RFC 6749, section 4.1.1, and RFC 7636).
+        """Return the authorization URL (RFC 6749, section 4.1.1, and RFC 7636).
 
         The ID token must repeat the code challenge as its nonce. This binds the ID token to the
         client that has the code verifier.
@@ -105,7 +105,7 @@ class Provider:
         if self._has_fresh_discovery():
             page = await self._endpoint("authorization_endpoint")
         else:
-            async with self._limit():
+            async with self._provider_call():
                 page = await self._endpoint("authorization_endpoint")
         return prepare_grant_uri(
             page,
@@ -126,11 +126,11 @@ class Provider:
         Raises:
             InvalidArgumentError: The provider has no such logins.
         """
-        async with self._limit():
+        async with self._provider_call():
             if "device_authorization_endpoint" not in await self._discover():
                 raise InvalidArgumentError(
-                    f"{self.config.name} has no logins with a code; use a browser on this machine, "
-                    "or a token"
+                    f"{self.config.name} does not support device code login; use a browser on "
+                    "this machine, or a token"
                 )
             url = await self._endpoint("device_authorization_endpoint")
             form = {"scope": " ".join(self.config.scopes)}
@@ -139,7 +139,7 @@ class Provider:
                 answer: dict[str, Any] = (await client.post(url, data=form, auth=auth)).json()
         required_fields = ("device_code", "user_code", "verification_uri")
         if any(not isinstance(answer.get(name), str) for name in required_fields):
-            raise self._provider_error("its answer to a login with a code is incomplete")
+            raise self._provider_error("its device authorization response is incomplete")
         return answer
 
     async def redeem_code(
@@ -178,26 +178,28 @@ class Provider:
         return claims, new_refresh_token or refresh_token
 
     async def _redeem(self, form: dict[str, Any], nonce: str | None) -> tuple[dict[str, Any], str]:
-        async with self._limit():
+        async with self._provider_call():
             url = await self._endpoint("token_endpoint")
             async with self._client() as client:
                 token = await client.fetch_token(url, **form)
                 claims = await verify(token.get("id_token"), self._keys, self.config, nonce)
                 # Several providers have groups only in UserInfo, to keep the ID token small.
-                has_user_info = "access_token" in token and "userinfo_endpoint" in self._description
+                has_user_info = (
+                    "access_token" in token and "userinfo_endpoint" in self._discovery_document
+                )
                 if has_user_info and not has_roles_claim(self.config, claims):
                     url = await self._endpoint("userinfo_endpoint")
                     user_info = (await client.get(url, auth=client.token_auth)).json()
                     if user_info.get("sub") != claims["sub"]:
-                        raise self._provider_error("it does not describe the person")
+                        raise self._provider_error("its UserInfo response is for another user")
                     claims = {**user_info, **claims}
         refresh_token = token.get("refresh_token")
         return claims, refresh_token if isinstance(refresh_token, str) else ""
 
     def _client(self) -> _Client:
-        """Return a client for one person. Logins are rare, so it keeps no connection for others."""
+        """Return a client for one person. Logins are rare, so connections are not pooled."""
         secret = self._read_secret()
-        methods = self._description.get("token_endpoint_auth_methods_supported")
+        methods = self._discovery_document.get("token_endpoint_auth_methods_supported")
         in_form = secret and isinstance(methods, list) and "client_secret_post" in methods
         method = "client_secret_post" if in_form else None
         return _Client(self.config.client_id, secret, method, verify=self._tls, timeout=_TIMEOUT_S)
@@ -215,7 +217,7 @@ class Provider:
     # ── The description and the keys of the provider ─────────────────────────────────────────
 
     def _has_fresh_discovery(self) -> bool:
-        return time.monotonic() - self._described_s <= _DESCRIPTION_VALID_S
+        return time.monotonic() - self._discovered_s <= _DISCOVERY_VALID_S
 
     async def _discover(self) -> dict[str, Any]:
         if not self._has_fresh_discovery():
@@ -226,8 +228,8 @@ class Provider:
                     f"its issuer is {str(found.get('issuer'))[:200]!r}, and not "
                     f"{self.config.issuer!r} as in --login-config"
                 )
-            self._description, self._described_s = found, time.monotonic()
-        return self._description
+            self._discovery_document, self._discovered_s = found, time.monotonic()
+        return self._discovery_document
 
     async def _endpoint(self, name: str) -> str:
         url = (await self._discover()).get(name)
@@ -246,7 +248,7 @@ class Provider:
     # ── HTTP ─────────────────────────────────────────────────────────────────────────────────
 
     @asynccontextmanager
-    async def _limit(self) -> AsyncIterator[None]:
+    async def _provider_call(self) -> AsyncIterator[None]:
         """Limit the time and the number of calls that wait for the provider.
 
         Raises:

@@ -28,7 +28,7 @@ from prism_control.api.forward import Context, accept_missing
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.projects.usage import list_usage
 from prism_control.api.records import unknown_snapshots
-from prism_control.api.waiter import wait_if_leaving
+from prism_control.api.waiter import wait_for_pending_deletes
 from prism_control.encoding.rows import duration, timestamp
 from prism_control.state import projects
 from prism_control.state.machine import Machine
@@ -142,7 +142,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
                 )
             _check_no_snapshots(machine, command.name)
             users = [row for row in machine.sandboxes() if row.project == command.name]
-            await wait_if_leaving(self._api, users, left_s)
+            await wait_for_pending_deletes(self._api, users, left_s)
             await commit(self._api, command, request.ByteSize())
             return empty_pb2.Empty()
 

@@ -54,7 +54,7 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         row = await self._find(request.image, context, request.digest, shared=request.shared)
         if row.is_snapshot:
             raise sources.not_found(row.name)
-        image = sources.only_data(await self._describe(row))
+        image = sources.without_leader_fields(await self._describe(row))
         image.create_time.FromMilliseconds(row.create_ms)
         return image
 

@@ -50,7 +50,7 @@ class RegionPlacer:
         own: Describes this region.
         exchange: Returns the leader's state about the other regions; None: this control node is not
             the leader.
-        calls: Passes calls on.
+        calls: Forwards calls to other regions.
     """
 
     def __init__(
@@ -91,7 +91,7 @@ class RegionPlacer:
         regions = await self._decide(request.requests, is_gang=is_gang)
         if is_gang and len(set(regions)) > 1:
             raise RequestIdReusedError(
-                "each sandbox of a gang needs a new request_id, unless all are repeated",
+                "the request_ids of a gang must be all new, or all from an earlier request",
                 field="request_id",
             )
         return await self._calls.spread(
@@ -105,9 +105,10 @@ class RegionPlacer:
         """Return the region for each request; None: this one. A gang follows its first request.
 
         Raises:
-            NotFoundError: No region fits the pattern of the call.
+            NotFoundError: No region matches the region pattern in the call's metadata.
             WrongStateError: The project may not use a region that the call asks for.
-            RequestIdReusedError: The call names this region, but was passed on before.
+            RequestIdReusedError: The call names this region, but was forwarded to another region
+                before.
         """
         machine, here, project = self._api.machine(), self._api.region(), current_project()
         requested = caller.metadata_text(caller.metadata.get(), REGION)
@@ -200,7 +201,7 @@ class RegionPlacer:
             # The request is invalid. This region serves it, and reports the error.
             return None
         if not is_isolated(command.spec.runtime, machine.isolation(project)):
-            # This region reports the wrong runtime too.
+            # The runtime is not allowed. Serve the request here, so that it fails with that error.
             return None
         # A name that is taken here must not create a second sandbox in another region.
         is_taken = request.name and machine.sandbox(request.name, project) is not None

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import WrongStateError
-from prism_contract.regions import HERE, is_choice, tag_of_region, tag_of_sandbox
+from prism_contract.regions import HERE, is_region_pattern, tag_of_region, tag_of_sandbox
 from prism_control.api.access.rules import ROLES
 from prism_control.api.agent_calls import chain, method_kind
 from prism_control.api.context import current_project, wait_for_writes
@@ -83,7 +83,7 @@ class RegionRouter:
             return request, serve_here
         metadata, here = caller.metadata.get(), self._here()
         name = caller.metadata_text(metadata, REGION)
-        if name == HERE or is_choice(name):
+        if name == HERE or is_region_pattern(name):
             name = ""
         # Another control node has routed this call already. Routing it again could cause a loop.
         is_passed_on = bool(caller.metadata_text(metadata, caller.ORIGIN))

@@ -212,7 +212,7 @@ class SandboxServicer(DataPath):
             await self._waiter.wait_if_starting(row, time_left_s(context))
         changed = await self._change(request, context, update_command, check)
         if request.HasField("network") or adds_rules:
-            # The answer of another control node is still encoded.
+            # A response that was forwarded from the leader is still serialized.
             changed = sandbox_pb2.Sandbox.FromString(encode(changed))
             await self._wait_for_network(changed, context)
         return changed
@@ -359,14 +359,14 @@ class SandboxServicer(DataPath):
                 yield response
                 sent += 1
             await self._watch_rates.spend(project, sent)
-            # This is also needed while the filter hides all changes: the client resumes from this
+            # Send progress even while the filter hides all changes: the client resumes from this
             # revision after a broken connection.
             if loop.time() >= progress_at:
                 progress_at = loop.time() + _PROGRESS_INTERVAL_S
                 yield sandbox_pb2.WatchSandboxesResponse(revision=revision)
             elif not events and loop.time() >= usage_at:
                 usage_at = loop.time() + _USAGE_INTERVAL_S
-                for measured in await self._measured(request.sandbox, revision):
+                for measured in await self._sandbox_with_usage(request.sandbox, revision):
                     yield sandbox_pb2.WatchSandboxesResponse(
                         revision=revision, sandboxes=[measured]
                     )
@@ -375,7 +375,7 @@ class SandboxServicer(DataPath):
                     async with asyncio.timeout_at(min(progress_at, usage_at)):
                         await self._api.changed.wait_batched()
 
-    async def _measured(self, reference: str, revision: int) -> list[sandbox_pb2.Sandbox]:
+    async def _sandbox_with_usage(self, reference: str, revision: int) -> list[sandbox_pb2.Sandbox]:
         """Return a sandbox with its usage, or an empty list if it has no processes.
 
         The list is also empty if the sandbox has changed after `revision`, because a watch must

@@ -18,7 +18,7 @@ from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismErro
 from prism_contract.image_names import SNAPSHOT
 from prism_contract.limits import TTL_S_MAX
 from prism_contract.names import HOST_IMAGE
-from prism_contract.regions import HERE, is_choice, matches, validate_patterns
+from prism_contract.regions import HERE, is_region_pattern, matches, validate_patterns
 from prism_gateway.e2b.api.network import make_network
 from prism_gateway.e2b.api.shapes import TEMPLATE_DEFAULT
 from prism_gateway.e2b.fields import (
@@ -29,16 +29,16 @@ from prism_gateway.e2b.fields import (
     get_texts,
     request_id_of,
 )
-from prism_gateway.e2b.interpreter.start import start_in_advance
+from prism_gateway.e2b.interpreter.start import prestart_interpreter
 from prism_gateway.e2b.lifecycle import TIMEOUT_DEFAULT_S, get_retention
 from prism_gateway.e2b.records import Record, read_record, without_record
 from prism_gateway.e2b.settings import INTERPRETER_TEMPLATE, OWN_TEMPLATES, Settings
 from prism_gateway.e2b.templates.names import to_snapshot
 from prism_gateway.e2b.templates.prepared import prepare, prepared_name
 from prism_gateway.e2b.templates.programs import (
-    TemplateProgram,
-    find_program,
+    TemplateSettings,
     find_template,
+    find_template_settings,
     unknown_template,
 )
 from prism_gateway.e2b.templates.snapshots import find_snapshot, has_snapshot
@@ -82,11 +82,13 @@ async def create(
     region = record.metadata.get(_REGION, "")
     if region:
         validate_patterns(region, f"metadata.{_REGION}")
-    connection, image, snapshot, program = await _find_start(connect, region, record, settings)
+    connection, image, snapshot, program = await _resolve_template(
+        connect, region, record, settings
+    )
     options: SandboxOptions = {
         "env": get_texts(fields, "envVars"),
         **program.sizes(),
-        **program.check_sizes(fields),
+        **program.parse_limits(fields),
     }
     if snapshot:
         options["snapshot"] = snapshot
@@ -110,7 +112,7 @@ async def create(
     request.spec.labels.clear()
     request.spec.labels.update({**other_labels, **record.to_labels()})
     prepared = prepared_name(program, request.spec)
-    if prepared and (resumed := await _start_prepared(connection, request, prepared)):
+    if prepared and (resumed := await _start_from_prepared_snapshot(connection, request, prepared)):
         return resumed
     _, sandbox = await start_sandbox(connection, request)
     connection = connection.to(sandbox)
@@ -122,14 +124,14 @@ async def create(
         if prepared:
             await prepare(connection, program, sandbox, prepared)
         if record.template == INTERPRETER_TEMPLATE:
-            await start_in_advance(connection, sandbox.id)
+            await prestart_interpreter(connection, sandbox.id)
     except BaseException:
         await complete(lambda: delete_sandbox(connection, sandbox.id))
         raise
     return sandbox
 
 
-async def _start_prepared(
+async def _start_from_prepared_snapshot(
     connection: Connection, request: pb.CreateSandboxRequest, name: str
 ) -> pb.Sandbox | None:
     """Start a sandbox from the template's checkpoint; None if that is not possible."""
@@ -151,13 +153,14 @@ async def _start_prepared(
         return None
 
 
-async def _find_start(
+async def _resolve_template(
     connect: Callable[[str], Connection], region: str, record: Record, settings: Settings
-) -> tuple[Connection, str, str, TemplateProgram]:
+) -> tuple[Connection, str, str, TemplateSettings]:
     """Return the connection for a new sandbox, its image, its snapshot and its program.
 
-    A template is a snapshot or an image that the cluster has, and the sandbox starts in its region.
-    In a registry, the same name could be an unrelated, untrusted image.
+    A template is a snapshot or an image that is stored in the cluster. The sandbox starts in the
+    template's region. A template is never pulled from a registry, where the same name could refer
+    to an untrusted image.
 
     Raises:
         InvalidArgumentError: The client has chosen regions that do not include the template's
@@ -165,7 +168,7 @@ async def _find_start(
         NotFoundError: The project has no such template.
     """
     template = record.template
-    first_region = region if region and not is_choice(region) else HERE
+    first_region = region if region and not is_region_pattern(region) else HERE
     named_image = record.metadata.get(settings.image_key, "") if settings.image_key else ""
     if template in OWN_TEMPLATES:
         image = named_image or settings.image
@@ -173,7 +176,7 @@ async def _find_start(
             connect(region),
             image,
             "",
-            await find_program(connect(first_region), image) or TemplateProgram(),
+            await find_template_settings(connect(first_region), image) or TemplateSettings(),
         )
     if named_image:
         raise InvalidArgumentError(
@@ -185,7 +188,7 @@ async def _find_start(
             await _connect_to_template_region(connect, region, template, first_region),
             HOST_IMAGE,
             name,
-            TemplateProgram(),
+            TemplateSettings(),
         )
     for template_region in dict.fromkeys((first_region, HERE)):
         with suppress(NotFoundError):
@@ -198,7 +201,7 @@ async def _find_start(
             await _connect_to_template_region(connect, region, template, template_region),
             HOST_IMAGE,
             name,
-            TemplateProgram(),
+            TemplateSettings(),
         )
     return (
         await _connect_to_template_region(connect, region, template, template_region),

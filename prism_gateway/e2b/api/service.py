@@ -35,17 +35,17 @@ from prism_gateway.e2b.fields import (
 )
 from prism_gateway.e2b.lifecycle import (
     TIMEOUT_DEFAULT_S,
-    end_of,
     get_retention,
     pause,
     set_end,
     set_retention,
+    timeout_end_of,
 )
 from prism_gateway.e2b.records import read_record, timeout_labels
 from prism_gateway.e2b.schema import NOT_OFFERED
 from prism_gateway.e2b.settings import Settings
 from prism_gateway.e2b.templates.builds import Builds
-from prism_gateway.e2b.templates.programs import TemplateProgram, find_program
+from prism_gateway.e2b.templates.programs import TemplateSettings, find_template_settings
 from prism_gateway.e2b.templates.service import Templates
 from prism_gateway.e2b.templates.snapshots import Snapshots
 from prism_gateway.e2b.volumes.contents import VolumeContents
@@ -167,9 +167,10 @@ class SandboxApi:
             await handle.stop()
         if "cpuCount" in fields or "memoryMB" in fields:
             program = (
-                await find_program(connection.to(sandbox), sandbox.spec.image) or TemplateProgram()
+                await find_template_settings(connection.to(sandbox), sandbox.spec.image)
+                or TemplateSettings()
             )
-            if sizes := program.check_sizes(fields):
+            if sizes := program.parse_limits(fields):
                 await handle.update(cpu=sizes.get("cpu"), memory=sizes.get("memory"))
         has_programs = sandbox.state == pb.SANDBOX_STATE_PAUSED or sandbox.has_saved_memory
         if has_programs and keeps_memory is not False:
@@ -178,7 +179,7 @@ class SandboxApi:
             await handle.stop()
             await handle.start()
         end = datetime.now(UTC) + timedelta(seconds=timeout_s)
-        if not is_running or (end_of(sandbox) or end) < end:
+        if not is_running or (timeout_end_of(sandbox) or end) < end:
             await set_end(connection, sandbox, end)
         return JSONResponse(
             await describe_access(connection, sandbox, self._settings), 200 if is_running else 201
@@ -201,7 +202,7 @@ class SandboxApi:
         duration_s = get_number(fields, "duration", 0, 3600) or 15
         sandbox = await get_sandbox(connection, request.path_params["id"])
         end = datetime.now(UTC) + timedelta(seconds=duration_s)
-        if (end_of(sandbox) or end) < end:
+        if (timeout_end_of(sandbox) or end) < end:
             await set_end(connection, sandbox, end)
         return Response(status_code=204)
 

@@ -11,11 +11,11 @@ from prism_contract.limits import MIB
 from prism_gateway.cluster import public_id
 from prism_gateway.e2b.api.network import describe_network
 from prism_gateway.e2b.fields import format_time
-from prism_gateway.e2b.lifecycle import end_of
+from prism_gateway.e2b.lifecycle import timeout_end_of
 from prism_gateway.e2b.records import read_record
 from prism_gateway.e2b.settings import ENVD_VERSION, Settings
 
-#: Without its memory, a paused sandbox is a stopped one.
+#: An E2B pause that keeps no memory corresponds to the state STOPPED.
 _PAUSE_MODES: Final = {
     pb.SANDBOX_STATE_PAUSED: "full",
     pb.SANDBOX_STATE_SAVED: "full",
@@ -46,7 +46,7 @@ def describe(sandbox: pb.Sandbox, settings: Settings) -> dict[str, Any]:
     """Return the properties of a sandbox."""
     limits = sandbox.spec.limits
     start = to_datetime(sandbox.create_time)
-    end = end_of(sandbox) or start + _FOREVER
+    end = timeout_end_of(sandbox) or start + _FOREVER
     is_paused = sandbox.state in PAUSED_STATES
     record = read_record(sandbox.spec.labels)
     return {

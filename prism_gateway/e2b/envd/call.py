@@ -66,7 +66,7 @@ class SandboxCall:
 
 
 def user_of(authorization: str, default: str) -> str:
-    """Return the user that a request names as the user of HTTP's basic authentication.
+    """Return the user name from an `Authorization: Basic` header.
 
     Raises:
         InvalidArgumentError: The header is malformed.

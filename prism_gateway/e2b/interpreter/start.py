@@ -39,7 +39,7 @@ _START_TIMEOUT_S: Final = 30.0
 _PROBE_MIN_S, _PROBE_MAX_S = 0.02, 0.2
 
 
-async def start_in_advance(connection: Connection, sandbox_id: str) -> None:
+async def prestart_interpreter(connection: Connection, sandbox_id: str) -> None:
     """Start the interpreter in a new sandbox, if its image has Python.
 
     Raises:

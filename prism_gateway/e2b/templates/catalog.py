@@ -27,7 +27,7 @@ from prism_gateway.e2b.fields import format_time, parse_limit
 from prism_gateway.e2b.settings import ENVD_VERSION
 from prism_gateway.e2b.templates.labels import Details, read_image
 from prism_gateway.e2b.templates.names import DEFAULT_TAG, split_reference, to_image
-from prism_gateway.e2b.templates.programs import nodes_are_away
+from prism_gateway.e2b.templates.programs import image_unavailable_error
 
 #: Size of the cache of image settings. The settings never change.
 _CACHE_SIZE: Final = 2000
@@ -95,7 +95,7 @@ class Catalog:
         ]
         for (_, names), found in zip(named, details, strict=True):
             if found is _UNREACHABLE and (needs_all or (template and not tags)):
-                raise nodes_are_away(to_image(*names[0]))
+                raise image_unavailable_error(to_image(*names[0]))
         return sorted(tags, key=lambda tag: tag.time, reverse=True)
 
     async def _read(self, connection: Connection, image: image_pb2.Image) -> Details | None:

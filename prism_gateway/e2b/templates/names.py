@@ -37,7 +37,7 @@ def without_tag(template: str) -> str:
 
 
 def split_reference(reference: str) -> tuple[str, str]:
-    """Return the name and the tag of the template with an image; empty if no template has it.
+    """Return the template name and tag of an image; empty strings if it is not a template's.
 
     Args:
         reference: The complete reference of the image.

@@ -18,7 +18,7 @@ from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import PrismError
 from prism_contract.image_names import PREPARED
-from prism_gateway.e2b.templates.programs import TemplateProgram
+from prism_gateway.e2b.templates.programs import TemplateSettings
 from prism_gateway.e2b.users import add_user
 
 logger = logging.getLogger(__name__)
@@ -30,7 +30,7 @@ _SNAPSHOT_TTL_S: Final = 86_400
 _SOURCE_TTL_S: Final = 600
 
 
-def prepared_name(program: TemplateProgram, spec: pb.SandboxSpec) -> str:
+def prepared_name(program: TemplateSettings, spec: pb.SandboxSpec) -> str:
     """Return the name of the snapshot for the sandboxes with a spec; empty: they get none."""
     if not program.has_start or spec.volumes:
         return ""
@@ -40,7 +40,7 @@ def prepared_name(program: TemplateProgram, spec: pb.SandboxSpec) -> str:
 
 
 async def prepare(
-    connection: Connection, program: TemplateProgram, first: pb.Sandbox, name: str
+    connection: Connection, program: TemplateSettings, first: pb.Sandbox, name: str
 ) -> None:
     """Take the snapshot, if that is possible. The client has not received `first` yet.
 

@@ -31,7 +31,7 @@ _PROBE_MIN_S, _PROBE_MAX_S = 0.05, 1.0
 _SCALE_UP_TTL_S: Final = 600
 
 
-class TemplateProgram:
+class TemplateSettings:
     """The settings that a template defines for its sandboxes. An ordinary image has none.
 
     Args:
@@ -60,10 +60,10 @@ class TemplateProgram:
         return bool(self._details.start)
 
     def sizes(self) -> SandboxOptions:
-        """Return the limits of a sandbox whose client asks for no others."""
+        """Return the default resource limits of the template's sandboxes."""
         return sizes_of(self._details)
 
-    def check_sizes(self, fields: Mapping[str, Any]) -> SandboxOptions:
+    def parse_limits(self, fields: Mapping[str, Any]) -> SandboxOptions:
         """Return the limits that a request asks for.
 
         Raises:
@@ -112,7 +112,7 @@ def sizes_of(details: Details) -> SandboxOptions:
     return options
 
 
-async def find_program(connection: Connection, image: str) -> TemplateProgram | None:
+async def find_template_settings(connection: Connection, image: str) -> TemplateSettings | None:
     """Return the template settings of an image; None if the cluster does not have the image.
 
     Raises:
@@ -133,23 +133,25 @@ async def find_program(connection: Connection, image: str) -> TemplateProgram | 
         async with AsyncSandbox(*await create_sandbox(connection, image, options)):
             found = await connection.call(lambda stubs: stubs.images.GetImage, request)
     if not found.config_json:
-        raise nodes_are_away(image)
-    return TemplateProgram(read_image(found.config_json), image, found.digest)
+        raise image_unavailable_error(image)
+    return TemplateSettings(read_image(found.config_json), image, found.digest)
 
 
-async def find_template(connection: Connection, template: str) -> TemplateProgram:
+async def find_template(connection: Connection, template: str) -> TemplateSettings:
     """Return the image of a template. No registry is asked.
 
     Raises:
         NotFoundError: The cluster has no such image.
     """
     with suppress(InvalidArgumentError):
-        if program := await find_program(connection, parse_image(to_image(template)).short):
+        if program := await find_template_settings(
+            connection, parse_image(to_image(template)).short
+        ):
             return program
     raise unknown_template(template)
 
 
-def nodes_are_away(image: str) -> RefusedError:
+def image_unavailable_error(image: str) -> RefusedError:
     """Return the error for an image that no node can describe at the moment."""
     return RefusedError(
         503,

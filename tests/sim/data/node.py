@@ -44,7 +44,7 @@ from prism_control.state.model import (
     ObservedState,
     SandboxRow,
     SandboxState,
-    start_image,
+    image_to_start_from,
 )
 from prism_control.state.nodes import Inventory, ReportedObject
 from prism_daemon_base.objects import object_reference
@@ -234,7 +234,9 @@ class Agent(Process):
             row = assigned.get(key)
             is_over = row is None or row.desired is DesiredState.DELETED
             must_end = is_over or row.state is SandboxState.STOPPING_TO_RESCHEDULE
-            if key in self._starts and (must_end or start_image(row) != start_image(sandbox.row)):
+            if key in self._starts and (
+                must_end or image_to_start_from(row) != image_to_start_from(sandbox.row)
+            ):
                 self._starts.pop(key).cancel()
             before, sandbox.row = sandbox.row.desired, row or sandbox.row
             if sandbox.state is ObservedState.DELETED:
@@ -258,7 +260,7 @@ class Agent(Process):
         self.has_reports.set()
 
     async def _start(self, sandbox: Sandbox) -> None:
-        reference = start_image(sandbox.row)
+        reference = image_to_start_from(sandbox.row)
         try:
             await fetch_mounts(self._mounted, sandbox)
             while (image := self._images.find(reference)) is None:

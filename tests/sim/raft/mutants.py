@@ -223,7 +223,7 @@ def _transfer_to_anybody(original: Any, state: MemberState, to: int) -> None:
     "transfer before the other has caught up",
     100,
     Transfer,
-    "take_due",
+    "take_timeout_now",
     replace(Options.membership_changes(3, "slow_disk"), transfers=0.6, pause_us=3_000),
 )
 def _transfer_before_caught_up(

@@ -20,7 +20,7 @@ from prism_contract.limits import MIB
 _PORTS: Final = {"http": 80, "https": 443}
 _HEADERS: Final = {"User-Agent": "prism", "Accept-Encoding": "identity", "Connection": "close"}
 _REDIRECTS_MAX: Final = 10
-#: Each part of a body costs much time in Python, so small parts would slow down pulls.
+#: Each chunk of a body has a high overhead in Python, so small chunks would slow down pulls.
 _PART_BYTES: Final = 1 * MIB
 
 
@@ -90,7 +90,8 @@ class Transport:
             for redirects_left in range(_REDIRECTS_MAX if method in ("GET", "HEAD") else 0, -1, -1):
                 with self._exchange(request) as response:
                     if request is not first:
-                        # Only the registry may name the server that gets its password.
+                        # Ignore an authentication challenge after a redirect: only the registry may
+                        # choose the token server, which gets the password.
                         response.headers.pop("WWW-Authenticate", None)
                     if not redirects_left or not response.has_redirect_location:
                         yield response

@@ -315,7 +315,7 @@ async def test_cancelled_calls_to_a_silent_guest_keep_a_limited_number_of_thread
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(vm_guest, "_CLEAN_UP_S", 3600.0)
-    monkeypatch.setattr(vm_guest, "_CLEANING_MAX", 2)
+    monkeypatch.setattr(vm_guest, "_STREAMS_IN_CLEANUP_MAX", 2)
     monkeypatch.setattr(vm_guest, "become_user", lambda *_: None)
     loop, ends = asyncio.get_running_loop(), []
     guest = vm_guest.VmGuest(Mock(disk=tmp_path / "disk"), Mock(), Mock(), None)

@@ -23,7 +23,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.nodes import Inventory, NodeState, ReportedObject, RuntimeRow
 from prism_control.state.objects import (
-    OF_SANDBOXES,
+    SANDBOX_OWNED_KINDS,
     BeginSave,
     FinishSave,
     Kind,
@@ -273,7 +273,7 @@ def _check_objects(machine: Machine, sandboxes: Iterable[SandboxRow]) -> None:
     for row in catalogue.rows.values():
         assert catalogue.is_pinned(row) == (row.reference in pins)
         assert (catalogue.named(row.name) is row) == row.is_named
-        assert row.reference in needed or (row.is_named and row.kind not in OF_SANDBOXES)
+        assert row.reference in needed or (row.is_named and row.kind not in SANDBOX_OWNED_KINDS)
     named = [row for row in catalogue.rows.values() if row.kind is Kind.HISTORY and row.is_named]
     assert {*catalogue.history_ids()} == {row.sandbox_id for row in named}
     for row in named:

@@ -12,7 +12,7 @@ import pytest
 
 from prism_agent.linux.open_inside import open_inside
 from prism_agent.runtime.node_files.ids import SandboxIds
-from prism_agent.runtime.node_files.rights import FileRights
+from prism_agent.runtime.node_files.rights import FilePermissions
 from prism_agent.runtime.node_files.user import become_user
 from tests.integration.agent.steps import open_files
 
@@ -55,7 +55,7 @@ def outcome(find: Callable[[], int]) -> int | str:
 
 
 def test_each_path_leads_to_the_same_file_or_error_as_in_the_kernel(root: int) -> None:
-    rights = FileRights(root, SandboxIds(FIRST_ID))
+    rights = FilePermissions(root, SandboxIds(FIRST_ID))
     names = ("", ".", "..", "d", "f", "missing", "absolute", "up", "loop", "broken", "slash")
 
     def compare() -> None:
@@ -74,7 +74,7 @@ def test_each_path_leads_to_the_same_file_or_error_as_in_the_kernel(root: int) -
 
 def test_links_cannot_make_a_path_arbitrarily_long(root: int, tmp_path: Path) -> None:
     (tmp_path / "long").symlink_to("d/../" * 800 + "f")
-    find = partial(FileRights(root, SandboxIds(FIRST_ID)).find, root, "/long")
+    find = partial(FilePermissions(root, SandboxIds(FIRST_ID)).find, root, "/long")
     with ThreadPoolExecutor(1, initializer=become_user, initargs=(FIRST_ID,)) as thread:
         assert thread.submit(outcome, find).result() == os.strerror(errno.ENAMETOOLONG)
 

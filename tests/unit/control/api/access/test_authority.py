@@ -19,7 +19,7 @@ from prism_contract.errors import (
 )
 from prism_control.api.access import authority, rules
 from prism_control.api.access.authority import Authority
-from prism_control.api.access.wrong_tokens import WrongTokens
+from prism_control.api.access.wrong_tokens import AuthFailureLimiter
 from prism_control.metrics import AccessMetrics
 from prism_control.state.tokens import PutToken, RemoveToken, TokenRow, TokenTable
 from prism_daemon_base import caller, tickets, tokens
@@ -39,7 +39,9 @@ class Bench:
         self.confirm, self.sleep = AsyncMock(side_effect=self._catch_up), AsyncMock()
         #: Tokens that other control nodes have created, and this one does not know yet.
         self.missing: list[TokenRow] = []
-        wrong_tokens = WrongTokens(AccessMetrics(CollectorRegistry()), lambda: 0.0, self.sleep)
+        wrong_tokens = AuthFailureLimiter(
+            AccessMetrics(CollectorRegistry()), lambda: 0.0, self.sleep
+        )
         self.authority = Authority(
             lambda: self.table, self.confirm, directory, lambda: b"key", wrong_tokens
         )

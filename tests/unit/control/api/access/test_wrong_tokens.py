@@ -1,4 +1,4 @@
-"""WrongTokens: which answers are late, and for how many senders at the same time."""
+"""AuthFailureLimiter: which answers are late, and for how many senders at the same time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 from prometheus_client import CollectorRegistry
 
 from prism_contract.errors import UnauthenticatedError
-from prism_control.api.access.wrong_tokens import WrongTokens
+from prism_control.api.access.wrong_tokens import AuthFailureLimiter
 from prism_control.metrics import AccessMetrics
 
 ERROR = UnauthenticatedError("the token is unknown")
@@ -19,7 +19,9 @@ class Bench:
 
     def __init__(self) -> None:
         self.now_s, self.sleep = 0.0, AsyncMock()
-        self.limit = WrongTokens(AccessMetrics(CollectorRegistry()), lambda: self.now_s, self.sleep)
+        self.limit = AuthFailureLimiter(
+            AccessMetrics(CollectorRegistry()), lambda: self.now_s, self.sleep
+        )
 
     async def late(self, *peers: str) -> int:
         """Send a wrong token from each peer at once, and return how many answers are late."""
