@@ -1,4 +1,4 @@
-"""Log output, as text for people ("console") or as one JSON object per line ("json")."""
+"""Log output, as human-readable text ("console") or as one JSON object per line ("json")."""
 
 import json
 import logging

@@ -104,7 +104,7 @@ def common_options(command: Callable[..., Any]) -> Callable[..., Any]:
             type=click.Choice(["console", "json"]),
             default="console",
             show_default=True,
-            help="Log format: text for people, or one JSON object per line.",
+            help="Log format: human-readable text, or one JSON object per line.",
         ),
         click.option(
             "--log-level",

@@ -11,7 +11,7 @@ logger = logging.getLogger(__name__)
 
 
 class NodeLease:
-    """Stores the lease, passes it on to the sandboxes, and tells them when it expires."""
+    """Stores the lease, forwards it to the sandboxes, and tells them when it expires."""
 
     def __init__(self, data: DataDirectory, sandboxes: SandboxManager) -> None:
         self._data = data

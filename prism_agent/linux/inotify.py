@@ -39,7 +39,7 @@ class Event(NamedTuple):
 
     #: Number of the watch.
     watch: int
-    #: What happened, and flags.
+    #: The event type and flags.
     mask: int
     #: The same number for MOVED_FROM and MOVED_TO of one move.
     cookie: int

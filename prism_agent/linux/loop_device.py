@@ -170,7 +170,7 @@ def open_device(path: Path) -> int | None:
     return None
 
 
-def note_new(path: Path) -> None:
+def mark_new(path: Path) -> None:
     """Record that no loop device uses a new file. Otherwise `find` would scan all devices."""
     status = path.stat()
     _device_names[status.st_dev, status.st_ino] = ""

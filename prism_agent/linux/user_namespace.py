@@ -177,7 +177,7 @@ def enter(namespace: int) -> None:
     # To change mounts and hostnames of sandboxes, a process also needs privileges over its own
     # namespaces.
     check(libc.unshare(_CLONE_NEWNS | _CLONE_NEWUTS), "create namespaces")
-    # Unmounting on the host still works: it is passed on to this copy of the mounts.
+    # Unmounting on the host still works: it propagates to this copy of the mounts.
     check(libc.mount(None, b"/", None, _MS_REC | _MS_SLAVE, None), "separate the mounts")
     # Otherwise the process could not write its own files in /proc.
     check(libc.prctl(_PR_SET_DUMPABLE, 1, 0, 0, 0), "keep the process's own files")

@@ -288,7 +288,7 @@ def _output(policy: Policy) -> Iterator[str]:
         for version in (4, 6):
             destination = f"{_field(version)} @{_set_name(group, version)}"
             if traffic.protocol != "tcp":
-                # The address closes after the DNS answer has expired, but the flow must go on.
+                # The address closes after the DNS answer has expired, but the flow must continue.
                 udp = Traffic("udp", traffic.ports)
                 yield f"{destination} {udp.match()} {_keep_flow(version)}"
             yield from _accept(destination, traffic)

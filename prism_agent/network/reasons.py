@@ -1,4 +1,4 @@
-"""Says which rule has allowed a connection, or which option would allow a refused one. Pure."""
+"""Says which rule has allowed a connection, or which option would allow a refused one."""
 
 import enum
 from collections.abc import Sequence

@@ -497,7 +497,7 @@ class Reconciler(Transitions):
         Args:
             sandbox_id: The sandbox.
             reason: Stable code for the cause.
-            message: Explanation for people.
+            message: Human-readable explanation.
         """
         sandbox = self.sandboxes.get(sandbox_id)
         if sandbox is None or sandbox.phase not in UP:

@@ -1,4 +1,4 @@
-"""Changes the phases of sandboxes, and returns the actions that belong to each change. Pure."""
+"""Changes the phases of sandboxes, and returns the actions for each change. It does no I/O."""
 
 from collections import OrderedDict, deque
 from collections.abc import Iterator

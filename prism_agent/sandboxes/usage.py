@@ -137,7 +137,7 @@ def save_ledger(state: AgentState) -> None:
 async def _count_all(state: AgentState) -> None:
     state.ledger.forget_all_but(set(state.handles))
     for handle in list(state.handles.values()):
-        # Reading the files of one sandbox takes about 0.2 ms. Other work goes on in between.
+        # Reading the files of one sandbox takes about 0.2 ms. Other work runs in between.
         await asyncio.sleep(0)
         is_current = state.handles.get(handle.record.sandbox_id) is handle
         if is_current and (reading := count_now(state, handle)) is not None:

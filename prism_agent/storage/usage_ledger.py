@@ -130,7 +130,7 @@ class UsageLedger:
         Args:
             sandbox_id: The sandbox.
             project: Its project, in case the ledger does not know the sandbox.
-            reading: What it uses now; None: it is stopped.
+            reading: The current usage; None if the sandbox is stopped.
         """
         now_s = _now_s()
         counted = self._content.sandboxes.get(sandbox_id)

@@ -180,7 +180,7 @@ class AttachedExec:
         return f"prismctl sandbox attach {flags}{self._sandbox} {self._stream.exec_id}"
 
     def _follow(self) -> pb.ExecExit:
-        """Start the command or attach to it, and pass its output on until it ends."""
+        """Start the command or attach to it, and forward its output until it ends."""
         self._loop.run(self._stream.open())
         if self._raw_terminal is not None:
             self._raw_terminal.enter_raw()
@@ -337,7 +337,7 @@ def run_attached(
 
     Args:
         attached: The command.
-        argv: What it runs; empty if that is not known.
+        argv: The command line; empty if that is not known.
         caller: The command of prismctl that has started it, such as "exec web".
         shows_usage: Whether to print the resource usage of the sandbox during the command.
     """

@@ -38,7 +38,7 @@ SORT_KEYS: Final[dict[str, Callable[[pb.Sandbox], Any]]] = {
 
 
 def runtime_name(name: str) -> str:
-    """Return the name of a runtime for people."""
+    """Return the display name of a runtime."""
     return FAKE_RUNTIME if name == "fake" else name
 
 

@@ -94,7 +94,7 @@ class DetachKeys:
     """Finds Ctrl-P Ctrl-Q in the input, even if the two keys come in separate reads."""
 
     def __init__(self) -> None:
-        #: The Ctrl-P with which the last read ended, which is not passed on yet.
+        #: The Ctrl-P with which the last read ended, which is not forwarded yet.
         self._held = b""
 
     def feed(self, data: bytes) -> tuple[bytes, bool]:

@@ -179,7 +179,7 @@ class Connection:
         return self if is_here else self.in_region(sandbox.region)
 
     def in_one_region(self) -> "Connection":
-        """Return a connection whose new sandboxes are never passed on to another region."""
+        """Return a connection whose new sandboxes are never forwarded to another region."""
         cluster_chooses = not self.config.region or is_region_pattern(self.config.region)
         return self.in_region(HERE) if cluster_chooses else self
 
@@ -502,10 +502,10 @@ class Connection:
             if (first := min(steps[-missed:], key=int)) != steps[-1]:
                 error.metadata = error.metadata | {"step": first}
                 error.message += f"; before that, it has gone back to step {first}"
-            self.note_recoveries(key, int(count))
+            self.record_recoveries(key, int(count))
         return error
 
-    def note_recoveries(self, sandbox_id: str, count: int) -> None:
+    def record_recoveries(self, sandbox_id: str, count: int) -> None:
         """Record how many recoveries of a sandbox this program has seen."""
         self.recoveries[sandbox_id] = count
         # After an eviction, at worst a recovery is reported twice.

@@ -1,6 +1,6 @@
 """Takes the allowed changes out of a model's sandbox, and puts them into a clean one.
 
-The model controls the list of changes and the archives, so they are never passed on. Instead this
+The model controls the list of changes and the archives, so they are never forwarded. Instead this
 module writes a new archive, which has only validated paths and the contents of files
 (docs/adr/0211).
 """

@@ -49,7 +49,7 @@ def _connection_and_timeout(connection: Connection, region: Region) -> tuple[Con
     return connection.in_region(region.name), min(_REMOTE_TIMEOUT_S, connection.timeout_s)
 
 
-def _note_failure(region: Region, error: PrismError) -> None:
+def _record_failure(region: Region, error: PrismError) -> None:
     """Record that a remote region has failed. Raise the error if the local region has failed."""
     if region.is_here:
         raise error
@@ -105,7 +105,7 @@ async def ask_regions(
         try:
             answers[region.name] = await ask(*_connection_and_timeout(connection, region))
         except PrismError as error:
-            _note_failure(region, error)
+            _record_failure(region, error)
 
     regions = await list_regions(connection)
     await asyncio.gather(*(ask_one(each) for each in regions if not each.problem))
@@ -218,7 +218,7 @@ class RegionWatch(Generic[Item]):
                         await self._queue.put((region, item))
             except PrismError as error:
                 latest = self._regions.get(region.name, region)
-                _note_failure(latest, error)
+                _record_failure(latest, error)
                 await self._report_unreachable(latest)
         except Exception as error:  # noqa: BLE001  (the iteration raises it)
             await self._queue.put(error)

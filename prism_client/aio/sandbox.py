@@ -95,7 +95,7 @@ class AsyncSandbox(Hinted):
         # This is not done in `__init__`, because listing sandboxes does not count as seeing a
         # recovery.
         if self._first_recoveries and self.id not in self._connection.recoveries:
-            self._connection.note_recoveries(self.id, self._first_recoveries)
+            self._connection.record_recoveries(self.id, self._first_recoveries)
         return self._connection.recoveries.get(self.id, 0)
 
     @property

@@ -13,7 +13,7 @@ def _read(duration: float | str, info: ValidationInfo) -> float:
         return to_seconds(info.field_name or "duration", duration)
     except PrismError as error:
         raise ValueError(error.message) from error
-    # pydantic would pass on a TypeError without the name of the setting.
+    # pydantic would propagate a TypeError without the name of the setting.
     except TypeError as error:
         raise ValueError(str(error)) from error
 

@@ -1,7 +1,7 @@
 """Checks the answers of agents, before a control node adds them up or merges them with others.
 
 The rules follow from the types of the fields, so they also apply to new fields. One agent with a
-wrong answer then counts as one node that has failed, and the call of the client goes on.
+wrong answer then counts as one node that has failed, and the call of the client continues.
 """
 
 import asyncio

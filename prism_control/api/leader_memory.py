@@ -33,7 +33,7 @@ class LeaderMemory:
         self.new_rows.update(references)
         self.has_new_rows.set()
 
-    def note_histories(self, node_id: str, urgent: Sequence[str], others: Sequence[str]) -> None:
+    def record_histories(self, node_id: str, urgent: Sequence[str], others: Sequence[str]) -> None:
         """Record the histories that a heartbeat has reported as due."""
         self.due_histories[node_id] = urgent, others
         self.has_due_histories.set()

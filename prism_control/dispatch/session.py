@@ -83,7 +83,7 @@ class Session:
         self.wake = Notifier()
         #: Wakes the sender from its pause between two messages.
         self.prompt = Notifier()
-        #: The reason to end the session; None while it goes on.
+        #: The reason to end the session; None while it is active.
         self.error: PrismError | None = None
         #: Loop time before which no assignments are sent; 0 if none are scheduled.
         self.send_at_s = 0.0

@@ -21,7 +21,7 @@ class ReadBarriers:
         self._new: list[asyncio.Future[None]] = []
         #: Context number → the reads sent under it.
         self._requested: dict[int, list[asyncio.Future[None]]] = {}
-        #: Heap of (index, order, reads). The reads may go on once the index is applied.
+        #: Heap of (index, order, reads). The reads may proceed once the index is applied.
         self._confirmed: list[tuple[int, int, list[asyncio.Future[None]]]] = []
         self._order = 0
         self._closed = False

@@ -229,11 +229,11 @@ class LeaderDuties:
         self._liveness.observe(events, monotonic_ms())
         self._deadlines.observe(events)
         self._dispatcher.observe(events)
-        self._note_starts(events)
+        self._record_starts(events)
         # Defer the placement, so that the callers that wait for this entry are answered first.
         asyncio.get_running_loop().call_soon(placements.wake)
 
-    def _note_starts(self, events: list[Event]) -> None:
+    def _record_starts(self, events: list[Event]) -> None:
         """Measure how long starts took, and tell the followers, whose clients may wait for them."""
         ready = SandboxState.READY
         for event in events:

@@ -61,7 +61,7 @@ class SavedCopies:
             if latest is not None and latest.revision == row.revision:
                 # The sandbox is unchanged, so the copy did not fail because of a resume.
                 self._retry_s[row.id] = time.monotonic() + _RETRY_S
-                logger.warning("saved sandbox %s has got no copy: %s", row.id, error)
+                logger.warning("saved sandbox %s could not be copied: %s", row.id, error)
 
     async def _copy(self, row: SandboxRow) -> None:
         """Take a snapshot of a saved sandbox. Only the pin of the sandbox keeps the snapshot."""

@@ -139,7 +139,7 @@ class PrivateNetworks:
     def release_reservation(
         self, shape: Shape, nodes: Sequence[NodeView], now_ms: int
     ) -> NodeView | None:
-        """Release room that networks of other projects have reserved, if a shape is entitled to it.
+        """Release capacity reserved by other projects' networks, if a shape is entitled to it.
 
         Args:
             shape: The shape, for which no node has room.
@@ -190,7 +190,7 @@ class PrivateNetworks:
         Args:
             shape: Shape of a sandbox with a private network.
             suitable: The schedulable nodes that match the shape.
-            with_image: Those of them that have the image, and are preferred.
+            with_image: The nodes that have the image. They are preferred.
         """
         network = self._network(shape)
         if network is not None:

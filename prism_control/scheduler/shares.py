@@ -21,7 +21,7 @@ from prism_control.state.specs import ResourceAmounts, counts
 
 
 class ProjectShares:
-    """What each project holds, and its share of the cluster.
+    """The resources that each project holds, and its share of the cluster.
 
     Args:
         nodes: All nodes, by id.

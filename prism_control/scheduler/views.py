@@ -243,7 +243,7 @@ class NodeView:
                 reasons.append(
                     f"its programs were saved on a machine of the kind {shape.memory_format!r}, "
                     f"and the runtime {runtime.name} has {runtime.memory_format or 'none'!r} "
-                    f"(to go on with its files only: {_restart_hint(shape)})"
+                    f"(to continue with its files only: {_restart_hint(shape)})"
                 )
         return reasons[0]
 

@@ -61,7 +61,7 @@ def finish_save(tables: Tables, command: FinishSave, use: Callable[[], Result] =
 
 def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
     if command.lease not in tables.catalogue.leases:
-        return Refused(RefusalKind.WRONG_STATE, "the leader has changed meanwhile: save it again")
+        return Refused(RefusalKind.WRONG_STATE, "the leader changed during the save: try again")
     size_bytes = sum(row.row_bytes for row in (*command.rows, command.base) if row is not None)
     for old in filter(None, map(tables.catalogue.named, {row.name for row in command.rows})):
         if not (tables.catalogue.is_pinned(old) or any(tables.catalogue.children(old))):
@@ -73,12 +73,14 @@ def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
             text = f"project: {project!r} was removed meanwhile"
             return Refused(RefusalKind.NOT_FOUND, text, "project")
         if not row.origin and _may_be_gone(tables, row):
-            text = f"the node with {row.plain_name} is drained or removed: save it on another node"
+            text = (
+                f"the node that has {row.plain_name} is drained or removed: save it on another node"
+            )
             return Refused(RefusalKind.WRONG_STATE, text)
         if row.parent and row.parent not in tables.catalogue.rows:
-            return Refused(RefusalKind.NOT_FOUND, "its image was removed meanwhile")
+            return Refused(RefusalKind.NOT_FOUND, "its base image was removed during the save")
         if known is not None and row.origin and not known.origin:
-            text = f"this region has its own {row.plain_name}"
+            text = f"the name {row.plain_name} is already used in this region"
             return Refused(RefusalKind.ALREADY_EXISTS, text, "name")
         if known is not None and row.is_snapshot:
             return snapshot_exists(row.plain_name)
@@ -156,14 +158,14 @@ def begin_upload(tables: Tables, command: BeginUpload) -> Applied | Refused:
     if command.folder.reference not in tables.catalogue.rows:
         return Refused(RefusalKind.NOT_FOUND, "it was removed or replaced")
     if not tables.catalogue.stored.begin(command.folder):
-        return Refused(RefusalKind.WRONG_STATE, "too many folders wait for their removal")
+        return Refused(RefusalKind.WRONG_STATE, "too many object store folders await deletion")
     return Applied()
 
 
 def finish_upload(tables: Tables, command: FinishUpload) -> Applied | Refused:
     """Record that the object store has a copy."""
     if not tables.catalogue.stored.finish(command.copy):
-        return Refused(RefusalKind.WRONG_STATE, "it, or something that it needs, was removed")
+        return Refused(RefusalKind.WRONG_STATE, "the object or one of its dependencies was removed")
     return Applied()
 
 
@@ -183,7 +185,7 @@ def snapshot_exists(name: str) -> Refused:
     """Return the refusal of a snapshot whose name is taken."""
     return Refused(
         RefusalKind.ALREADY_EXISTS,
-        f"name: there is a snapshot {name!r} already: choose another name, or remove it with "
+        f"name: there is already a snapshot {name!r}: choose another name, or remove it with "
         f"`prismctl snapshot rm {name}`",
         "name",
     )

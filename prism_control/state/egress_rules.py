@@ -34,7 +34,7 @@ def check_egress(tables: Tables, row: SandboxRow, egress: Egress) -> Refused | N
             return Refused(
                 RefusalKind.INVALID,
                 f"sandbox {row.name!r} would have {count} rules for {what}, and can have at most "
-                f"{maximum}: replace them with fewer, by `prismctl sandbox update`",
+                f"{maximum}: replace them with fewer rules using `prismctl sandbox update`",
                 field,
             )
     if row.spec.egress is None and (why := _why_no_first_network(tables, row)):
@@ -55,11 +55,11 @@ def _why_no_first_network(tables: Tables, row: SandboxRow) -> str:
         return f"it is {row.state.public.name}; try again when it is READY or STOPPED"
     status = dict(node.labels).get(EGRESS_LABEL, "start prism-agent with --egress")
     if status != EGRESS_READY:
-        return f"its node {node.name!r} offers none: {status[:200]}"
+        return f"its node {node.name!r} offers no network access: {status[:200]}"
     if is_stopped:
         return ""
     restart = (
-        f"run `prismctl stop {row.name}`, which ends its processes, then allow it and start it "
+        f"run `prismctl stop {row.name}`, which ends its processes, then add the rule and start it "
         "again; a sandbox that is created with `--network egress` needs no restart"
     )
     if mode is not Mode.DIRECT:
@@ -71,4 +71,4 @@ def _why_no_first_network(tables: Tables, row: SandboxRow) -> str:
         for each in node.runtimes
     ):
         return ""
-    return f"the runtime {row.runtime} needs a restart for that: {restart}"
+    return f"the runtime {row.runtime} needs a restart to add a network: {restart}"

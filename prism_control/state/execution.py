@@ -203,8 +203,8 @@ def _execute_once(tables: Tables, item: Any) -> Ok | Refused:
         return known.result
     return Refused(
         RefusalKind.REQUEST_ID_REUSED,
-        f"the request_id {item.request_id!r} was used before for another request: make a new one "
-        "for each request, and repeat one only with the same contents",
+        f"the request_id {item.request_id!r} was used before for another request: use a new id "
+        "for each request, and repeat an id only with the same contents",
         "request_id",
     )
 

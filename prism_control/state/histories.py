@@ -59,7 +59,7 @@ def _check(tables: Tables, lease: str, sandbox: SandboxRow | None, version: Hist
     last = next((each.steps for each in reversed(catalogue.versions(sandbox.id))), NO_STEPS)
     is_later = row.steps.first == last.first and row.steps.last >= last.last
     if not (is_later or row.steps.first > last.last):
-        return "the catalogue has other steps with these numbers"
+        return "the catalogue already has different steps with these numbers"
     # A sandbox that needs its history for a recovery may use the reserved room too.
     is_needed = last is not NO_STEPS and sandbox.spec.on_node_loss is OnNodeLoss.RESTORE
     size_bytes = row.row_bytes + (version.base.row_bytes if version.base else 0)

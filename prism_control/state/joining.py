@@ -124,7 +124,7 @@ class JoinTable:
             return name in instances and instances[name].admission in ("", admission)
         return not admission
 
-    def note_registration(self, name: str) -> None:
+    def record_registration(self, name: str) -> None:
         """Record that an agent has registered, so that operators see it."""
         known = self.admissions.get(name)
         if known is not None and known.register_ms:
@@ -142,7 +142,7 @@ class JoinTable:
             if old.is_expired(now_ms) or (new.member and old.member == new.member):
                 del self.tokens[old.digest]
         if len(self.tokens) >= JOIN_TOKENS_MAX and not new.member:
-            text = f"there are {JOIN_TOKENS_MAX} join tokens: run `prismctl invite revoke`"
+            text = f"there are already {JOIN_TOKENS_MAX} join tokens: run `prismctl invite revoke`"
             return Refused(RefusalKind.WRONG_STATE, text)
         self.tokens[new.digest] = new
         return Applied()
@@ -182,7 +182,7 @@ class JoinTable:
         if is_taken and not is_own and not (is_outdated and (is_lost or token.member)):
             return Refused(
                 RefusalKind.ALREADY_EXISTS,
-                f"the cluster has a node {new.name} already: use another --name, or remove it "
+                f"the cluster already has a node {new.name}: use another --name, or remove it "
                 f"first with `prismctl node rm {new.name}`",
                 "name",
             )

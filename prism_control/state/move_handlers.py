@@ -78,7 +78,7 @@ def begin(tables: Tables, command: BeginMove) -> Applied | Refused:
     for other in tables.moves.values():
         shared = {*other.sandbox_ids} & {*move.sandbox_ids} or {*other.volumes} & {*move.volumes}
         if shared or other.id == move.id:
-            return Refused(RefusalKind.WRONG_STATE, "the data is being moved already")
+            return Refused(RefusalKind.WRONG_STATE, "the data is already being moved")
     if problem := _check(tables, move, command.kept):
         return Refused(RefusalKind.WRONG_STATE, problem)
     tables.put_move(move)
@@ -132,19 +132,19 @@ def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str:
     on_source = bundles(tables.placed_on(source.id), volumes)
     bundle = next((each for each in on_source if each.names == wanted), None)
     if bundle is None or bundle.is_pinned_to_node:
-        return "the sandboxes and volumes cannot move without others"
+        return "these sandboxes and volumes can only move together with others"
     if not all(is_at_rest(row, source) for row in bundle.sandboxes):
         return "a sandbox is not stopped"
     memory_formats = {each.name: each.memory_format for each in target.runtimes if each.ready}
     saved = (row for row in bundle.sandboxes if row.saved is not None)
     if not all(can_resume(memory_formats.get(row.runtime, ""), row.memory_format) for row in saved):
-        return "it cannot run the saved programs"
+        return "the target node cannot run the saved programs"
     if bundle.disk_bytes > tables.placed.free(target, kept).disk_bytes:
-        return "it has no room for the disks"
+        return "the target node has no room for the disks"
     if not anti_affinity_gangs(bundle.sandboxes).isdisjoint(
         anti_affinity_gangs(tables.placed_on(target.id))
     ):
-        return "it has another sandbox of the same gang"
+        return "the target node has another sandbox of the same gang"
     return ""
 
 

@@ -44,7 +44,7 @@ def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
     group = command.group
     known = tables.node_groups.get(group.name)
     if command.is_new and known is not None:
-        text = f"there is a node group {group.name!r} already"
+        text = f"there is already a node group {group.name!r}"
         return Refused(RefusalKind.ALREADY_EXISTS, text, "name")
     if not command.is_new and known is None:
         return _not_found(group.name)
@@ -53,7 +53,7 @@ def put(tables: Tables, command: PutNodeGroup) -> Applied | Refused:
         return Refused(
             RefusalKind.WRONG_STATE,
             f"node group {group.name!r} has {count} nodes, which could not be stopped any more "
-            "with another provider or place: create another group",
+            "after a change of the provider or location: create another group",
             "options",
         )
     if known is None:
@@ -111,8 +111,8 @@ def _describe_nodes_with_data(tables: Tables, group: NodeGroupRow) -> str:
     if not texts:
         return ""
     if len(texts) > _NAMED_MAX:
-        texts[_NAMED_MAX:] = [f"; `prismctl node-group info {group.name}` names more"]
-    return f"{''.join(texts)}; remove that data, or give it up with `prismctl node rm NODE --force`"
+        texts[_NAMED_MAX:] = [f"; `prismctl node-group info {group.name}` lists the others"]
+    return f"{''.join(texts)}; remove that data, or discard it with `prismctl node rm NODE --force`"
 
 
 def _count_machines(tables: Tables, group: NodeGroupRow) -> int:
@@ -154,7 +154,7 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
             continue
         if row.state is not InstanceState.STOPPING:
             applied.setdefault(row.group, Counter())[
-                "gone", "the machine does not run any more"
+                "gone", "the machine is no longer running"
             ] += 1
         if copies and node:
             if row.state is not InstanceState.STOPPING and (only_copies := copies.on(node)):
@@ -174,7 +174,9 @@ def change(tables: Tables, command: ChangeInstances) -> Applied:
         texts = [_describe(*key, count) for key, count in applied.get(group.name, {}).items()]
         texts += losses.get(group.name, ())[:_LOSSES_MAX]
         if new.problem != group.problem:
-            texts.append(f"the provider fails: {new.problem}" if new.problem else "it works again")
+            texts.append(
+                f"the provider fails: {new.problem}" if new.problem else "the provider works again"
+            )
         if new.limit != group.limit and new.limit:
             texts.append(f"no more nodes start: {new.limit}")
         last = group.notes[-1] if group.notes else GroupNote(0, 0, 0, 0, 0)

@@ -92,7 +92,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
     _drop_old_lost_nodes(tables, command.node_id)
     # An agent chooses its own id, and perhaps its name. Changing either must not end a cordon.
     earlier_rows = [each for each in (previous, holder) if each is not None]
-    tables.joining.note_registration(command.name)
+    tables.joining.record_registration(command.name)
     if instance is not None and admission and admission != GROUP_ADMISSION:
         tables.instances[instance.name] = replace(instance, admission=admission)
     is_leaving = instance is not None and instance.state is not InstanceState.WANTED
@@ -235,7 +235,7 @@ def _check_removal(tables: Tables, node: NodeRow) -> Refused | None:
     advice = "stop its agent, or use --force"
     if only_copies:
         facts.append(f"has {only_copy_of(only_copies)}")
-        advice = "use --force to give that up"
+        advice = "use --force to discard that data"
     return Refused(RefusalKind.WRONG_STATE, f"node {node.name} {', and '.join(facts)}: {advice}")
 
 
@@ -326,7 +326,7 @@ def _move(tables: Tables, row: SandboxRow, is_overdue: bool) -> None:
             desired=DesiredState.STOPPED,
             grace_ms=GRACE_MS_DEFAULT,
             reason=NODE_DRAINED,
-            message=f"{message}; it ends there, to be placed again",
+            message=f"{message}; it stops there, and is then placed again",
         )
     elif is_overdue and row.state is not SandboxState.DELETING and not keeps_files_in_drain(row):
         remove(tables, row, GRACE_MS_DEFAULT, NODE_DRAINED, message)

@@ -127,14 +127,14 @@ def _preempt(tables: Tables, preemption: Preemption) -> bool:
             and not starts_from_saved_copy(row)
         ):
             _evict_victim(tables, row, winner)
-            names.append(row.name if row.project == winner.project else "one of another project")
-    text = f"takes the place of {', '.join(names[:_NAMES_MAX])}" if names else ""
+            names.append(row.name if row.project == winner.project else "another project's sandbox")
+    text = f"preempts {', '.join(names[:_NAMES_MAX])}" if names else ""
     if len(names) > _NAMES_MAX:
         text += f" and {len(names) - _NAMES_MAX} more"
     tables.update_sandbox(
         winner,
         reason=PREEMPTING,
-        message=f"{text} as soon as it is free" if text else "starts when others have given way",
+        message=f"{text}, and then starts" if text else "waits for preempted sandboxes to stop",
         placement=(),
         preemption=text,
         claimed_node_id=preemption.node_id,
@@ -143,9 +143,10 @@ def _preempt(tables: Tables, preemption: Preemption) -> bool:
 
 
 def _evict_victim(tables: Tables, row: SandboxRow, winner: SandboxRow) -> None:
-    name = f"sandbox {winner.name}" if winner.project == row.project else "one of another project"
-    place = "a place of its gang" if gang_of(row) else "its place"
-    text = f"{name} with the priority {winner.spec.priority} has taken {place}"
+    is_same_project = winner.project == row.project
+    name = f"sandbox {winner.name}" if is_same_project else "another project's sandbox"
+    victim = "its gang" if gang_of(row) else "it"
+    text = f"{name} with the priority {winner.spec.priority} has preempted {victim}"
     if row.spec.on_preemption is OnPreemption.DELETE:
         removed = remove(tables, row, PREEMPTION_NOTICE_MS, PREEMPTED, text)
         tables.update_sandbox(removed, displaced_by=winner.id)

@@ -110,7 +110,7 @@ def check_isolation(tables: Tables, project: str, spec: Spec) -> Refused | None:
         return None
     return Refused(
         RefusalKind.INVALID,
-        f"spec.runtime: project {project or 'default'!r} demands the isolation {isolation}: "
+        f"spec.runtime: project {project or 'default'!r} requires the isolation {isolation}: "
         f"create the sandbox with the runtime {isolation}",
         "spec.runtime",
     )
@@ -232,7 +232,7 @@ def check_row_bytes(tables: Tables, project: str, more: int) -> Refused | None:
         RefusalKind.NO_CAPACITY,
         f"project {project or 'default'!r}: its {len(index.names)} sandboxes take "
         f"{format_amount(index.row_bytes)} of the control nodes' memory, which is the limit: "
-        "delete some, or give them smaller environments",
+        "delete some, or give them fewer environment variables",
     )
 
 

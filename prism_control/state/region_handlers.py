@@ -87,7 +87,7 @@ def set_use(tables: Tables, command: SetRegionUse) -> Applied:
 
 def pass_on(tables: Tables, command: PassOn) -> Refused:
     """Return the result that redirects each retry of this request to the other region."""
-    text = f"the region {command.region} creates this sandbox"
+    text = f"this sandbox is being created in the region {command.region}"
     return Refused(RefusalKind.PASSED_ON, text, command.region)
 
 

@@ -337,7 +337,7 @@ def _move(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) 
 
 
 def _start_elsewhere(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
-    message = f"its node {row.node_name!r} heard no leader, and ended it"
+    message = f"its node {row.node_name!r} lost contact with the leader, and stopped it"
     reschedule(tables, row, SandboxState.PENDING, LEASE_EXPIRED, message)
 
 
@@ -467,5 +467,5 @@ def _handle_missing(tables: Tables, row: SandboxRow) -> None:
     if row.state is SandboxState.DELETING:
         lose_sandbox(tables, row, row.reason, row.message, row.last_seen_ms)
     elif row.acknowledged:
-        message = f"its node {row.node_name!r} came back without it"
+        message = f"its node {row.node_name!r} reconnected, but no longer has the sandbox"
         lose_sandbox(tables, row, NODE_FORGOT, message, tables.now_ms)

@@ -28,7 +28,7 @@ def settle(tables: Tables, row: SandboxRow, restore: Restore, report: Report) ->
     message = "" if is_starting else row.message
     if report.restored_start == row.start_count:
         return adopt(tables, row, restore, message=message)
-    why = report.restore_failure or "it was stopped first"
+    why = report.restore_failure or "the sandbox was stopped before the restore"
     stays_paused = row.desired is DesiredState.RUNNING and report.state is ObservedState.PAUSED
     return tables.update_sandbox(
         row,

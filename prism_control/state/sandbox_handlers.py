@@ -268,7 +268,7 @@ def _check_immediate_start(
     why = "is drained" if is_drained else "has no room"
     text = (
         f"sandbox {row.name!r} cannot start now, because its node {row.node_name!r} {why}: "
-        "start it, which waits for a place, and restore it when it runs"
+        "start it, which waits for capacity, and restore it when it runs"
     )
     return Refused(RefusalKind.NO_CAPACITY, text)
 
@@ -403,7 +403,7 @@ def expire(tables: Tables, command: ExpireSandboxes) -> Applied:
             continue
         if row.state in (SandboxState.DELETING, SandboxState.DELETED):
             continue
-        remove(tables, row, GRACE_MS_DEFAULT, TTL_EXPIRED, "its time to live is over")
+        remove(tables, row, GRACE_MS_DEFAULT, TTL_EXPIRED, "its time to live has expired")
     return Applied()
 
 

@@ -73,7 +73,9 @@ def distrust(tables: Tables, command: DistrustCopies) -> Applied:
     for row in [row for row in tables.sandboxes.values() if row.saved is not None]:
         row = tables.update_sandbox(row, saved=about_to_run(row))
         if not row.node_id and row.state in (SandboxState.SAVED, SandboxState.PENDING):
-            text = f"the control plane has lost writes, and it may run somewhere{copy_advice(row)}"
+            text = (
+                f"the control plane has lost writes, and it may still be running{copy_advice(row)}"
+            )
             tables.update_sandbox(
                 row, state=SandboxState.LOST, reason="NODE_LOST", message=text, end_ms=tables.now_ms
             )
@@ -102,7 +104,7 @@ def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
         node_id="",
         node_name="",
         reason="",
-        message=f"{message}; it goes on from its copy",
+        message=f"{message}; it resumes from its saved copy",
         placement=(),
         claimed_node_id="",
         acknowledged=False,
@@ -131,7 +133,7 @@ def copy_advice(row: SandboxRow) -> str:
     """Return the end of the message of a LOST sandbox whose copy must not run by itself."""
     if row.saved is None or not row.saved.copy or not row.saved.may_have_run:
         return ""
-    return f"; `prismctl create --snapshot {row.saved.name}` goes on from where it was saved"
+    return f"; `prismctl create --snapshot {row.saved.name}` resumes from where it was saved"
 
 
 def can_be_saved(row: SandboxRow, node: NodeRow) -> bool:

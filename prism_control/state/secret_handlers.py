@@ -38,7 +38,7 @@ def put(tables: Tables, command: PutSecret) -> Applied | Refused:
         difference = "other hosts" if known.value == secret.value else "another value"
         return Refused(
             RefusalKind.ALREADY_EXISTS,
-            f"name: there is a secret {plain_name(secret.name)!r} already, with {difference}",
+            f"name: there is already a secret {plain_name(secret.name)!r}, with {difference}",
             "name",
         )
     if known is not None and known.hosts != secret.hosts:

@@ -48,7 +48,8 @@ def update(tables: Tables, command: UpdateSandbox) -> Ok | Refused:
     if len(new_labels) > LABELS_MAX:
         return Refused(
             RefusalKind.INVALID,
-            f"labels: sandbox {row.name!r} would have {len(new_labels)}; at most {LABELS_MAX}",
+            f"labels: sandbox {row.name!r} would have {len(new_labels)} labels, and can have "
+            f"at most {LABELS_MAX}",
             "labels",
         )
     expire_ms = tables.now_ms + command.ttl_ms if command.ttl_ms else row.expire_ms
@@ -125,7 +126,7 @@ def _limits_refusal(
     node = tables.nodes.get(row.node_id)
     may_change = HOLDS_ALL_RESOURCES[row.state] or row.state is SandboxState.STOPPED
     if not may_change or node is None or row.saved is not None or row.state in SAVING_STATES:
-        return wrong_state(row, "given other limits")
+        return wrong_state(row, "resized")
     # Only limits that increase count: the node may have returned with less than is allocated.
     more = minus(needed_resources(spec), needed_resources(row.spec))
     unused, free = tables.placed.free(node), tables.placed.free(node, kept)
@@ -140,7 +141,7 @@ def _limits_refusal(
         if added > available:
             text = f"{_amount(what, added)} more of {what}: {_amount(what, available)} is free"
             if added <= unallocated:
-                text += ", and the rest is kept for other sandboxes: try again in a few minutes"
+                text += ", and the rest is reserved for other sandboxes: try again in a few minutes"
             return Refused(RefusalKind.NO_CAPACITY, f"node {node.name!r} has no room for {text}")
     return None
 

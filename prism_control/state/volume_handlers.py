@@ -44,15 +44,15 @@ def create(tables: Tables, command: CreateVolume) -> Applied | Refused:
             if known.directory != command.directory:
                 return Refused(
                     RefusalKind.ALREADY_EXISTS,
-                    f"name: there is a volume {plain_name(command.name)!r} already, which is "
+                    f"name: there is already a volume {plain_name(command.name)!r}, which is "
                     f"{'not ' if not known.directory else ''}on network storage",
                     "name",
                 )
             return Applied()
         return Refused(
             RefusalKind.ALREADY_EXISTS,
-            f"name: there is a volume {plain_name(command.name)!r} of {known.size_bytes} bytes "
-            "already",
+            f"name: there is already a volume {plain_name(command.name)!r} of "
+            f"{known.size_bytes} bytes",
             "name",
         )
     project = command.name.rpartition("/")[0]
@@ -220,7 +220,7 @@ def check_start(tables: Tables, row: SandboxRow) -> Refused | None:
         if mount.directory and (volume.node_id, volume.epoch) != (row.node_id, mount.epoch):
             return Refused(
                 RefusalKind.WRONG_STATE,
-                f"volume {plain_name(mount.name)!r} of sandbox {row.name!r} has left node "
+                f"volume {plain_name(mount.name)!r} of sandbox {row.name!r} was moved from node "
                 f"{row.node_name} while that node was lost: create a new sandbox with the volume",
                 "sandbox",
             )

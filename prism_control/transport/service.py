@@ -52,7 +52,7 @@ class RaftHandlers:
 
 
 class RaftServicer(raft_pb2_grpc.RaftServiceServicer):
-    """Checks the sender of each call and passes the messages on.
+    """Checks the sender of each call and forwards the messages.
 
     Until `start`, only Discover and Form work, because this member belongs to no cluster yet.
 

@@ -1,6 +1,6 @@
 """Authenticates requests, and refuses cross-site requests from browsers (CSRF).
 
-The cluster decides what each token may do. The gateway only passes the token on.
+The cluster decides what each token may do. The gateway only forwards the token.
 """
 
 import ipaddress

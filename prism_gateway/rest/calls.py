@@ -134,7 +134,7 @@ class _EventSender:
         begin_s: Time until the response begins although there is no event.
 
     Attributes:
-        has_begun: Whether the client has got the HTTP status.
+        has_begun: Whether the client has received the HTTP status.
     """
 
     def __init__(self, send: Send, begin_s: float) -> None:

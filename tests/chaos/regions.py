@@ -190,15 +190,17 @@ async def region_lost(cluster: ChaosCluster) -> float:
     await wait_for_answer(in_west)
     sandbox = await in_west.create()
     of_asia = await federation.new_token(asia, "of-asia")
-    strangers = [federation.client(each, token=of_asia) for each in (east, west)]
-    await asyncio.gather(*map(wait_for_answer, strangers))
+    foreign_clients = [federation.client(each, token=of_asia) for each in (east, west)]
+    await asyncio.gather(*map(wait_for_answer, foreign_clients))
     federation.distance.cut_off(["asia"])
     await asia.destroy()
     try:
         begin = time.monotonic()
         remove = region_pb2.DeleteRegionRequest(name="asia")
         await federation.call(east, lambda stubs: stubs.regions.DeleteRegion, remove)
-        await asyncio.gather(*(wait_for_answer(each, "UNAUTHENTICATED") for each in strangers))
+        await asyncio.gather(
+            *(wait_for_answer(each, "UNAUTHENTICATED") for each in foreign_clients)
+        )
         took_s = time.monotonic() - begin
         assert list(await federation.list_regions(west)) == ["east", "west"]
         assert [each.name for each in await in_east.secrets.list()] == ["key"]

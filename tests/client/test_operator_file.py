@@ -15,13 +15,13 @@ PLAIN, SECURED = "prism_secret", f"prism_secret_{'a' * 32}"
     [
         (PLAIN, "127.0.0.1:8008", "", ["127.0.0.1:8008"]),
         (PLAIN, "localhost:8008", "", ["127.0.0.1:8008"]),
-        (PLAIN, "stranger:8008,127.0.0.1:8008", "", ["127.0.0.1:8008"]),
-        (PLAIN, "stranger:8008", "", []),
+        (PLAIN, "untrusted:8008,127.0.0.1:8008", "", ["127.0.0.1:8008"]),
+        (PLAIN, "untrusted:8008", "", []),
         (PLAIN, "127.0.0.1:9000", "", []),
         # The server has to show the authority that the token names.
         (SECURED, "other-name:8008", "", ["other-name:8008"]),
-        (SECURED, "stranger:8008", "of-the-stranger.pem", []),
-        (SECURED, "stranger:8008,node2:8008", "both.pem", ["node2:8008"]),
+        (SECURED, "untrusted:8008", "of-the-untrusted.pem", []),
+        (SECURED, "untrusted:8008,node2:8008", "both.pem", ["node2:8008"]),
     ],
 )
 def test_which_addresses_get_the_token(

@@ -359,7 +359,7 @@ async def test_a_shared_pull_is_recorded_and_the_next_one_replaces_it_on_all_nod
 async def test_no_registry_replaces_an_image_whose_nodes_are_away(
     tmp_path: Path, registry: Registry
 ) -> None:
-    image = registry.push(busybox_image(tmp_path / "stranger"), "catalogue/taken:1")
+    image = registry.push(busybox_image(tmp_path / "unrelated"), "catalogue/taken:1")
     async with start(tmp_path, "one", "two", flags=("--copies=1",)) as cluster:
         cluster.run(f"image import {archive(tmp_path, 'v1')} {image} --node one")
         await cluster.agents["one"].kill()

@@ -86,7 +86,7 @@ async def test_containers_of_docker_are_machines(
                 with contextlib.closing(made) as client:
                     output = client.containers.run("busybox:1", ["uname", "-r"], remove=True)
                     assert output.decode() == kernel
-                    with pytest.raises(APIError, match="demands the isolation vm"):
+                    with pytest.raises(APIError, match="requires the isolation vm"):
                         client.containers.run("busybox:1", ["true"], runtime="runsc")
             finally:
                 engine.terminate()

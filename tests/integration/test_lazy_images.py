@@ -154,8 +154,8 @@ async def test_only_nodes_of_the_cluster_can_read_chunks(lazy: Cluster, tmp_path
             call = image_pb2_grpc.ChunkServiceStub(channel).ReadChunks(request, timeout=30)
             return not harness.reason_of_stream(call)
 
-    certificates.make(tmp_path / "stranger")
-    foreign = certificates.files(tmp_path / "stranger", "agent")
+    certificates.make(tmp_path / "other-ca")
+    foreign = certificates.files(tmp_path / "other-ca", "agent")
     assert can_read(agent.data_dir / "tls/agent.pem", agent.data_dir / "tls/agent.pem")
     assert not can_read(Path(foreign.key), Path(foreign.certificate))
     assert not can_read(None, None)

@@ -49,7 +49,7 @@ async def test_interactive_sandbox_takes_the_place_of_the_newest_batch_job(
 
     urgent = await full.create(name="urgent", priority="interactive")
     assert (await urgent.exec("echo here")).stdout == "here\n"
-    assert "takes the place of new" in (await urgent.info()).preemption
+    assert "preempts new" in (await urgent.info()).preemption
     info = await new.info()
     assert (info.state, info.reason) == ("QUEUED", "PREEMPTED")
     assert "sandbox urgent with the priority 100" in info.preemption
@@ -107,7 +107,7 @@ async def test_call_to_a_preempted_sandbox_says_so_and_works_when_it_is_repeated
     other, victim = await full.create(), await _slow_victim(full, "repeats")
     process = await victim.start_exec("sleep 600")
     creating = asyncio.gather(full.create(priority="interactive"))
-    with pytest.raises(SandboxGoneError, match="priority 100 has taken its place") as gone:
+    with pytest.raises(SandboxGoneError, match="priority 100 has preempted it") as gone:
         await process.wait()
     assert (gone.value.cause, gone.value.retry) == ("PREEMPTED", "repeat")
     again = asyncio.gather(victim.exec("echo back"))

@@ -112,7 +112,7 @@ async def test_a_project_keeps_to_its_regions_and_to_one_quota(regions: Regions)
     passed_on = regions.node.call("CreateSandbox", in_eu, request_id="strong")
     assert (passed_on.region, passed_on.spec.runtime) == ("eu", "vm")
     weak = regions.run("--region", "e*", "create", "--runtime", "fake")
-    assert "demands the isolation vm" in weak
+    assert "requires the isolation vm" in weak
 
     regions.run("project", "update", "health", "--regions", "any")
     get = partial(regions.node.call, "GetProject", name="health")

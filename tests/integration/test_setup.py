@@ -55,7 +55,7 @@ def authorities(group: Iterable[Machine]) -> set[str]:
 
 
 def test_one_command_makes_a_closed_cluster_that_runs_sandboxes(tmp_path: Path) -> None:
-    with machines(tmp_path, ["dev-node", "stranger"]) as (dev, stranger):
+    with machines(tmp_path, ["dev-node", "outsider"]) as (dev, outsider):
         line = "prismd --bootstrap --name=dev-node"
         prismd = dev.start(f"AWS_SECRET_ACCESS_KEY=for-node-groups {line}")
         dev.wait_ready()
@@ -64,7 +64,7 @@ def test_one_command_makes_a_closed_cluster_that_runs_sandboxes(tmp_path: Path) 
         for name in ("operator.json", "agent.token", "tls/authority.pem"):
             assert stat.S_IMODE((dev.home / "prism-data" / name).stat().st_mode) == 0o600
         check_documented_grpcurl(dev)
-        check_stranger(stranger, "dev-node")
+        check_anonymous_access(outsider, "dev-node")
 
         # The agent outlives a crash of its control node, and the next one takes it over.
         (agent,) = psutil.Process(prismd.pid).children()
@@ -91,31 +91,31 @@ def check_documented_grpcurl(member: Machine) -> None:
     assert '"name": "web"' in member.run(f"sh -ec {shlex.quote(script)}")
 
 
-def check_stranger(stranger: Machine, host: str) -> None:
+def check_anonymous_access(outsider: Machine, host: str) -> None:
     """Check that a machine in the same network gets nothing, whatever it calls."""
-    refused = stranger.attempt(f"prismctl --api={host}:8008 sandbox create")
+    refused = outsider.attempt(f"prismctl --api={host}:8008 sandbox create")
     assert refused.returncode == 1
     assert "prismctl invite laptop" in refused.stderr
-    allowed = json.loads(stranger.run(f"python -m tests.security.stranger {host}"))
+    allowed = json.loads(outsider.run(f"python -m tests.security.anonymous_client {host}"))
     assert allowed == {
         "8008": ["/prism.access.v1.LoginService/GetLoginProvider"],
         "4200": [],
         "7117": [],
         "metrics": False,
     }
-    lone = stranger.attempt(f"prism-agent --control={host}:8008")
+    lone = outsider.attempt(f"prism-agent --control={host}:8008")
     assert (lone.returncode, "prismctl invite agent" in lone.stderr) == (1, True)
 
 
 def test_three_machines_grow_to_seven_and_lose_the_first_three(tmp_path: Path) -> None:
-    names = [*nodes(7), "worker", "laptop", "stranger"]
-    with machines(tmp_path, names) as (*members, worker, laptop, stranger):
+    names = [*nodes(7), "worker", "laptop", "outsider"]
+    with machines(tmp_path, names) as (*members, worker, laptop, outsider):
         first, later = members[:3], members[3:]
         node1, _, node3, node4, node5, node6, node7 = members
         node1.start(guide(3, "node1"))
-        # While the members wait for each other, a stranger claims to be one of them.
-        intruder = stranger.start(f"{guide(3, 'stranger')} {NO_AGENT}")
-        stranger.wait_for_log("does not reach this control node at an address in its --join")
+        # While the members wait for each other, an attacker claims to be one of them.
+        intruder = outsider.start(f"{guide(3, 'outsider')} {NO_AGENT}")
+        outsider.wait_for_log("does not reach this control node at an address in its --join")
         for each in first[1:]:
             each.start(guide(3, each.name))
         for each in first:
@@ -123,9 +123,9 @@ def test_three_machines_grow_to_seven_and_lose_the_first_three(tmp_path: Path) -
         sandbox = node1.run("prismctl --api=node2:8008 sandbox create")
         assert node3.run(f"prismctl exec {sandbox} echo hello") == "hello"
         node3.run(f"prismctl rm {sandbox}")
-        stranger.wait_for_log("its cluster does not expect this control node")
+        outsider.wait_for_log("its cluster does not expect this control node")
         assert len(authorities(first)) == 1
-        assert len(authorities([node1, stranger])) == 2
+        assert len(authorities([node1, outsider])) == 2
         intruder.terminate()
 
         # One command for each further machine. They get the addresses of the first three.

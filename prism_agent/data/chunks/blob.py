@@ -250,7 +250,7 @@ def record_read_failure(directory: str, reason: str) -> None:
 
 
 def read_failure(directory: str) -> tuple[float, str]:
-    """Return the wall clock time and the reason of the last `record_read_failure`; 0: there was none."""
+    """Return the wall clock time and the reason of the last failed read; time 0 if none failed."""
     try:
         with open(f"{directory}/{FAILURE}", "rb", buffering=0) as file:
             return os.fstat(file.fileno()).st_mtime, file.read().decode(errors="replace")

@@ -86,7 +86,7 @@ class _OpenBlob:
             self._configure_device()
         return loop_device.device_path(self.device)
 
-    def note_complete(self) -> None:
+    def mark_complete(self) -> None:
         if self.is_complete:
             return
         self.is_complete = True
@@ -231,11 +231,11 @@ class BlobMounts:
         open_blob = self._mounted.get(blob_id)
         return open_blob is not None and max(open_blob.mount, open_blob.device) >= 0
 
-    def note_complete(self, blob_id: str) -> None:
+    def mark_complete(self, blob_id: str) -> None:
         """Increase the read-ahead of a blob, because all its chunks are now stored locally."""
         with self._lock:
             if (mounted := self._mounted.get(blob_id)) is not None:
-                mounted.note_complete()
+                mounted.mark_complete()
 
     def forget(self, blob_id: str) -> None:
         """Unmount a blob that no sandbox uses."""

@@ -80,7 +80,7 @@ async def copy_for_sandbox(
                 source.make_disk(draft, spec.limits.disk_bytes or DISK_BYTES_DEFAULT, check)
             elif source.disk is not None:
                 copy_disk(source.disk, draft, check)
-            loop_device.note_new(draft)
+            loop_device.mark_new(draft)
             draft.rename(disk)
         finally:
             remove_disk(draft)

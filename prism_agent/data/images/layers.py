@@ -176,10 +176,10 @@ class LayerFiles:
         blobs = dict.fromkeys(layer.blob for layer in reversed(layers))
         return tuple(StoredLayer(each, self) for each in blobs)
 
-    def note_complete(self, blob_ids: Iterable[str]) -> None:
+    def mark_complete(self, blob_ids: Iterable[str]) -> None:
         """Increase the read-ahead of layers, because all their chunks are now stored locally."""
         for blob_id in blob_ids:
-            self._mounts.note_complete(blob_id)
+            self._mounts.mark_complete(blob_id)
 
     def failed_read(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
         """Return why a read of the given layers has failed; empty if none has. This does not block.

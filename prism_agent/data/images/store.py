@@ -106,7 +106,7 @@ class ImageStore:
 
     async def __aenter__(self) -> Self:
         """Remove what an earlier agent process has left unfinished."""
-        self.cache.on_remove = self._note_removal
+        self.cache.on_remove = self._record_removal
         await asyncio.to_thread(self._recover)
         await self.cache.recover()
         self.loader.open()
@@ -156,7 +156,7 @@ class ImageStore:
         self.files.release(blob_id)
         self.loader.forget(blob_id)
 
-    def _note_removal(self, digest: str) -> None:
+    def _record_removal(self, digest: str) -> None:
         self._loaded.pop(digest, None)
         self.on_change()
 

@@ -262,7 +262,7 @@ class ImageWriter:
                 await self._cache.hold_chunks(hold, record.blobs)
             await self._loader.load_all(name, record.layers, report, can_wait=can_wait)
             await self._check(name, record, record.layers)
-            await self._loader.run(self._files.note_complete, record.blobs)
+            await self._loader.run(self._files.mark_complete, record.blobs)
             await asyncio.to_thread(sync_path, self._chunks.directory)
             record.is_complete, record.boot_id = True, ""
             await self.write(record)

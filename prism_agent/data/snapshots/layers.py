@@ -235,7 +235,7 @@ class SnapshotLayers:
             with self.holding(missing):
                 await self.prepare(missing)
                 await fetch_all(self.fetcher, missing, self.run, fetch, report, can_wait=can_wait)
-                await self.run(self.files.note_complete, missing)
+                await self.run(self.files.mark_complete, missing)
                 self._complete_blobs.update(missing)
 
     async def sync(self) -> None:

@@ -233,7 +233,7 @@ class ScanPass:
     ) -> bool:
         try:
             is_indexed = read.listing.path in self._indexes
-            if is_indexed and not self._note_original(read, directory, name):
+            if is_indexed and not self._record_original(read, directory, name):
                 return True
             if (found := self._files.get(status)) is None:
                 found = self._files[status] = *self._read_file(directory, name, status), []
@@ -244,7 +244,7 @@ class ScanPass:
             return False
         return True
 
-    def _note_original(self, index: _ScannedDirectory, directory: int, name: bytes) -> bool:
+    def _record_original(self, index: _ScannedDirectory, directory: int, name: bytes) -> bool:
         """Record the original of an index entry. Return False if the original is in the image."""
         path = b"/proc/self/fd/%d/%s" % (directory, name)
         try:

@@ -254,7 +254,7 @@ def receive_files(
         raise OSError(errno.EFBIG, "the source sends a disk that is larger than its limit")
     check_space(disk.parent, total_bytes + BLOCK_BYTES * (len(tree) + len(files)))
     (create_empty if disks is None else disks.create)(disk, size_bytes)
-    loop_device.note_new(disk)
+    loop_device.mark_new(disk)
     lock, done_bytes = threading.Lock(), 0
 
     def on_write(written_bytes: int) -> None:

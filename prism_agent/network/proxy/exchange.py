@@ -76,7 +76,7 @@ class Redaction:
         return data
 
     def feed(self, data: bytes) -> bytes:
-        """Add the next part of the stream, and return the data that is safe to pass on."""
+        """Add the next part of the stream, and return the data that is safe to forward."""
         data = self.hide(self._held + data)
         end = max(0, len(data) - self._held_max)
         self._held = data[end:]

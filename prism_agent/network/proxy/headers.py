@@ -1,4 +1,4 @@
-"""Checks the requests of programs in sandboxes, and adds secrets to their headers. Pure.
+"""Checks the requests of programs in sandboxes, and adds secrets to their headers (no I/O).
 
 Programs see only a placeholder. The real value goes to the hosts for which the secret was created,
 and only in headers that servers treat as credentials. Other headers can appear in logs and web

@@ -1,4 +1,4 @@
-"""Decides which requests can share a response, and adapts that response to each request. Pure.
+"""Decides which requests can share a response, and adapts it to each request (no I/O).
 
 For a shared request, the host receives only the parts that are in the cache key. So no sandbox can
 poison the response that another sandbox gets (docs/adr/0154).
@@ -37,7 +37,7 @@ _MAX_AGE: Final = re.compile(r"max-age=([0-9]{1,9})")
 #: A lower `max-age` in a request is raised to this value. pip and apt request age 0 for each index,
 #: and a thousand sandboxes must not cause a thousand requests to the host.
 _AGE_S_MIN: Final = 30
-#: Headers of a response that are not passed on.
+#: Headers of a response that are not forwarded.
 _UNSHARED: Final = HOP_BY_HOP_HEADERS | {b"alt-svc", b"transfer-encoding"}
 
 

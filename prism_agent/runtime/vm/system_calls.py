@@ -65,7 +65,7 @@ _Name = str | bytes
 
 @dataclass(frozen=True, slots=True)
 class _Out:
-    """An output buffer of a call. `size_is_result`: the call's result is the number of filled bytes."""
+    """An output buffer of a call. If `size_is_result`, the call returns the filled size."""
 
     size: int
     size_is_result: bool = True

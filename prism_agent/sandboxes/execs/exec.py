@@ -47,7 +47,7 @@ class ExecUsage(msgspec.Struct, array_like=True, gc=False):
 
 
 class ExecRecord(msgspec.Struct, kw_only=True):
-    """What a restarted agent needs to know about an exec, in addition to its ring.
+    """The state of an exec that a restarted agent needs, in addition to its ring.
 
     Written before the exec starts, and again when it has ended.
     """

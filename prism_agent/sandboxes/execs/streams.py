@@ -130,7 +130,7 @@ async def follow(
                     await asyncio.sleep(0)
         status = exec_.exit()
         if status is None and execs.is_saved:
-            raise SandboxSavedError("the command is saved with its sandbox, and goes on with it")
+            raise SandboxSavedError("the command is saved with its sandbox, and resumes with it")
         if status is None and ring is None:
             raise NotFoundError(
                 "the exec has ended, and its output and exit status are no longer available",

@@ -79,7 +79,7 @@ def write_head(directory: Path, head: Head | None) -> None:
         write_atomically(directory / _FILE, msgspec.json.encode(head), durable=False)
 
 
-def note_file_call(directory: Path, number: int) -> None:
+def record_file_call(directory: Path, number: int) -> None:
     """Store the number of the last step that is a file call; 0 clears it. Errors are ignored."""
     with contextlib.suppress(OSError):
         if number:
@@ -89,7 +89,7 @@ def note_file_call(directory: Path, number: int) -> None:
 
 
 def last_file_call(directory: Path) -> int:
-    """Return the step number that `note_file_call` has stored; 0: none."""
+    """Return the step number that `record_file_call` has stored; 0: none."""
     with contextlib.suppress(OSError, ValueError):
         return int((directory / _FILE_CALL).read_bytes())
     return 0

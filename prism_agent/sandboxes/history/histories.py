@@ -64,7 +64,7 @@ class Histories:
         if handle.spec.HasField("history"):
             recorder = self._recorders[handle.record.sandbox_id] = Recorder(self, handle)
             if recorder.serial:
-                self.note_unsaved(recorder)
+                self.mark_unsaved(recorder)
 
     def remove(self, sandbox_id: str) -> None:
         """Forget a sandbox that is deleted."""
@@ -103,7 +103,7 @@ class Histories:
         else:
             self._group.create_task(recorder.work())
 
-    def note_unsaved(self, recorder: Recorder) -> None:
+    def mark_unsaved(self, recorder: Recorder) -> None:
         """Schedule a commit of a recorder's new steps to the catalogue."""
         is_soon = recorder.restores_on_node_loss or not recorder.saved_serial
         at_s = time.monotonic() + (0 if is_soon else _SLOW_COMMIT_INTERVAL_S - _COMMIT_INTERVAL_S)
@@ -142,7 +142,7 @@ class Histories:
                 recorder.saved_serial, recorder.refusal = serial, refusal
                 self._forget_steps(key)
                 if serial < recorder.serial:
-                    self.note_unsaved(recorder)
+                    self.mark_unsaved(recorder)
         if self._urgent:
             self.on_due()
 
@@ -151,7 +151,7 @@ class Histories:
         for recorder in self._recorders.values():
             if recorder.serial:
                 recorder.serial += 1
-                self.note_unsaved(recorder)
+                self.mark_unsaved(recorder)
 
     def _forget_steps(self, sandbox_id: str) -> None:
         for table in (self._unsaved, self._due, self._urgent):

@@ -30,8 +30,8 @@ from prism_agent.sandboxes.history.activity import RunningCalls
 from prism_agent.sandboxes.history.head import (
     Head,
     last_file_call,
-    note_file_call,
     read_head,
+    record_file_call,
     write_head,
 )
 from prism_agent.sandboxes.state import AgentState
@@ -67,7 +67,7 @@ class RecorderHost(Protocol):
     def wake(self, recorder: "Recorder") -> None:
         """Start a task that runs `Recorder.work`."""
 
-    def note_unsaved(self, recorder: "Recorder") -> None:
+    def mark_unsaved(self, recorder: "Recorder") -> None:
         """Schedule a commit of a recorder's new steps to the catalogue."""
 
 
@@ -257,7 +257,7 @@ class Recorder:
         finally:
             self._running.end(key, step)
             if is_step:
-                note_file_call(self._directory, self._add(step))
+                record_file_call(self._directory, self._add(step))
 
     def started(self, *, has_new_disk: bool) -> None:
         """Record the start of the sandbox as a step, before any command runs."""
@@ -295,7 +295,7 @@ class Recorder:
         await self.is_idle.wait()
         if is_deleted:
             self._begin_part().is_deleted = True
-            self._note_change()
+            self._record_change()
 
     def end_part(self) -> None:
         """Let the next step begin a new part. The catalogue must have all steps so far."""
@@ -316,7 +316,7 @@ class Recorder:
         if self.head is None:
             self._next_number = first = max(self._next_number, self.handle.record.wanted.next_step)
             self.head = Head(first_step=first, last_step=first - 1, began_s=time.time())
-            note_file_call(self._directory, 0)
+            record_file_call(self._directory, 0)
         return self.head
 
     def _add(
@@ -332,9 +332,9 @@ class Recorder:
             self._node.wake(self)
         return step.number
 
-    def _note_change(self) -> None:
+    def _record_change(self) -> None:
         self.serial += 1
-        self._node.note_unsaved(self)
+        self._node.mark_unsaved(self)
 
     # ── the background task ──
 
@@ -504,7 +504,7 @@ class Recorder:
         if was_notified:
             with contextlib.suppress(OSError):
                 write_head(self._directory, head)
-        self._note_change()
+        self._record_change()
 
     def _set_snapshot_fields(
         self, step: pb.Step, head: Head, files: Files, places: tuple[list[str], list[str]]

@@ -224,7 +224,7 @@ async def start_exec(engine: Engine, call: Call, key: str) -> None:
     has_terminal, is_detached = body.get("Tty", False), body.get("Detach", False)
 
     async def send(number: int, data: bytes) -> None:
-        with suppress(ConnectionError):  # as in Docker, the command goes on
+        with suppress(ConnectionError):  # as in Docker, the command continues
             await call.write(frame(number, data, has_terminal=has_terminal))
 
     try:

@@ -58,7 +58,7 @@ async def run_command(
 
 
 async def _read(process: AsyncExec, on_output: OutputCallback | None) -> str:
-    """Return the end of the output, and pass on each line when it is complete."""
+    """Return the end of the output, and forward each line when it is complete."""
     tail, line = bytearray(), ""
     decoder = codecs.getincrementaldecoder("utf-8")("replace")
     async for output in process:

@@ -124,7 +124,7 @@ class OtherRegions:
             await self._wait(calls, is_patient=is_patient)
             late = [name for name, call in calls.items() if call.cancel()]
         for name in late if time.monotonic() - began_s >= _RESPONSE_TIMEOUT_S else ():
-            self._note_silence(name)
+            self._record_unreachable(name)
         answers = {name: None if name in late else call.result() for name, call in calls.items()}
         found = [each for each in answers.values() if isinstance(each, tuple)]
         if found:
@@ -169,10 +169,10 @@ class OtherRegions:
             self._address_indexes[row.name] = row.api.index(address)
             self._silent_until_s.pop(row.name, None)
             return answer
-        self._note_silence(row.name)
+        self._record_unreachable(row.name)
         return None
 
-    def _note_silence(self, region: str) -> None:
+    def _record_unreachable(self, region: str) -> None:
         self._address_indexes[region] = self._address_indexes.get(region, 0) + 1
         self._silent_until_s[region] = time.monotonic() + _SILENT_BACKOFF_S
 

@@ -1,4 +1,4 @@
-"""Finds the nodes that can send an object or a pulled image, and passes on their chunks."""
+"""Finds the nodes that can send an object or a pulled image, and forwards their chunks."""
 
 import asyncio
 import contextlib

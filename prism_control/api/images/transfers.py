@@ -164,7 +164,7 @@ class ImageTransferServicer(
             for row in filter(None, map(rows.get, needs)):
                 if row.id == request.digest:
                     return row.owner, row
-            # A node goes on loading the image of a snapshot after the end of its sandboxes.
+            # A node keeps loading the image of a snapshot after the end of its sandboxes.
             for row in filter(None, map(rows.get, machine.catalogue.reported(reader.id))):
                 if row.parent and rows[row.parent].id == request.digest:
                     return rows[row.parent].owner, rows[row.parent]

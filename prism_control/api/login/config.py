@@ -36,7 +36,7 @@ class LoginConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
     """The identity provider, and who gets which role. The fields are the keys of the file.
 
     Attributes:
-        name: Name of the provider, for people.
+        name: Display name of the provider.
         issuer: The provider's URL. Its discovery document is below this URL.
         client_id: The id under which Prism is registered at the provider.
         client_secret_file: File with the secret of the client; None if it has none.

@@ -74,7 +74,7 @@ class RegionCalls:
             answer: bytes = await call
         except grpc.aio.AioRpcError as error:
             remote = from_rpc_error(await end.error() or error)
-            raise self._note_failure(row, address_index, remote) from None
+            raise self._record_failure(row, address_index, remote) from None
         self._silent_since_s.pop(row.cluster_id, None)
         # Protobuf merges two concatenated messages into one.
         if path in _RETURN_SANDBOX:
@@ -155,13 +155,13 @@ class RegionCalls:
         end = CallEnd(call)
         try:
             if (failure := await early_failure(call)) is not None:
-                raise self._note_failure(row, address_index, failure)
+                raise self._record_failure(row, address_index, failure)
             async for response in call:
                 self._silent_since_s.pop(row.cluster_id, None)
                 yield response
         except grpc.aio.AioRpcError:
             if (error := await end.error()) is not None:
-                raise self._note_failure(row, address_index, from_rpc_error(error)) from None
+                raise self._record_failure(row, address_index, from_rpc_error(error)) from None
         finally:
             call.cancel()
 
@@ -175,7 +175,7 @@ class RegionCalls:
             channel, request, lambda: call(request, timeout=timeout_s, metadata=metadata)
         )
 
-    def _note_failure(self, row: RegionRow, address_index: int, error: RemoteError) -> PrismError:
+    def _record_failure(self, row: RegionRow, address_index: int, error: RemoteError) -> PrismError:
         """Switch to another control node if that may help. Return the error for the client."""
         # UNAVAILABLE without ErrorInfo means that the connection has failed.
         is_silent = error.reason == "UNAVAILABLE"

@@ -131,7 +131,7 @@ class RegionPlacer:
             regions.append(_passed_on_to(earlier_answer))
             if regions[-1] and must_stay:
                 raise RequestIdReusedError(
-                    f"the request_id {request.request_id!r} was passed on to the region "
+                    f"the request_id {request.request_id!r} was forwarded to the region "
                     f"{regions[-1]} before: repeat the request there",
                     field="request_id",
                 )
@@ -193,7 +193,7 @@ class RegionPlacer:
         placement: Placement,
         count: int,
     ) -> PassOn | None:
-        """Return the command that passes a request on; None: it is served here."""
+        """Return the command that forwards a request; None if this region serves it."""
         machine, here, project = self._api.machine(), self._api.region(), current_project()
         try:
             command = _parse(request)
@@ -220,7 +220,7 @@ def _parse(request: pb.CreateSandboxRequest) -> CreateSandbox:
 
 def _check_runtime(request: pb.CreateSandboxRequest, isolation: str) -> None:
     if not is_isolated(request.spec.runtime, isolation):
-        text = f"spec.runtime: the project demands the isolation {isolation}"
+        text = f"spec.runtime: the project requires the isolation {isolation}"
         raise InvalidArgumentError(text, field="spec.runtime")
 
 

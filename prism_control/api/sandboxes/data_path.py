@@ -137,7 +137,7 @@ def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
 
 
 class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
-    """Implements the calls of SandboxService that are passed on to an agent."""
+    """Implements the calls of SandboxService that are forwarded to an agent."""
 
     AttachExec = _agent_method("AttachExec", _ON_NODE)
     ListExecs = _agent_method("ListExecs", _ON_NODE)

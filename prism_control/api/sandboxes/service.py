@@ -1,6 +1,6 @@
 """SandboxService: the calls that create, change, read, list and watch sandboxes.
 
-The base class in `data_path.py` has the calls that are passed on to an agent.
+The base class in `data_path.py` has the calls that are forwarded to an agent.
 """
 
 import asyncio

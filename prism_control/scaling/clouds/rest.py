@@ -14,7 +14,7 @@ class RefusedError(Exception):
 
     Args:
         code: The cloud's error code.
-        message: A text for people, often with several sentences.
+        message: A human-readable text, often with several sentences.
         status: The HTTP status; 0 if the cloud had accepted the call, and refused it later.
     """
 

@@ -1,7 +1,7 @@
 // Calls of the REST API. The browser sends the session's cookie by itself.
 import type { Caller, Session } from "./types";
 
-/** An error of the API, with a text for people. */
+/** An error of the API, with a human-readable message. */
 export class ApiError extends Error {
   constructor(
     readonly status: number,
@@ -11,8 +11,8 @@ export class ApiError extends Error {
     super(message);
   }
 
-  /** Whether the same request can succeed later: the gateway or the cluster is busy or in trouble. */
-  get isPassing(): boolean {
+  /** Whether the same request can succeed later: the gateway or the cluster is busy or unavailable. */
+  get isTransient(): boolean {
     return this.status >= 500 || this.status === 429 || this.reason === "UNREACHABLE" || this.reason === "INTERRUPTED";
   }
 }
@@ -24,7 +24,7 @@ const PROJECT = "prism-project";
 const REGION = "prism-region";
 let onSignedOut = () => {};
 
-/** Says that the session is no longer valid. */
+/** Reports that the session is no longer valid. */
 export const endSession = (): void => onSignedOut();
 
 /** Calls `listener` whenever the session is no longer valid. */
@@ -32,28 +32,28 @@ export function whenSignedOut(listener: () => void): void {
   onSignedOut = listener;
 }
 
-/** The project that an operator has chosen; empty: that of the token. */
+/** The project that an operator has chosen. If empty, the token's project is used. */
 export const chosenProject = (): string => sessionStorage.getItem(PROJECT) ?? "";
 
 export function chooseProject(name: string): void {
   sessionStorage.setItem(PROJECT, name);
 }
 
-/** The region in the address of the page; empty: that of the gateway. */
+/** The region in the URL of the page. If empty, the gateway's region is used. */
 export const chosenRegion = (): string => new URLSearchParams(location.hash.split("?")[1]).get("region") ?? "";
 
-/** Returns the parameter that sends a request to a region, and not to that of the page. Empty: to that of the gateway. */
+/** Returns the query parameter that overrides the page's region. An empty name means the gateway's region. */
 export const inRegion = (name: string): Query => ({ [REGION]: name });
 
-/** Returns what prismctl calls a sandbox. */
+/** Returns the name of a sandbox for prismctl, with the region as a prefix if one is chosen. */
 export const fullName = ({ name }: { name: string }): string => (chosenRegion() ? `${chosenRegion()}/${name}` : name);
 
 /**
- * Returns the address of a page. It names the project and the region, so that the page is the same in a new tab, and
+ * Returns the URL of a page. It includes the project and the region, so that the page is the same in a new tab, and
  * for other people.
  *
- * @param query Can have another `region` than this page; empty: that of the gateway.
- * @param project That of the page; by default the one that an operator has chosen.
+ * @param query Can override the `region` of this page. An empty region means the gateway's region.
+ * @param project The project of the page. The default is the project that an operator has chosen.
  */
 export function link(path: string, query: Record<string, string> = {}, project = chosenProject()): string {
   const { region = chosenRegion(), ...rest } = query;
@@ -67,7 +67,7 @@ export function otherProject({ project: name }: { project?: string }): string {
   return project === (chosenProject() || "default") ? "" : project;
 }
 
-/** Returns the address of a request. Links and WebSockets cannot send the project and the region as headers. */
+/** Returns the URL of an API request. Links and WebSockets cannot send the project and the region as headers. */
 export function address(path: string, query: Query = {}): string {
   const pairs = new URLSearchParams();
   for (const [name, value] of Object.entries({ ...inRegion(chosenRegion()), ...query })) {
@@ -80,13 +80,13 @@ export function address(path: string, query: Query = {}): string {
   return text ? `${path}?${text}` : path;
 }
 
-/** Returns a part of a path. */
-export const part = (text: string): string => encodeURIComponent(text);
+/** Encodes a text as one segment of a URL path. */
+export const encodeSegment = (text: string): string => encodeURIComponent(text);
 
-const interrupted = () => new ApiError(0, "INTERRUPTED", "The connection to the gateway has ended.");
+const interrupted = () => new ApiError(0, "INTERRUPTED", "The connection to the gateway was interrupted.");
 const unreachable = () => new ApiError(0, "UNREACHABLE", "The gateway does not answer. Check that it is running.");
 
-/** What the API says about an error. */
+/** The body of an error response. */
 interface Failure {
   code?: number;
   message?: string;
@@ -94,7 +94,7 @@ interface Failure {
   details?: { fieldViolations?: { field: string }[] }[];
 }
 
-/** Returns a field of a request as the forms call it: `spec.limits.memoryBytes` is "Memory". */
+/** Returns the form label for a request field: `spec.limits.memoryBytes` is "Memory". */
 function title(field: string): string {
   const name = field.replace(/\[.*/, "").replace(/.*\./, "").replace(/(Bytes|Millicores|Max)$/, "");
   if (name === "cpu") return "CPU";
@@ -108,9 +108,9 @@ function readFailure({ code = 500, reason, message, details }: Failure = {}): Ap
   return new ApiError(code, reason ?? "", message ?? `The gateway answered with status ${code}.`);
 }
 
-async function toError(answer: Response): Promise<ApiError> {
-  const body = await answer.json().catch(() => undefined);
-  return readFailure({ ...body?.error, code: answer.status });
+async function toError(response: Response): Promise<ApiError> {
+  const body = await response.json().catch(() => undefined);
+  return readFailure({ ...body?.error, code: response.status });
 }
 
 /** Makes a request, and throws an ApiError if it fails. `timeoutS` is for calls that may wait long. */
@@ -122,9 +122,9 @@ export async function request(
   timeoutS?: number,
 ): Promise<Response> {
   const isJson = body !== undefined && !(body instanceof Blob) && typeof body !== "string";
-  let answer: Response;
+  let response: Response;
   try {
-    answer = await fetch(url, {
+    response = await fetch(url, {
       method,
       signal,
       headers: {
@@ -137,40 +137,40 @@ export async function request(
     if (signal?.aborted) throw error;
     throw unreachable();
   }
-  if (answer.status === 401 && !url.startsWith("/session")) endSession();
-  if (!answer.ok) throw await toError(answer);
-  return answer;
+  if (response.status === 401 && !url.startsWith("/session")) endSession();
+  if (!response.ok) throw await toError(response);
+  return response;
 }
 
-/** Returns whose token this is. */
+/** Returns the name, role and project of a token. */
 export async function callerOf(token: string): Promise<Caller> {
-  let answer: Response;
+  let response: Response;
   try {
-    answer = await fetch("/v1/caller", { headers: { authorization: `Bearer ${token}` } });
+    response = await fetch("/v1/caller", { headers: { authorization: `Bearer ${token}` } });
   } catch {
     throw unreachable();
   }
-  if (answer.status === 401) {
-    throw new ApiError(401, "", "The token of this link is not valid any more. `prismctl console` makes a new link.");
+  if (response.status === 401) {
+    throw new ApiError(401, "", "The token of this link is not valid any more. Run `prismctl console` for a new link.");
   }
-  if (!answer.ok) throw await toError(answer);
-  return answer.json();
+  if (!response.ok) throw await toError(response);
+  return response.json();
 }
 
 export async function get<T>(path: string, query?: Query, signal?: AbortSignal): Promise<T> {
   return (await request("GET", address(path, query), undefined, signal)).json();
 }
 
-/** The part of a list that `getAll` has read. The token is set if there is more. */
+/** The result of `getAll`. `nextPageToken` is set if the list has more items than were read. */
 export interface Pages {
   nextPageToken?: string;
 }
 
 const PAGE_SIZE = 1000;
-/** More rows would make a page slow, and nobody reads them. */
+/** Maximum number of API pages to read. More rows would make the console slow. */
 const PAGES_MAX = 10;
 
-/** Returns a list with the items of all its pages, which are in the field `name`, up to 10,000. */
+/** Reads up to 10,000 items of a paginated list. `name` is the response field that holds the items. */
 export async function getAll<T extends object>(
   path: string, name: keyof T & string, signal?: AbortSignal,
 ): Promise<T & Pages> {
@@ -197,10 +197,10 @@ export async function remove<T>(path: string, query?: Query): Promise<T> {
   return (await request("DELETE", address(path, query))).json();
 }
 
-/** Makes a call that answers with server-sent events, and throws an ApiError if it fails. */
+/** Makes a call that responds with server-sent events, and throws an ApiError if it fails. */
 export async function stream<T>(path: string, body: object, onMessage: (message: T) => void): Promise<void> {
-  const answer = await request("POST", address(path), body);
-  const reader = answer.body!.pipeThrough(new TextDecoderStream()).getReader();
+  const response = await request("POST", address(path), body);
+  const reader = response.body!.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
     const { done, value } = await reader.read().catch(() => ({ done: true, value: undefined }));
@@ -220,13 +220,13 @@ export async function stream<T>(path: string, body: object, onMessage: (message:
   }
 }
 
-/** The gateway sends something every 15 seconds. */
-const SILENCE_MS = 40_000;
+/** A watch counts as broken after this time without a message. The gateway sends a keepalive every 15 seconds. */
+const WATCH_TIMEOUT_MS = 40_000;
 
 /**
  * Reads the messages of a watch until it ends, and throws an ApiError if it fails.
  *
- * Watches are WebSockets: a browser has only six other connections to a server, for all its tabs.
+ * Watches are WebSockets: a browser allows only six HTTP connections per server, shared by all its tabs.
  * `onBegin` is called before the first message, when the server has begun to watch.
  */
 export async function watch<T extends object>(
@@ -246,7 +246,7 @@ export async function watch<T extends object>(
     const wait = () => {
       clearTimeout(timer);
       // A computer that was asleep does not notice that its connections have ended.
-      timer = window.setTimeout(() => resolve(0), SILENCE_MS);
+      timer = window.setTimeout(() => resolve(0), WATCH_TIMEOUT_MS);
     };
     wait();
     stop = () => resolve(0);
@@ -263,7 +263,7 @@ export async function watch<T extends object>(
       }
       if (!hasBegun) onBegin?.();
       hasBegun = true;
-      // An empty message only says that the connection works.
+      // An empty message is a keepalive.
       if (Object.keys(message).length) onMessage(message);
     };
   });
@@ -278,11 +278,11 @@ export async function watch<T extends object>(
   throw interrupted();
 }
 
-/** Finds out why a WebSocket was refused, which scripts cannot see, and throws it as an ApiError. */
+/** Throws an ApiError that explains a refused WebSocket. Scripts cannot read the handshake's response. */
 async function explainRefusal(): Promise<never> {
   const session: Session = await (await request("GET", "/session")).json();
   if (session.tokensRequired && !session.signedIn) endSession();
-  throw new ApiError(0, "INTERRUPTED", "Changes do not arrive. A proxy in front of the gateway must pass WebSockets on.");
+  throw new ApiError(0, "INTERRUPTED", "Live updates are not working. A proxy in front of the gateway must forward WebSockets.");
 }
 
 /** Opens a WebSocket of the API. */

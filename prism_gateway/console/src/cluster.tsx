@@ -13,7 +13,7 @@ interface Watching<T> {
 
 const ClusterContext = createContext<Watching<Cluster>>({});
 
-/** Watches the cluster for the pages inside it. */
+/** Watches the cluster and provides its state to the child components. */
 export function ClusterWatch({ children }: { children: ComponentChildren }) {
   const [data, setData] = useState<Cluster>();
   const error = useWatch<Cluster>("", {
@@ -25,14 +25,14 @@ export function ClusterWatch({ children }: { children: ComponentChildren }) {
 
 export const useCluster = (): Watching<Cluster> => useContext(ClusterContext);
 
-/** How often the page asks what the nodes report. All else comes by itself. */
+/** Polling interval for the resource usage of nodes. All other data arrives through watches. */
 const REPORT_MS = 5000;
-/** The list of a large cluster costs the leader more, so the page asks less often. */
+/** The interval grows with the number of nodes, because a long list is expensive for the leader. */
 const REPORT_MS_PER_NODE = 100;
 
 /**
- * Returns `total`, `used` and `shortage` of each node, by its id. Only the leader knows them, but any control node serves
- * the watch.
+ * Returns `total`, `used` and `shortage` of each node, by its id. The watch lacks these fields, because
+ * any control node can serve it, and only the leader knows them.
  */
 function useReports(): Map<string, Pick<Node, "total" | "used" | "shortage">> {
   const { data, reload } = useData(
@@ -60,13 +60,14 @@ export function useNodes(): Watching<Node[]> {
   return { data: data?.map((node) => ({ ...node, ...reports.get(node.id) })), error };
 }
 
-/** In a busy cluster, what sandboxes use changes all the time. */
-const USAGE_PAUSE_MS = 5000;
+/** Minimum time between reloads for changes in usage, which are constant in a busy cluster. */
+const USAGE_RELOAD_MS = 5000;
 
 /**
- * Loads a list like `useData`, and again as soon as it has changed: something was added, removed or edited.
+ * Loads a list like `useData`, and reloads it as soon as an item is added, removed or edited.
  *
- * Most lists also show what sandboxes use. With `showsUsage`, they are loaded again for this too, but not so often.
+ * Most lists also show the usage by sandboxes. With `showsUsage`, a change in usage also causes a reload, but at a
+ * limited rate.
  */
 export function useList<T>(
   name: "images" | "projects" | "tokens" | "volumes", load: Load<T>, showsUsage = true,
@@ -80,7 +81,7 @@ export function useList<T>(
     const { current } = last;
     if (current.change === undefined) last.current = { change, usage, timeMs: 0 };
     else if (current.change !== change || current.usage !== usage) {
-      const pauseMs = current.change === change ? current.timeMs + USAGE_PAUSE_MS - Date.now() : 0;
+      const pauseMs = current.change === change ? current.timeMs + USAGE_RELOAD_MS - Date.now() : 0;
       const timer = window.setTimeout(() => {
         last.current = { change, usage, timeMs: Date.now() };
         loaded.reload();

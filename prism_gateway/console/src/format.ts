@@ -1,4 +1,4 @@
-// How amounts, times and states are written.
+// Formats and parses amounts, times and states.
 
 const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
 
@@ -12,7 +12,7 @@ export function bytes(value: number | undefined): string {
   return `${amount >= 100 || unit === 0 ? Math.round(amount) : Number(amount.toFixed(1))} ${UNITS[unit]}`;
 }
 
-/** Writes a size for a text field, without rounding it. */
+/** Formats a size for a text field, without rounding it. */
 export function exactBytes(value: number): string {
   let amount = value;
   let unit = 0;
@@ -23,20 +23,20 @@ export function exactBytes(value: number): string {
   return `${amount} ${UNITS[unit]}`;
 }
 
-/** "docker.io/library/python:3.12" → "python:3.12". The snapshot behind a fork has the name of its origin. */
+/** "docker.io/library/python:3.12" → "python:3.12". The snapshot of a fork becomes "fork of NAME". */
 export function shortImage(reference: string): string {
   const fork = /^snapshot:\/\/fork-of-(.+)-[0-9a-f]+$/.exec(reference);
   return fork ? `fork of ${fork[1]}` : reference.replace(/^docker\.io\/(library\/)?/, "");
 }
 
-/** Writes control characters as their codes, also those that turn text around. A sandbox could hide text with them. */
-export const visible = (text: string): string =>
+/** Escapes control characters, including bidirectional overrides. A sandbox could use them to hide text. */
+export const escapeControls = (text: string): string =>
   text.replace(
     /[\x00-\x08\x0b-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2066-\u2069]/g,
     (each) => (each === "\r" ? "\\r" : `\\u${each.charCodeAt(0).toString(16).padStart(4, "0")}`),
   );
 
-/** Writes thousandths of a core. */
+/** Formats millicores as a number of cores. */
 export function cores(millicores: number | undefined): string {
   const count = (millicores ?? 0) / 1000;
   return `${Number(count.toFixed(count < 10 ? 2 : 0))} ${count === 1 ? "core" : "cores"}`;
@@ -45,7 +45,7 @@ export function cores(millicores: number | undefined): string {
 export const count = (value: number | undefined): string =>
   (value ?? 0).toLocaleString("en-US");
 
-/** Writes a number with its noun: `plural(2, "node")` is "2 nodes". */
+/** Formats a number with its noun: `plural(2, "node")` is "2 nodes". */
 export const plural = (value: number | undefined, noun: string): string =>
   `${count(value)} ${noun}${(value ?? 0) === 1 ? "" : noun.endsWith("x") ? "es" : "s"}`;
 
@@ -70,12 +70,12 @@ export const dateTime = (time: string | undefined): string =>
   time ? new Date(time).toLocaleString() : "";
 
 /** "SANDBOX_STATE_READY" → "Ready". */
-export function word(name: string | undefined, prefix: string): string {
+export function enumLabel(name: string | undefined, prefix: string): string {
   const text = (name ?? "").replace(prefix, "").replaceAll("_", " ").toLowerCase();
   return text ? text[0].toUpperCase() + text.slice(1) : "Unknown";
 }
 
-/** "KEY=VALUE, …" → an object. Throws an Error that names a wrong part. */
+/** "KEY=VALUE, …" → an object. Throws an Error that names the invalid entry. */
 export function parsePairs(text: string): Record<string, string> {
   const pairs: Record<string, string> = {};
   for (const each of text.split(/[,\n]/).map((line) => line.trim())) {
@@ -87,7 +87,9 @@ export function parsePairs(text: string): Record<string, string> {
   return pairs;
 }
 
-/** "nvidia.com/gpu=2, …" → the number of each kind; without a number, 1. Throws an Error that names a wrong part. */
+/**
+ * "nvidia.com/gpu=2, …" → the number of each kind; without a number, 1. Throws an Error that names the invalid entry.
+ */
 export function parseDevices(text: string): Record<string, number> {
   const devices: Record<string, number> = {};
   for (const each of text.split(/[\s,]+/).filter(Boolean)) {
@@ -103,7 +105,7 @@ export const PRIORITIES: Record<string, number> = { interactive: 100, normal: 0,
 
 const FACTORS: Record<string, number> = { "": 1, k: 1024, m: 1024 ** 2, g: 1024 ** 3, t: 1024 ** 4 };
 
-/** "2 GiB", "512m" → bytes. Throws an Error if it is no size. */
+/** "2 GiB", "512m" → bytes. Throws an Error if the text is not a size. */
 export function parseBytes(text: string): number {
   const found = /^([0-9]+(?:\.[0-9]+)?)\s*([kmgt]?)i?b?$/i.exec(text.trim());
   if (!found) throw new Error(`${text}: write a size such as 512 MiB or 2 GiB`);
@@ -112,7 +114,7 @@ export function parseBytes(text: string): number {
 
 const SECONDS: Record<string, number> = { s: 1, m: 60, min: 60, h: 3600, d: 86400 };
 
-/** "30 min", "2h" → seconds. Throws an Error if it is no duration. */
+/** "30 min", "2h" → seconds. Throws an Error if the text is not a duration. */
 export function parseDuration(text: string): number {
   const found = /^([0-9]+)\s*(s|m|min|h|d)$/i.exec(text.trim());
   if (!found) throw new Error(`${text}: write a time such as 30 min, 2 h or 7 d`);

@@ -1,4 +1,4 @@
-// A small graph of something that changes with time.
+// A small graph of a time series.
 
 const WIDTH = 300;
 const HEIGHT = 48;
@@ -7,16 +7,16 @@ interface GraphProps {
   title: string;
   /** Times and values. */
   points: [number, number][];
-  /** What the values are to become: a thin line. */
+  /** Target values, drawn as a thin line. */
   wanted?: [number, number][];
   start: number;
   limit: number;
-  /** What stands before the limit. */
+  /** The text before the limit in the caption, such as "of". */
   before?: string;
-  write: (value: number) => string;
+  format: (value: number) => string;
 }
 
-export function Graph({ title, points, wanted = [], start, limit, before = "of", write }: GraphProps) {
+export function Graph({ title, points, wanted = [], start, limit, before = "of", format }: GraphProps) {
   const top = Math.max(limit, ...[...points, ...wanted].map(([, value]) => value)) || 1;
   const [end, last] = points.at(-1) ?? [0, 0];
   const x = (time: number) => (((time - start) / (end - start)) * WIDTH).toFixed(1);
@@ -26,7 +26,7 @@ export function Graph({ title, points, wanted = [], start, limit, before = "of",
   return (
     <figure class="graph">
       <figcaption>
-        <span>{title}</span><b>{points.length ? write(last) : "–"}</b><span class="quiet">{before} {write(limit)}</span>
+        <span>{title}</span><b>{points.length ? format(last) : "–"}</b><span class="quiet">{before} {format(limit)}</span>
       </figcaption>
       <svg viewBox={`0 0 ${WIDTH} ${HEIGHT}`} preserveAspectRatio="none" aria-hidden="true">
         {points.length > 1 && (

@@ -1,9 +1,9 @@
-// The frame of the console: navigation, session, and the page for each address.
+// The layout of the console: navigation, session and routing.
 import { type ComponentType, render } from "preact";
 import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { ApiError, chooseProject, chosenProject, chosenRegion, getAll, link, request, whenSignedOut } from "./api";
 import { ClusterWatch, useList } from "./cluster";
-import { word } from "./format";
+import { enumLabel } from "./format";
 import { Notices } from "./notices";
 import { ClusterPage } from "./pages/cluster";
 import { HistoriesPage } from "./pages/histories";
@@ -14,11 +14,11 @@ import { SecretsPage } from "./pages/secrets";
 import { SnapshotsPage } from "./pages/snapshots";
 import { TokensPage } from "./pages/tokens";
 import { VolumesPage } from "./pages/volumes";
-import { RegionChoice, RegionsWatch, Silence, useShownRegion } from "./regions";
+import { RegionChoice, RegionsWatch, UnreachableRegion, useShownRegion } from "./regions";
 import { hasRole, SessionContext } from "./roles";
-import { forgetOthers, SignIn, signOut } from "./session";
+import { clearDataOfOtherUser, SignIn, signOut } from "./session";
 import { keepLinkToken, LinkSignIn, takeLinkToken } from "./sign_in_link";
-import { type Place, readPlace, retryMs, toApiError, usePlace } from "./state";
+import { type Route, readRoute, retryMs, toApiError, useRoute } from "./state";
 import "./style.css";
 import type { Project, Session } from "./types";
 import { Loading, Problem } from "./ui";
@@ -26,7 +26,7 @@ import { Loading, Problem } from "./ui";
 interface Page {
   path: string;
   title: string;
-  view: ComponentType<{ place: Place }>;
+  view: ComponentType<{ route: Route }>;
   role?: string;
 }
 
@@ -42,7 +42,7 @@ const PAGES: Page[] = [
   { path: "tokens", title: "Tokens", view: TokensPage, role: "ADMIN" },
 ];
 
-/** Lets operators work in each project. Other tokens belong to one. */
+/** Lets operators switch between projects. All other tokens belong to a single project. */
 function ProjectChoice() {
   const { data, error } = useList(
     "projects", (signal) => getAll<{ projects?: Project[] }>("/v1/projects", "projects", signal), false,
@@ -62,7 +62,7 @@ function ProjectChoice() {
         aria-label="Project"
         onChange={(event) => {
           chooseProject(event.currentTarget.value);
-          location.hash = link(readPlace().path[0], {}, "");
+          location.hash = link(readRoute().path[0], {}, "");
           location.reload();
         }}
       >
@@ -74,36 +74,36 @@ function ProjectChoice() {
   );
 }
 
-/** Another region has other data, so its pages and watches begin anew. */
+/** Remounts the pages and restarts their watches when the region changes. */
 function InRegion({ session }: { session: Session }) {
-  const place = usePlace();
-  return <ClusterWatch key={chosenRegion()}><Frame session={session} place={place} /></ClusterWatch>;
+  const route = useRoute();
+  return <ClusterWatch key={chosenRegion()}><Frame session={session} route={route} /></ClusterWatch>;
 }
 
-function Frame({ session, place }: { session: Session; place: Place }) {
+function Frame({ session, route }: { session: Session; route: Route }) {
   const region = useShownRegion();
   const { caller } = session;
   // Links to sandboxes of other projects name the project.
-  const project = place.query.get("project");
+  const project = route.query.get("project");
   if (!hasRole(session, "OPERATOR")) chooseProject(""); // an operator may have used this tab before
   else if (project) chooseProject(project);
   const pages = PAGES.filter((each) => !each.role || hasRole(session, each.role));
-  const page = pages.find((each) => each.path === place.path[0]) ?? pages[0];
+  const page = pages.find((each) => each.path === route.path[0]) ?? pages[0];
   useEffect(() => {
     // On a phone, the list of pages is wider than the screen.
     document.querySelector("nav [aria-current]")?.scrollIntoView({ block: "nearest", inline: "center" });
   }, [page]);
   const isFirst = useRef(true);
   useEffect(() => {
-    // What had the focus can be gone with the last page. The next Tab must not begin at the top again.
+    // The focused element may have been removed with the previous page. Tab should then continue in the content.
     if (!isFirst.current && document.activeElement === document.body) {
       document.getElementById("main")?.focus({ preventScroll: true });
     }
     isFirst.current = false;
-  }, [page, place.path[1]]);
+  }, [page, route.path[1]]);
   useEffect(() => {
-    document.title = `${place.path[1] || page.title} · Prism`;
-  }, [page, place.path[1]]);
+    document.title = `${route.path[1] || page.title} · Prism`;
+  }, [page, route.path[1]]);
   return (
     <div class="frame">
       <a class="skip" href="#main" onClick={(event) => {
@@ -124,7 +124,7 @@ function Frame({ session, place }: { session: Session; place: Place }) {
         <div class="who">
           {session.tokensRequired ? (
             <>
-              <span title={`Role: ${word(caller?.role, "ROLE_").toLowerCase()}`}>
+              <span title={`Role: ${enumLabel(caller?.role, "ROLE_").toLowerCase()}`}>
                 {caller?.name}{!hasRole(session, "OPERATOR") && caller?.project && ` in ${caller.project}`}
               </span>
               <button type="button" class="plain" onClick={signOut}>Sign out</button>
@@ -137,8 +137,8 @@ function Frame({ session, place }: { session: Session; place: Place }) {
         </div>
       </nav>
       <main id="main" tabIndex={-1}>
-        <Silence region={region} />
-        <page.view place={place} />
+        <UnreachableRegion region={region} />
+        <page.view route={route} />
       </main>
       <Notices />
     </div>
@@ -153,13 +153,13 @@ function App() {
   const load = useCallback(async () => {
     try {
       const found: Session = await (await request("GET", "/session")).json();
-      forgetOthers(found);
+      clearDataOfOtherUser(found);
       setSession(found);
       failures.current = 0;
       setError(undefined);
     } catch (failure) {
       setError(failure);
-      if (toApiError(failure).isPassing) setTimeout(load, retryMs(++failures.current));
+      if (toApiError(failure).isTransient) setTimeout(load, retryMs(++failures.current));
     }
   }, []);
   useLayoutEffect(() => {
@@ -172,7 +172,7 @@ function App() {
     addEventListener("hashchange", onLink);
     return () => removeEventListener("hashchange", onLink);
   }, []);
-  // After each change of the session, because `forgetOthers` can have removed it.
+  // Store the token again after each change of the session, because `clearDataOfOtherUser` may have cleared it.
   useLayoutEffect(() => keepLinkToken(session?.tokensRequired === false ? "" : linkToken), [linkToken, session]);
   if (session?.tokensRequired && linkToken) {
     const onDone = () => {

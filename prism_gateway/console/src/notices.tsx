@@ -12,16 +12,16 @@ const SHOWN_MS = 5000;
 let last = 0;
 let show: (notice: Notice) => void = () => {};
 
-export const tell = (text: string, isError = false): void => show({ number: ++last, text, isError });
+export const notify = (text: string, isError = false): void => show({ number: ++last, text, isError });
 
 /** Runs an action, and shows its error if it fails. Returns whether it succeeded. */
 export async function attempt(action: () => Promise<unknown>, done = ""): Promise<boolean> {
   try {
     await action();
-    if (done) tell(done);
+    if (done) notify(done);
     return true;
   } catch (error) {
-    tell(toApiError(error).message, true);
+    notify(toApiError(error).message, true);
     return false;
   }
 }
@@ -32,7 +32,7 @@ export function Notices() {
   useEffect(() => {
     show = (notice) => {
       setNotices((old) => [...old.slice(-3), notice]);
-      // An error stays until somebody has read it.
+      // An error stays until the user closes it.
       if (!notice.isError) setTimeout(() => drop(notice.number), SHOWN_MS);
     };
   }, []);

@@ -1,37 +1,37 @@
-// The regions: which there are, which of them answer, and the one that the pages show.
+// The list of regions, their reachability, and the choice of the region that the pages show.
 import { type ComponentChildren, createContext } from "preact";
 import { useCallback, useContext } from "preact/hooks";
 import { chosenRegion, get, inRegion, link } from "./api";
 import { ago, count, dateTime, plural } from "./format";
-import { readPlace, useClock, useData, useInterval } from "./state";
+import { readRoute, useClock, useData, useInterval } from "./state";
 import type { Region } from "./types";
 
 const RELOAD_MS = 2000;
 
 const RegionsContext = createContext<Region[]>([]);
 
-/** Asks the gateway's own region about all regions, for the pages inside it. */
+/** Polls the gateway's own region for the list of regions, and provides it to the child components. */
 export function RegionsWatch({ children }: { children: ComponentChildren }) {
   const { data, reload } = useData(
     (signal) => get<{ regions?: Region[] }>("/v1/regions", inRegion("here"), signal), "regions",
   );
   const regions = data?.regions ?? [];
-  // Most clusters are no region, and their pages need not ask.
+  // Most clusters are not part of a federation, and need no polling.
   useInterval(useCallback(() => regions.length > 0 && reload(), [data]), RELOAD_MS);
   return <RegionsContext.Provider value={regions}>{children}</RegionsContext.Provider>;
 }
 
-/** Returns all regions; none if the cluster has joined no other one. */
+/** Returns all regions; an empty list if the cluster is not part of a federation. */
 export const useRegions = (): Region[] => useContext(RegionsContext);
 
-/** Returns the name of a region in addresses. The gateway's own one needs none. */
+/** Returns the name of a region in URLs. It is empty for the gateway's own region. */
 export const addressName = (region: Region): string => (region.isHere ? "" : region.name);
 
 /** Returns the region that the page shows. */
 export const useShownRegion = (): Region | undefined =>
   useRegions().find((each) => (chosenRegion() ? each.name === chosenRegion() : each.isHere));
 
-/** Lets people choose the region of all pages. */
+/** Lets the user choose the region of all pages. */
 export function RegionChoice() {
   const regions = useRegions();
   const shown = useShownRegion();
@@ -41,7 +41,7 @@ export function RegionChoice() {
       <span>Region</span>
       <select
         aria-label="Region" value={shown ? addressName(shown) : chosenRegion()}
-        onChange={(event) => (location.hash = link(readPlace().path[0], { region: event.currentTarget.value }))}
+        onChange={(event) => (location.hash = link(readRoute().path[0], { region: event.currentTarget.value }))}
       >
         {!shown && <option>{chosenRegion()}</option>}
         {regions.map((each) => <option key={each.name} value={addressName(each)}>{each.name}</option>)}
@@ -50,8 +50,8 @@ export function RegionChoice() {
   );
 }
 
-/** Says since when a region does not answer, and what it had then. Shows nothing while it answers. */
-export function Silence({ region }: { region?: Region }) {
+/** Shows since when a region has been unreachable, and its last known size. Shows nothing for a healthy region. */
+export function UnreachableRegion({ region }: { region?: Region }) {
   useClock();
   if (!region?.problem) return null;
   const { name, lastContactTime: time } = region;
@@ -59,11 +59,11 @@ export function Silence({ region }: { region?: Region }) {
     <div class="problem" role="status">
       <p title={region.problem}>
         {time
-          ? `The region ${name} has not answered since ${dateTime(time)} (${ago(time)}). Then it had `
+          ? `The region ${name} has not answered since ${dateTime(time)} (${ago(time)}). At that time it had `
             + `${plural(region.sandboxes, "sandbox")} on ${plural(region.nodes, "node")}.`
           : `The region ${name} does not answer, and its last state is not known.`}
       </p>
-      <p class="quiet">This page goes on when the region is back. Until then, it shows the last known state.</p>
+      <p class="quiet">This page updates when the region is back. Until then, it shows the last known state.</p>
     </div>
   );
 }
@@ -74,7 +74,7 @@ function describe({ isHere, problem, lastContactTime, roundTrip }: Region): [str
   return roundTrip ? ["good", `Answers in ${count(Math.ceil(parseFloat(roundTrip) * 1000))} ms`] : ["busy", "Connecting"];
 }
 
-/** The table of the regions. Shows nothing if the cluster is no region. */
+/** The table of the regions. Shows nothing if the cluster is not part of a federation. */
 export function Regions() {
   useClock();
   const regions = useRegions();

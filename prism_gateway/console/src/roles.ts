@@ -1,4 +1,4 @@
-// Who uses the console, and what the role of this person allows.
+// The signed-in user, and checks of the user's role.
 import { createContext } from "preact";
 import { useContext } from "preact/hooks";
 import type { Session } from "./types";

@@ -6,8 +6,8 @@ import { Field, Problem } from "./ui";
 
 const OWNER = "owner";
 
-/** Forgets what somebody else has left in this tab, such as terminals and changes of files that were not saved. */
-export function forgetOthers({ caller }: Session): void {
+/** Clears the data that another user has left in this tab, such as terminals and unsaved drafts. */
+export function clearDataOfOtherUser({ caller }: Session): void {
   if (!caller) return;
   const owner = JSON.stringify([caller.name, caller.project]);
   if (sessionStorage.getItem(OWNER) !== owner) sessionStorage.clear();
@@ -27,7 +27,7 @@ interface SignInProps {
   provider?: string;
 }
 
-/** Asks for a token, or sends the person to the identity provider of the cluster. */
+/** Asks for a token, or sends the user to the identity provider of the cluster. */
 export function SignIn({ onDone, error, provider }: SignInProps) {
   const [failure, setFailure] = useState<unknown>();
   const submit = async (event: SubmitEvent) => {

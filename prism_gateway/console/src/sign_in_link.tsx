@@ -1,25 +1,25 @@
-// Signing in by a link, such as `prismctl console` makes. Anybody can send such a link, and would then see
-// what its visitor does. So the page says whose token it is, and asks.
+// Signing in with a link from `prismctl console`. An attacker could send a link with their own token, and then see
+// what the user does. So the page shows the token's name, and asks for confirmation.
 import { useEffect, useState } from "preact/hooks";
 import { callerOf, link, post } from "./api";
-import { word } from "./format";
+import { enumLabel } from "./format";
 import { toApiError } from "./state";
 import type { Caller, Session } from "./types";
 import { Loading, Problem } from "./ui";
 
-const KEPT = "link-token";
+const STORAGE_KEY = "link-token";
 
-/** Keeps the token of a link in this tab until somebody has decided, so that a reload does not lose it. */
+/** Keeps the token of a link in this tab until the user has decided, so that a reload does not lose it. */
 export function keepLinkToken(token: string): void {
-  if (token) sessionStorage.setItem(KEPT, token);
-  else sessionStorage.removeItem(KEPT);
+  if (token) sessionStorage.setItem(STORAGE_KEY, token);
+  else sessionStorage.removeItem(STORAGE_KEY);
 }
 
-/** Returns the token in the address, and removes it from there and from the history; otherwise the one that is kept. */
+/** Returns the token in the URL, and removes it from the URL and the history. Otherwise returns the stored token. */
 export function takeLinkToken(): string {
   const given = new URLSearchParams(location.hash.slice(1));
   const token = location.hash.startsWith("#token=") && given.get("token");
-  if (!token) return sessionStorage.getItem(KEPT) ?? "";
+  if (!token) return sessionStorage.getItem(STORAGE_KEY) ?? "";
   history.replaceState(null, "", location.pathname + link("", { region: given.get("region") ?? "" }, given.get("project") ?? ""));
   return token;
 }
@@ -27,16 +27,16 @@ export function takeLinkToken(): string {
 export function LinkSignIn({ token, session, onDone }: { token: string; session: Session; onDone: () => void }) {
   const [caller, setCaller] = useState<Caller>();
   const [error, setError] = useState<unknown>();
-  const [turn, setTurn] = useState(0);
+  const [reloadCount, setReloadCount] = useState(0);
   const current = session.signedIn ? session.caller?.name : undefined;
   useEffect(() => {
     setError(undefined);
     callerOf(token).then((found) => {
-      // Names of tokens are unique, so nothing changes.
+      // Token names are unique, so the user is already signed in with this token.
       if (found.name === current) onDone();
       else setCaller(found);
     }, setError);
-  }, [token, turn]);
+  }, [token, reloadCount]);
   const accept = async () => {
     try {
       await post("/session", { token });
@@ -45,7 +45,7 @@ export function LinkSignIn({ token, session, onDone }: { token: string; session:
       setError(failure);
     }
   };
-  const retry = error && toApiError(error).isPassing ? () => setTurn(turn + 1) : undefined;
+  const retry = error && toApiError(error).isTransient ? () => setReloadCount(reloadCount + 1) : undefined;
   return (
     <main class="sign-in">
       <section>
@@ -56,7 +56,7 @@ export function LinkSignIn({ token, session, onDone }: { token: string; session:
           <>
             <h2>Sign in as {caller.name}?</h2>
             <dl class="facts">
-              <div><dt>Role</dt><dd>{word(caller.role, "ROLE_")}</dd></div>
+              <div><dt>Role</dt><dd>{enumLabel(caller.role, "ROLE_")}</dd></div>
               <div><dt>Project</dt><dd>{caller.role === "ROLE_OPERATOR" ? "all" : caller.project || "default"}</dd></div>
               {current && <div><dt>Now signed in as</dt><dd>{current}</dd></div>}
             </dl>

@@ -2,32 +2,32 @@
 import { useCallback, useEffect, useLayoutEffect, useRef, useState } from "preact/hooks";
 import { ApiError } from "./api";
 
-/** The page's place: the part of the address after `#/`, and its query. */
-export interface Place {
+/** The current route: the part of the URL after `#/`, and its query. */
+export interface Route {
   path: string[];
   query: URLSearchParams;
 }
 
-export function readPlace(): Place {
+export function readRoute(): Route {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   return { path: path.split("/").map(decodeURIComponent), query: new URLSearchParams(query) };
 }
 
-/** Shows another address, without a new entry for the browser's Back button. */
-export function replacePlace(address: string): void {
+/** Navigates to another URL, without a new entry for the browser's Back button. */
+export function replaceRoute(address: string): void {
   history.replaceState(null, "", address);
   dispatchEvent(new HashChangeEvent("hashchange"));
 }
 
-export function usePlace(): Place {
-  const [place, setPlace] = useState(readPlace);
+export function useRoute(): Route {
+  const [route, setRoute] = useState(readRoute);
   // `useEffect` would run after the page is drawn, and miss a change until then.
   useLayoutEffect(() => {
-    const update = () => setPlace(readPlace());
+    const update = () => setRoute(readRoute());
     addEventListener("hashchange", update);
     return () => removeEventListener("hashchange", update);
   }, []);
-  return place;
+  return route;
 }
 
 export interface Loaded<T> {
@@ -37,37 +37,37 @@ export interface Loaded<T> {
 }
 
 const RETRY_MS = 1000;
-const DOUBLED_MAX = 3;
+const DOUBLINGS_MAX = 3;
 
 /**
- * Returns how long to wait after so many failures. All pages notice at the same moment that a gateway has
- * restarted, and must not all come back at once.
+ * Returns the retry delay after this many failures. The delay has jitter, because all pages notice a restart of the
+ * gateway at the same moment, and must not all reconnect at once.
  */
 export const retryMs = (failures: number): number =>
-  RETRY_MS * 2 ** Math.min(Math.max(failures - 1, 0), DOUBLED_MAX) * (0.5 + Math.random());
+  RETRY_MS * 2 ** Math.min(Math.max(failures - 1, 0), DOUBLINGS_MAX) * (0.5 + Math.random());
 
 /** Loads data. It can show a part of the data before the rest arrives. */
 export type Load<T> = (signal: AbortSignal, show: (part: T) => void) => Promise<T>;
 
 /**
- * Loads data when `key` changes, and when somebody comes back to the page.
+ * Loads data when `key` changes, and when the tab becomes visible again.
  *
- * If a later attempt fails, the earlier data stays, with the error beside it. Failures of the
- * cluster, rather than of the request, end by themselves, so it tries again.
+ * If a later attempt fails, the earlier data stays, with the error beside it. Transient errors
+ * are retried.
  */
 export function useData<T>(load: Load<T>, key: string): Loaded<T> {
   const [state, setState] = useState<{ data?: T; error?: ApiError; key: string }>({ key });
-  const [turn, setTurn] = useState(0);
+  const [reloadCount, setReloadCount] = useState(0);
   const latest = useRef(load);
   latest.current = load;
   // This effect does not wait until the browser has drawn the page.
   useLayoutEffect(() => {
-    const control = new AbortController();
-    const { signal } = control;
+    const controller = new AbortController();
+    const { signal } = controller;
     let timer = 0;
     let failures = 0;
     const run = async () => {
-      // Nobody sees a hidden page.
+      // Do not load data for a hidden tab.
       if (document.hidden) return;
       try {
         const show = (data: T) => {
@@ -79,7 +79,7 @@ export function useData<T>(load: Load<T>, key: string): Loaded<T> {
         if (signal.aborted) return;
         const error = toApiError(failure);
         setState((old) => ({ data: old.key === key ? old.data : undefined, error, key }));
-        if (error.isPassing) timer = window.setTimeout(run, retryMs(++failures));
+        if (error.isTransient) timer = window.setTimeout(run, retryMs(++failures));
       }
     };
     const onVisibility = () => {
@@ -90,11 +90,11 @@ export function useData<T>(load: Load<T>, key: string): Loaded<T> {
     void run();
     return () => {
       document.removeEventListener("visibilitychange", onVisibility);
-      control.abort();
+      controller.abort();
       clearTimeout(timer);
     };
-  }, [key, turn]);
-  const reload = useCallback(() => setTurn((old) => old + 1), []);
+  }, [key, reloadCount]);
+  const reload = useCallback(() => setReloadCount((old) => old + 1), []);
   return state.key === key ? { data: state.data, error: state.error, reload } : { reload };
 }
 
@@ -109,8 +109,8 @@ export function useInterval(act: () => void, intervalMs: number): void {
   }, [act, intervalMs]);
 }
 
-/** Renders again every `intervalMs`, so that ages stay true. */
+/** Renders again every `intervalMs`, so that relative times stay current. */
 export function useClock(intervalMs = 1000): void {
-  const [, setTurn] = useState(0);
-  useInterval(useCallback(() => setTurn((old) => old + 1), []), intervalMs);
+  const [, setReloadCount] = useState(0);
+  useInterval(useCallback(() => setReloadCount((old) => old + 1), []), intervalMs);
 }

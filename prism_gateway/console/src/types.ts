@@ -48,7 +48,7 @@ export interface Usage {
   processes?: number;
   diskBytes?: number;
   oomKills?: number;
-  /** On which programs listen. */
+  /** The ports on which programs listen. */
   ports?: number[];
   history?: { time?: string; cpuTime?: string; memoryBytes?: number; diskBytes?: number }[];
 }
@@ -75,7 +75,7 @@ export interface Sandbox {
   placement?: { nodeId: string; nodeName: string; reason: string }[];
   usage?: Usage;
   project?: string;
-  /** Which sandbox has taken its place, or whose place it has taken. */
+  /** Which sandbox has preempted this one, or which sandboxes this one has preempted. */
   preemption?: string;
   explanation?: string[];
   /** Its region, if that is not the one of the gateway. */
@@ -89,7 +89,7 @@ export interface Region {
   roundTrip?: string;
   nodes?: number;
   sandboxes?: number;
-  /** Why it does not answer. */
+  /** Why the region is unreachable. */
   problem?: string;
 }
 
@@ -116,9 +116,9 @@ export interface Node {
   onlyCopies?: string[];
   moving?: number;
   staying?: string[];
-  /** What the machine has. The node offers more than that. */
+  /** The physical resources of the machine. `capacity` can be higher, because of overcommit. */
   total?: Amounts;
-  /** What all processes of the machine use. */
+  /** The resource usage of all processes on the machine. */
   used?: Amounts;
   /** Why the node takes no new sandboxes now. */
   shortage?: string;
@@ -148,7 +148,7 @@ export interface Cluster {
   nodes?: Record<string, number>;
   version?: string;
   warnings?: string[];
-  /** By the name of a list: a number that is different after each change. */
+  /** A version number for each list, by the list's name. It changes whenever the list changes. */
   listChanges?: Record<string, number>;
 }
 
@@ -161,7 +161,7 @@ export interface Caller {
 export interface Session {
   signedIn: boolean;
   tokensRequired: boolean;
-  /** The identity provider with which people can sign in. */
+  /** The identity provider with which users can sign in. */
   provider?: string;
   caller?: Caller;
 }

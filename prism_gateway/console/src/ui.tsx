@@ -1,9 +1,9 @@
-// Small parts that all pages use.
+// Small components that all pages use.
 import type { ComponentChildren, JSX } from "preact";
 import { useEffect, useId, useRef, useState } from "preact/hooks";
 import { ApiError, type Pages } from "./api";
-import { word } from "./format";
-import { attempt, tell } from "./notices";
+import { enumLabel } from "./format";
+import { attempt, notify } from "./notices";
 import { useRole } from "./roles";
 import { toApiError } from "./state";
 
@@ -14,12 +14,12 @@ const TONES: Record<string, string> = {
   FAILED: "bad", LOST: "bad",
 };
 
-/** A state with a coloured dot. The word alone says everything. */
+/** A state with a coloured dot. The label is sufficient without the colour. */
 export function State({ of: name, note }: { of: string; note?: string }) {
   const short = name.replace(/^.*_(STATE|ROLE)_/, "");
   return (
     <span class={`state ${TONES[short] ?? "still"}`} title={note || undefined}>
-      {word(short, "")}
+      {enumLabel(short, "")}
     </span>
   );
 }
@@ -50,7 +50,7 @@ const ADVICE: Record<string, string> = {
   UNREACHABLE: "This page tries again by itself.",
   UNAVAILABLE: "Most control nodes must run and reach each other. `prismctl info` shows them.",
   PERMISSION_DENIED: "Your token's role does not allow this. Ask an admin for another token.",
-  QUOTA_EXCEEDED: "Delete what nobody needs, or ask an operator for a higher limit. New sandboxes can wait: see “More settings”.",
+  QUOTA_EXCEEDED: "Delete what you no longer need, or ask an operator for a higher limit. New sandboxes can wait: see “More settings”.",
 };
 
 /** An error: what happened, and what to try. */
@@ -66,7 +66,7 @@ export function Problem({ error, retry }: { error: unknown; retry?: () => void }
   );
 }
 
-/** What an empty page says: what to do first. The command line is for those whose role allows it. */
+/** The placeholder of an empty page, with a first step. The command line is not shown to viewers. */
 export function Empty(props: { title: string; line?: string; children?: ComponentChildren }) {
   const mayUse = useRole("USER");
   return (
@@ -99,8 +99,8 @@ export interface Redundancy {
   reachable?: number;
 }
 
-/** Says if an image or a snapshot has fewer copies than it should. */
-export function Danger({ of }: { of?: Redundancy }) {
+/** Shows a warning if an image or a snapshot has fewer copies than it should. */
+export function ReplicaWarning({ of }: { of?: Redundancy }) {
   const reachable = of?.reachable ?? 0;
   if (reachable >= (of?.wanted ?? 0)) return null;
   return <span class="label">{reachable ? `${reachable} of ${of?.wanted} copies` : "no copy reachable"}</span>;
@@ -139,13 +139,13 @@ const TYPING_MS = 150;
 interface TextFilterProps {
   label: string;
   value: string;
-  /** Is called when somebody pauses in typing. */
+  /** Called when the user stops typing for a moment. */
   onChange: (text: string) => void;
   example?: string;
   isLong?: boolean;
 }
 
-/** A text field that follows the address, except while somebody types in it. */
+/** A text field that shows `value`, except while it has the focus. */
 export function TextFilter({ label, value, onChange, example, isLong }: TextFilterProps) {
   const element = useRef<HTMLInputElement>(null);
   const timer = useRef(0);
@@ -175,10 +175,10 @@ interface DialogProps {
   isWide?: boolean;
   children?: ComponentChildren;
   onClose: () => void;
-  /** Is asked before somebody closes the dialog without the action. */
+  /** Called before the dialog is dismissed. If it returns false, the dialog stays open. */
   mayClose?: () => boolean;
   /**
-   * Runs the action. The dialog closes when it succeeds, and otherwise shows the error. If somebody
+   * Runs the action. The dialog closes when it succeeds, and otherwise shows the error. If the user
    * closes the dialog first, `signal` is aborted.
    */
   onSubmit: (form: FormData, signal: AbortSignal) => Promise<unknown>;
@@ -190,13 +190,13 @@ export function Dialog(props: DialogProps) {
   const [error, setError] = useState<ApiError>();
   const [isBusy, setBusy] = useState(false);
   const title = useId();
-  const control = useRef(new AbortController());
+  const controller = useRef(new AbortController());
   useEffect(() => {
     const before = document.activeElement as HTMLElement | null;
     element.current?.showModal();
     return () => {
-      control.current.abort();
-      // People who use the keyboard continue where they were.
+      controller.current.abort();
+      // Restore the focus, so that keyboard users continue where they were.
       const next = before?.isConnected ? before : document.getElementById("main");
       next?.focus({ preventScroll: true });
     };
@@ -206,12 +206,12 @@ export function Dialog(props: DialogProps) {
     setBusy(true);
     setError(undefined);
     try {
-      await props.onSubmit(new FormData(event.target as HTMLFormElement), control.current.signal);
-      if (!control.current.signal.aborted) props.onClose();
+      await props.onSubmit(new FormData(event.target as HTMLFormElement), controller.current.signal);
+      if (!controller.current.signal.aborted) props.onClose();
     } catch (failure) {
-      if (control.current.signal.aborted) {
-        // Nobody waits for the result any more, but a failure must not be lost.
-        if ((failure as Error).name !== "AbortError") tell(toApiError(failure).message, true);
+      if (controller.current.signal.aborted) {
+        // The dialog is already closed, so show the error as a notice.
+        if ((failure as Error).name !== "AbortError") notify(toApiError(failure).message, true);
         return;
       }
       setError(toApiError(failure));

@@ -1,15 +1,15 @@
-// Hooks that show what changes on the server, as it changes.
+// Hooks that deliver live updates from the server.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { ApiError, type Query, watch } from "./api";
 import { retryMs, toApiError } from "./state";
 import type { Sandbox } from "./types";
 
-/** During a burst, the page is drawn so often. */
+/** Minimum time between two renders during a burst of messages. */
 const DRAW_MS = 100;
 
 interface Watched<T> {
   path: string;
-  /** Is asked for each new connection. */
+  /** Returns the query. Called for each new connection. */
   query?: () => Query;
   /**
    * Gets all messages since the last call. `isNew` says that the watch has just begun, and that
@@ -19,10 +19,10 @@ interface Watched<T> {
 }
 
 /**
- * Watches something while the page is visible, and connects again by itself.
+ * Watches something while the page is visible, and reconnects automatically.
  *
- * It begins again when `key` changes. Without a key, it does not watch. It returns the error because of
- * which no changes arrive.
+ * The watch restarts when `key` changes, and does not run without a key. Returns the error that currently prevents
+ * updates, if any.
  */
 export function useWatch<T extends object>(key: string | undefined, watched: Watched<T>): ApiError | undefined {
   const latest = useRef(watched);
@@ -31,7 +31,7 @@ export function useWatch<T extends object>(key: string | undefined, watched: Wat
   useEffect(() => {
     setError(undefined);
     if (key === undefined) return;
-    let control = new AbortController();
+    let controller = new AbortController();
     let timer = 0;
     let drawTimer = 0;
     let failures = 0;
@@ -45,7 +45,7 @@ export function useWatch<T extends object>(key: string | undefined, watched: Wat
       latest.current.onMessages(all, wasNew);
     };
     const run = async () => {
-      const { signal } = control;
+      const { signal } = controller;
       const { path, query } = latest.current;
       try {
         await watch<T>(
@@ -67,25 +67,25 @@ export function useWatch<T extends object>(key: string | undefined, watched: Wat
         if (signal.aborted) return;
         const reason = toApiError(failure);
         failures += 1;
-        // One interruption is nothing to worry about: a server may have been replaced.
-        if (failures > 1 || !reason.isPassing) setError(reason);
-        if (!reason.isPassing) return;
+        // Do not show the first transient error: a server may have been replaced.
+        if (failures > 1 || !reason.isTransient) setError(reason);
+        if (!reason.isTransient) return;
       }
       timer = window.setTimeout(run, retryMs(failures));
     };
-    // Nobody sees a hidden page. It goes on when somebody looks at it.
+    // Stop the watch while the tab is hidden, and restart it when the tab becomes visible.
     const onVisibility = () => {
-      control.abort();
+      controller.abort();
       clearTimeout(timer);
       if (document.hidden) return;
-      control = new AbortController();
+      controller = new AbortController();
       void run();
     };
     onVisibility();
     document.addEventListener("visibilitychange", onVisibility);
     return () => {
       document.removeEventListener("visibilitychange", onVisibility);
-      control.abort();
+      controller.abort();
       clearTimeout(timer);
       clearTimeout(drawTimer);
     };
@@ -120,7 +120,7 @@ export function useChanges(
       if (changes.length) onChanges(changes);
     },
   });
-  const isGap = error !== undefined && !error.isPassing;
+  const isGap = error !== undefined && !error.isTransient;
   useEffect(() => {
     if (!isGap) return;
     const timer = window.setTimeout(onGap, retryMs(1));

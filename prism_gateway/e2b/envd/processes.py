@@ -109,7 +109,7 @@ async def list_running(call: SandboxCall, _request: _Message) -> _Message:
 
 
 async def send_data(call: SandboxCall, request: _Message) -> _Message:
-    """Send input to a command. Returns when the command's stdin has got it."""
+    """Send input to a command. Returns when the command's stdin has received it."""
     data = _input_of(get_object(request, "input"))
     found = await _find(call, request)
     await _send(call, found.exec_id, data)
@@ -201,7 +201,7 @@ def _parse_size(size: object) -> pb.WindowSize:
 async def _attach(
     call: SandboxCall, exec_id: str, requests: Sequence[pb.AttachExecRequest]
 ) -> None:
-    """Send requests to a command, such as input, and return when it has got them.
+    """Send requests to a command, such as input, and return when it has received them.
 
     There is no retry, because a part of the input could arrive twice.
 

@@ -131,8 +131,10 @@ async def test_an_agent_keeps_its_certificate_if_another_cluster_invites_it(
         own, state = control.cluster().id, data / "node"
         await asyncio.to_thread(wait_for, "the id of the cluster", lambda: own in state.read_text())
     with harness.cluster(tmp_path / "other", 1, OWN_TLS) as other:
-        (stranger,) = other.nodes
-        assert "use a new --data-dir" in refusal_of_agent(stranger, data, *stranger.agent_flags)
+        (foreign_node,) = other.nodes
+        assert "use a new --data-dir" in refusal_of_agent(
+            foreign_node, data, *foreign_node.agent_flags
+        )
     assert (data / "tls" / "agent.pem").read_bytes() == before
     control.call("DeleteNode", node="loyal", force=True)
 

@@ -213,8 +213,8 @@ def test_files_of_a_volume_are_there_without_a_sandbox(gateway: GatewayClient) -
     assert read.body == b"new\n"
     listed = gateway.request("GET", f"{contents}/dir?path=/", headers=headers).json
     assert [each["name"] for each in listed] == ["a.txt", "b.txt"]
-    stranger = {"Authorization": "Bearer x"}
-    assert gateway.request("GET", f"{contents}/dir?path=/", headers=stranger).status == 401
+    wrong_token = {"Authorization": "Bearer x"}
+    assert gateway.request("GET", f"{contents}/dir?path=/", headers=wrong_token).status == 401
     assert gateway.api("DELETE", f"/sandboxes/{sandbox.id}").status == 204
     path = f"/volumes/{volume['volumeID']}"
     harness.wait_for("the volume is free", lambda: gateway.api("DELETE", path).status == 204)

@@ -44,7 +44,7 @@ class Setup:
     Attributes:
         operator: Token of an operator.
         user: Token of a user of "blue".
-        stranger: Token of a user of another project.
+        other_user: Token of a user of another project.
     """
 
     node: harness.ControlNode
@@ -53,7 +53,7 @@ class Setup:
     sandbox: AsyncSandbox
     operator: str
     user: str
-    stranger: str
+    other_user: str
 
     def host(self, port: int = PORT) -> str:
         return f"{port}-blue-{self.sandbox.id}.localhost"
@@ -77,7 +77,7 @@ async def setup(
         request = project_pb2.CreateProjectRequest(name=name)
         projects.CreateProject(request, timeout=harness.WAIT_S, metadata=bearer(operator))
     user = create(node, "user", access_pb2.ROLE_USER, by=operator, project="blue")
-    stranger = create(node, "stranger", access_pb2.ROLE_USER, by=operator, project="red")
+    other_user = create(node, "other_user", access_pb2.ROLE_USER, by=operator, project="red")
     agent = AgentProcess(
         tmp_path_factory.mktemp("agent") / "data", node.api, "--runtime=namespaces",
         "--on-exit=delete",
@@ -95,7 +95,7 @@ async def setup(
     # Unused connections to programs stay open, however slow the machine is.
     prelude = "from prism_gateway.ports import programs; programs._IDLE_TIMEOUT_S = 600"
     with run_gateway(node.api, token=operator, prelude=prelude) as client:
-        yield Setup(node, client, connection, sandbox, operator, user, stranger)
+        yield Setup(node, client, connection, sandbox, operator, user, other_user)
     await sandbox.delete()
     await connection.close()
     await agent.end()
@@ -113,7 +113,7 @@ async def test_a_port_needs_a_token_of_its_project(setup: Setup) -> None:
     assert (seen["path"], seen["cookie"], seen["authorization"]) == ("/x?y=1", "a=1", "Basic eDp5")
     assert not [name for name in seen["headers"] if name.startswith("prism-")]
     assert setup.get(Prism_Token=setup.operator).status == 200
-    assert setup.get(Prism_Token=setup.stranger).status == 403
+    assert setup.get(Prism_Token=setup.other_user).status == 403
     damaged = setup.user[:-1] + ("1" if setup.user.endswith("0") else "0")
     assert setup.get(Prism_Token=damaged).status == 401
     assert setup.get(Authorization=f"Bearer {setup.user}").status == 401
@@ -122,7 +122,7 @@ async def test_a_port_needs_a_token_of_its_project(setup: Setup) -> None:
 
 async def test_each_request_of_a_load_balancer_is_checked(setup: Setup) -> None:
     with contextlib.closing(http.client.HTTPConnection(setup.gateway.address, timeout=60)) as one:
-        for token, status in ((setup.user, 200), ("", 401), (setup.stranger, 403)) * 2:
+        for token, status in ((setup.user, 200), ("", 401), (setup.other_user, 403)) * 2:
             one.request("GET", "/", headers={"Host": setup.host(), "Prism-Token": token})
             answer = one.getresponse()
             answer.read()
@@ -137,7 +137,7 @@ async def test_names_of_sandboxes_need_a_token_of_their_project(setup: Setup) ->
     assert refused.status == 401
     assert f"prismctl sandbox url {name} {PORT}" in refused.json["message"]
     assert setup.get(**host, Prism_Token=setup.user).status == 200
-    assert setup.get(**host, Prism_Token=setup.stranger).status == 404
+    assert setup.get(**host, Prism_Token=setup.other_user).status == 404
     beginning = {"Host": f"{PORT}-{name[:-1]}.localhost"}
     assert setup.get(**beginning, Prism_Token=setup.user).status == 404
     path = f"/ports/{name}/{PORT}/x"
@@ -398,5 +398,5 @@ async def test_one_project_cannot_take_all_connections(setup: Setup, api: str) -
             if statuses[-1] != 200:
                 one.close()
         assert statuses == [200] * 9 + [429]
-        other = {"Authorization": f"Bearer {setup.stranger}"}
+        other = {"Authorization": f"Bearer {setup.other_user}"}
         assert gateway.request("GET", "/v1/sandboxes", headers=other).status == 200

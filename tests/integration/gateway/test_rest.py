@@ -224,7 +224,7 @@ def test_watches_are_websockets_too(gateway: GatewayClient, sandbox: str) -> Non
 
 
 def test_messages_of_websockets_cannot_be_compressed(gateway: GatewayClient) -> None:
-    # Otherwise a stranger could stop the gateway for seconds with a few bytes.
+    # Otherwise an unauthenticated client could stop the gateway for seconds with a few bytes.
     headers = {
         "Connection": "Upgrade",
         "Upgrade": "websocket",

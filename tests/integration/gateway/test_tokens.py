@@ -95,11 +95,11 @@ def test_tools_for_models_need_a_token(secured: Secured) -> None:
     assert b"PENDING" in secured.gateway.request("POST", "/mcp", call, headers).body
 
 
-def test_strangers_cannot_keep_the_gateway_busy(secured: Secured) -> None:
+def test_anonymous_clients_cannot_keep_the_gateway_busy(secured: Secured) -> None:
     large = b'{"requests":[' + b"{}," * 1_000_000 + b"{}]}"
-    stranger = {"Authorization": f"Bearer {create_token()}"}
+    wrong_token = {"Authorization": f"Bearer {create_token()}"}
     path = "/v1/sandboxes:batchCreate"
-    assert secured.gateway.request("POST", path, large, stranger).status == 401
+    assert secured.gateway.request("POST", path, large, wrong_token).status == 401
 
 
 def test_session_is_a_cookie_that_only_pages_of_the_gateway_can_use(secured: Secured) -> None:

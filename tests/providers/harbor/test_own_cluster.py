@@ -352,7 +352,7 @@ async def test_commands_behave_as_in_docker(tmp_path: Path) -> None:
         running = await environment.exec("cat /proc/[0-9]*/cmdline | grep -zx '100[123]' | wc -c")
         assert running.stdout == "15\n"
 
-        for wrong in ({"user": "stranger"}, {"cwd": "/missing"}):
+        for wrong in ({"user": "no-such-user"}, {"cwd": "/missing"}):
             assert (await environment.exec("true", **wrong)).return_code in (126, 127)
         # A missing file is no fault, and neither is a service that Harbor stops.
         with pytest.raises(PrismError):

@@ -178,7 +178,7 @@ class Mounts:
     def __init__(self, *_: object) -> None:
         pass
 
-    recover = release = prepare = note_complete = __init__
+    recover = release = prepare = mark_complete = __init__
 
     def stack(self, layers: Iterable[Layer]) -> tuple[str, ...]:
         return tuple(each.blob for each in layers)

@@ -241,7 +241,7 @@ class Leader(Process):
             agent.has_due.clear()
             if is_due := any(due := agent.recording.histories.due()):
                 await delay()
-                self._api.memory.note_histories(agent.node.id, *due)
+                self._api.memory.record_histories(agent.node.id, *due)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(1 if is_due else None):
                     await agent.has_due.wait()

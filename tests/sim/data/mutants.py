@@ -107,7 +107,7 @@ def _any_node(original: Any, tables: Tables, lease: str, sandbox: Any, version: 
     return "" if "not on this node" in refusal else refusal
 
 
-@known_bug("data: each step is committed at once", 100, Histories, "note_unsaved")
+@known_bug("data: each step is committed at once", 100, Histories, "mark_unsaved")
 def _always_urgent(original: Any, self: Histories, recorder: Any) -> None:
     original(self, recorder)
     self._urgent[recorder.handle.record.sandbox_id] = None

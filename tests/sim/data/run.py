@@ -116,7 +116,7 @@ def _lacking_replicas(cluster: SimCluster) -> list[str]:
 
 async def _check_rights(cluster: SimCluster) -> None:
     """Check that a node without sandboxes gets nothing, although it knows ids and digests."""
-    name, leader = "stranger", Channel(LEADER)
+    name, leader = "unknown", Channel(LEADER)
     cluster.leader.apply(registration(name, name, name, ()))
     cluster.leader.apply(SuspectNode(name, name, 0))
     for row in list(cluster.machine.catalogue.rows.values())[-1:]:

@@ -113,7 +113,7 @@ class RegistryClient:
             with contextlib.suppress(OSError):
                 socket.socket.shutdown(each, socket.SHUT_RDWR)
 
-    def _note_socket(self, connection: socket.socket) -> None:
+    def _record_socket(self, connection: socket.socket) -> None:
         self._sockets.add(connection)
         if self._is_aborted:
             raise ConnectionAbortedError(errno.ECONNABORTED, "it was cancelled")
@@ -245,7 +245,7 @@ class RegistryClient:
         # The import takes 0.1 s, which must delay neither the agent's start nor its event loop.
         from prism_agent.data.images.network.transport import Transport
 
-        return Transport(self._connector, self._tls, self._timeout_s, self._note_socket)
+        return Transport(self._connector, self._tls, self._timeout_s, self._record_socket)
 
     def _call_required(
         self,

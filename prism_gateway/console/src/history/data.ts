@@ -1,5 +1,5 @@
 // Reads histories and their steps from the REST API.
-import { get, part, type Query } from "../api";
+import { get, encodeSegment, type Query } from "../api";
 import { labelQuery } from "../labels";
 import type { ExecInfo, Labels } from "../types";
 
@@ -20,7 +20,7 @@ export interface History {
   dataBytes?: number;
 }
 
-/** Programs in a sandbox decide about all texts of a step. */
+/** All strings of a step are untrusted: programs in the sandbox control them. */
 export interface Step {
   number?: number;
   kind?: string;
@@ -48,7 +48,7 @@ export interface StepPage {
   warning?: string;
 }
 
-/** Which histories a page is about. */
+/** The filter that selects histories. */
 export interface Selection {
   /** "KEY=VALUE, …" */
   label: string;
@@ -56,7 +56,7 @@ export interface Selection {
 }
 
 const PAGE_SIZE = 1000;
-/** A browser has six connections to the gateway, and the rest of the page needs some. */
+/** Number of concurrent requests. A browser has six connections to the gateway, and the rest of the page needs some. */
 const READERS = 4;
 
 export const numberOf = (step: Step): number => step.number ?? 0;
@@ -64,7 +64,7 @@ export const numberOf = (step: Step): number => step.number ?? 0;
 export const secondsOf = ({ startTime = "", endTime = "" }: Step): number =>
   Math.max(0, Date.parse(endTime) - Date.parse(startTime)) / 1000 || 0;
 
-/** Whether the last command has failed, as CountHistories decides it. */
+/** Whether the last command has failed, by the same rule as CountHistories. */
 export const hasFailed = (history: History): boolean => Boolean(history.commands) && history.lastExitCode !== 0;
 
 /** Yields the selected histories, the latest first. `pageSize` is the number that the caller expects to need. */
@@ -86,7 +86,7 @@ export async function* readSteps(sandboxId: string, query: Query, signal: AbortS
   let pageToken: string | undefined;
   do {
     const page: StepPage =
-      await get(`/v1/histories/${part(sandboxId)}/steps`, { pageSize: PAGE_SIZE, ...query, pageToken }, signal);
+      await get(`/v1/histories/${encodeSegment(sandboxId)}/steps`, { pageSize: PAGE_SIZE, ...query, pageToken }, signal);
     yield page;
     pageToken = page.nextPageToken;
   } while (pageToken);
@@ -102,7 +102,7 @@ export async function visitAll(
   await Promise.all(Array.from({ length: READERS }, reader));
 }
 
-/** What a sandbox has used during a command. */
+/** The resource usage of a sandbox during a command. */
 interface Usage {
   cpuTime?: string;
   peakMemoryBytes?: number;

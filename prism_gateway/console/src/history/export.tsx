@@ -1,15 +1,15 @@
-// Saves steps as a file in the format JSON Lines.
+// Saves steps as a JSON Lines file.
 import { useEffect, useState } from "preact/hooks";
 import { bytes, plural } from "../format";
-import { tell } from "../notices";
+import { notify } from "../notices";
 import { toApiError } from "../state";
 import { type History, numberOf, readSteps, type Step, visitAll } from "./data";
 import { decodeOutput } from "./texts";
 
-/** The browser has the whole file before it saves it. */
+/** Maximum size of an export. The browser holds the whole file in memory before it saves it. */
 const BYTES_MAX = 1024 ** 3;
-/** The browser needs the address of a file until it has begun to save it. */
-const SAVING_MS = 60_000;
+/** How long the object URL stays valid. The browser needs it until the download has started. */
+const OBJECT_URL_LIFETIME_MS = 60_000;
 
 /** Returns a step as `prismctl history export` writes it: with all fields, under their names in the proto. */
 function record(history: History, step: Step): object {
@@ -55,7 +55,7 @@ function record(history: History, step: Step): object {
   };
 }
 
-/** Returns a line for each step. The lines of a sandbox stand together, in the order of its steps. */
+/** Returns a line for each step. The lines of a sandbox are adjacent, in the order of its steps. */
 async function collect(
   histories: AsyncGenerator<History>, signal: AbortSignal, onProgress: (done: number) => void,
 ): Promise<Blob> {
@@ -70,7 +70,7 @@ async function collect(
       size += parts.at(-1)!.size;
       if (size > BYTES_MAX) throw new Error(`The file would have more than ${bytes(BYTES_MAX)}. Use prismctl history export.`);
     }
-    if (warning) tell(`The last steps of ${history.sandboxName} may be missing: ${warning}`, true);
+    if (warning) notify(`The last steps of ${history.sandboxName} may be missing: ${warning}`, true);
     onProgress(done.push(new Blob(parts)));
   });
   return new Blob(done, { type: "application/jsonl" });
@@ -81,18 +81,18 @@ export function Export({ name, histories }: { name: string; histories: (signal: 
   const [done, setDone] = useState(0);
   useEffect(() => {
     if (!isBusy) return;
-    const control = new AbortController();
-    const { signal } = control;
+    const controller = new AbortController();
+    const { signal } = controller;
     setDone(0);
     collect(histories(signal), signal, setDone)
       .then((file) => {
         const href = URL.createObjectURL(file);
         Object.assign(document.createElement("a"), { href, download: `${name}.jsonl` }).click();
-        setTimeout(() => URL.revokeObjectURL(href), SAVING_MS);
+        setTimeout(() => URL.revokeObjectURL(href), OBJECT_URL_LIFETIME_MS);
       })
-      .catch((error) => signal.aborted || tell(`The export has failed: ${toApiError(error).message}`, true))
+      .catch((error) => signal.aborted || notify(`The export has failed: ${toApiError(error).message}`, true))
       .finally(() => signal.aborted || setBusy(false));
-    return () => control.abort();
+    return () => controller.abort();
   }, [isBusy]);
   return (
     <>

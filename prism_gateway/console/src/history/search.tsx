@@ -7,9 +7,9 @@ import { Empty, Problem } from "../ui";
 import { hasFailed, type History, readHistories, readSteps, type Selection, type Step, visitAll } from "./data";
 import { FullRow, StepRow, StepTable } from "./step";
 
-/** The search ends when so many sandboxes match. Nobody reads more. */
+/** The search stops when this many sandboxes match. */
 const SANDBOXES_MAX = 200;
-/** Rows for one sandbox. Its timeline has the others. */
+/** Maximum number of rows per sandbox. The sandbox's timeline shows all matches. */
 const ROWS_MAX = 10;
 const PROGRESS_MS = 200;
 
@@ -22,7 +22,7 @@ interface Match {
 interface Progress {
   matches: Match[];
   searched: number;
-  /** Histories that could not be read completely, and the first reason. */
+  /** Number of histories that could not be read completely. `reason` is the first error. */
   unread: number;
   reason?: string;
   error?: ApiError;
@@ -49,36 +49,36 @@ async function searchOne(history: History, { search, onlyPaths }: SearchProps, s
   return { history, steps: steps.slice(0, ROWS_MAX), hasMore: steps.length > ROWS_MAX, warning };
 }
 
-/** Searches once. Unlike `useData`, it does not begin again when somebody comes back to the page. */
+/** Searches once. Unlike `useData`, it does not run again when the tab becomes visible. */
 function useSearch(props: SearchProps): [Progress, stop: () => void] {
   const [progress, setProgress] = useState<Progress>({ matches: [], searched: 0, unread: 0 });
   const stop = useRef(() => {});
   useEffect(() => {
-    const control = new AbortController();
-    const { signal } = control;
+    const controller = new AbortController();
+    const { signal } = controller;
     const found: Progress = { matches: [], searched: 0, unread: 0 };
     const failedFirst = (a: Match, b: Match) => Number(hasFailed(b.history)) - Number(hasFailed(a.history));
     const show = () => setProgress({ ...found, matches: [...found.matches].sort(failedFirst) });
     const timer = setInterval(show, PROGRESS_MS);
     const end = (why: Progress["end"], error?: ApiError) => {
       if (signal.aborted) return;
-      control.abort();
+      controller.abort();
       clearInterval(timer);
       Object.assign(found, { end: why, error });
       show();
     };
-    const lack = (history: History, why: string) => {
+    const recordUnread = (history: History, why: string) => {
       found.unread += 1;
       found.reason ??= `${history.sandboxName}: ${why}`;
     };
     visitAll(readHistories(props.selection, signal), async (history) => {
       try {
         const match = await searchOne(history, props, signal);
-        if (match.warning) lack(history, match.warning);
+        if (match.warning) recordUnread(history, match.warning);
         if (match.steps.length) found.matches.push(match);
       } catch (error) {
         if (signal.aborted || ["UNREACHABLE", "UNAVAILABLE"].includes(toApiError(error).reason)) throw error;
-        lack(history, toApiError(error).message);
+        recordUnread(history, toApiError(error).message);
       }
       found.searched += 1;
       if (found.matches.length >= SANDBOXES_MAX) end("full");
@@ -89,7 +89,7 @@ function useSearch(props: SearchProps): [Progress, stop: () => void] {
   return [progress, () => stop.current()];
 }
 
-/** The caller gives it a new `key` for each new search. */
+/** Runs one search and shows its results. The caller must pass a new `key` for each search. */
 export function Search(props: SearchProps & { onRetry: () => void }) {
   const [{ matches, searched, unread, reason, error, end }, stop] = useSearch(props);
   const total = Math.max(props.total ?? 0, searched);
@@ -99,7 +99,7 @@ export function Search(props: SearchProps & { onRetry: () => void }) {
         {!end && <progress aria-label="Search" value={searched} max={total || 1} />}
         <span class="quiet" role="status">
           Searched {count(searched)}{end !== "complete" && ` of ${count(total)}`}, found in {plural(matches.length, "sandbox")}.
-          {end === "full" && " That is all that the page shows: search for a longer text, or add a label."}
+          {end === "full" && " The page cannot show more results: search for a longer text, or add a label."}
           {end === "stopped" && " The search has stopped."}
         </span>
         {!end && <button type="button" class="plain" onClick={stop}>Stop</button>}
@@ -119,7 +119,7 @@ export function Search(props: SearchProps & { onRetry: () => void }) {
 function Found({ match, search }: { match: Match; search: string }) {
   const { history, steps, hasMore } = match;
   const path = `histories/${history.sandboxId}`;
-  // Progress does not render these rows again.
+  // Memoized, so that progress updates do not render these rows again.
   return useMemo(() => (
     <tbody>
       <FullRow kind="group">

@@ -1,6 +1,6 @@
 // Opens a shell in a new sandbox that has the files of a step.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { get, link, part } from "../api";
+import { get, link, encodeSegment } from "../api";
 import { attempt } from "../notices";
 import { createCopy } from "../sandbox/actions";
 import type { SandboxSpec } from "../types";
@@ -9,8 +9,9 @@ import type { History } from "./data";
 const TTL_S = 3600;
 
 /**
- * Returns the spec of a copy for one person. It is no part of the run, and cannot change what the run shares: volumes,
- * a private network, or a recording. The start command could change the files, and the node may be gone.
+ * Returns the spec of a copy for interactive debugging. The copy is not part of the run, so it must not change the
+ * run's volumes, private network or recording. The start command is dropped because it could change the files, and
+ * the node selector because the node may be gone.
  */
 function shellSpec(spec: SandboxSpec): SandboxSpec {
   const {
@@ -19,7 +20,7 @@ function shellSpec(spec: SandboxSpec): SandboxSpec {
   return {
     ...kept,
     ttl: `${TTL_S}s`,
-    history: "0s", // also if the project has a default
+    history: "0s", // overrides the project's default
     network: { ...spec.network, private: undefined },
     nodeSelector: Object.fromEntries(Object.entries(spec.nodeSelector ?? {}).filter(([key]) => key !== "prism/node")),
     downloads: downloads?.startsWith("record:") ? "cache" : downloads,
@@ -43,10 +44,10 @@ export function ShellButton({ history, snapshot, title, isPrimary }: ShellProps)
   const open = async () => {
     setBusy(true);
     await attempt(async () => {
-      const { spec } = await get<{ spec: SandboxSpec }>(`/v1/snapshots/${part(snapshot)}`);
+      const { spec } = await get<{ spec: SandboxSpec }>(`/v1/snapshots/${encodeSegment(snapshot)}`);
       const name = `${history.sandboxName.slice(0, 32)}-step-${stepOf(snapshot)}-${Math.random().toString(36).slice(2, 6)}`;
-      const box = await createCopy(shellSpec(spec), name);
-      if (isShown.current) location.hash = link(`sandboxes/${box.id}/terminal`);
+      const sandbox = await createCopy(shellSpec(spec), name);
+      if (isShown.current) location.hash = link(`sandboxes/${sandbox.id}/terminal`);
     });
     setBusy(false);
   };

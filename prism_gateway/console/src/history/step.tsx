@@ -1,7 +1,7 @@
-// A step as a row of a table. A click adds its output, its changes, and the buttons for a shell.
+// A step as a row of a table. A click expands the row to show its output, its changes, and the buttons for a shell.
 import type { ComponentChildren } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
-import { bytes, count, dateTime, plural, visible, word } from "../format";
+import { bytes, count, dateTime, plural, escapeControls, enumLabel } from "../format";
 import { useRole } from "../roles";
 import { ChangeList } from "../sandbox/changes";
 import { useData } from "../state";
@@ -24,7 +24,7 @@ export function StepTable({ children }: { children: ComponentChildren }) {
   );
 }
 
-/** A row over all columns. A phone shows only the first three, and a larger span would bring the others back. */
+/** A row over all columns. A phone shows only the first three, and a larger span would show the hidden columns. */
 export function FullRow({ kind, children }: { kind: string; children: ComponentChildren }) {
   return <tr class={kind}><td colSpan={matchMedia("(max-width: 760px)").matches ? 3 : 6}>{children}</td></tr>;
 }
@@ -47,7 +47,7 @@ export function StepRow({ history, step, search, request, onOpen }: StepProps) {
     setOpen(true);
     element.current?.scrollIntoView();
   }, [request]);
-  // Near the end of the table, the page is only now long enough for that.
+  // Scroll again after the details have loaded: for the last rows, the page was too short before.
   const onLoad = () => request && element.current?.scrollIntoView();
   const toggle = () => {
     if (!isOpen) onOpen?.(numberOf(step));
@@ -63,14 +63,14 @@ export function StepRow({ history, step, search, request, onOpen }: StepProps) {
         <td class="quiet">{numberOf(step)}</td>
         <td>
           <button type="button" class={command ? "mono" : "quiet"} aria-expanded={isOpen}>
-            {command || visible(step.message ?? "") || result}
+            {command || escapeControls(step.message ?? "") || result}
           </button>
         </td>
         <td><span class={`state ${colour}`}>{result}</span></td>
         <td class="wide">
           {step.gap && <span class="label warn">gap</span>}
           {step.overlaps && <span class="label">overlaps</span>}
-          {path && <span class="mono" title={visible(path)}>{visible(path.slice(path.lastIndexOf("/") + 1))}</span>}
+          {path && <span class="mono" title={escapeControls(path)}>{escapeControls(path.slice(path.lastIndexOf("/") + 1))}</span>}
           {others > 0 && <small> +{count(others)}</small>}
         </td>
         <td class="wide end">{command && elapsed(secondsOf(step))}</td>
@@ -104,12 +104,12 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
   ];
   const notes = [
     brief.message,
-    exit?.reason && `${word(exit.reason, "")}.`,
+    exit?.reason && `${enumLabel(exit.reason, "")}.`,
     usage?.oomKills && `Processes that were killed for lack of memory: ${count(usage.oomKills)}.`,
-    brief.gap && `The files of this step were not saved: ${brief.gap}. The next step with files has its changes.`,
-    brief.overlaps && "Other commands or file calls ran at the same time. Some of the changes can be theirs.",
+    brief.gap && `The files of this step were not saved: ${brief.gap}. Its changes are included in the next saved step.`,
+    brief.overlaps && "Other commands or file calls ran at the same time. They may have made some of these changes.",
     previousSnapshot && stepOf(previousSnapshot) !== number - 1
-      && `The last files before this step are those of step ${stepOf(previousSnapshot)}. The changes begin there.`,
+      && `The changes are relative to step ${stepOf(previousSnapshot)}, the last earlier step whose files were saved.`,
   ];
   return (
     <section aria-label={`Step ${number} of ${history.sandboxName}`}>
@@ -117,10 +117,10 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
         <div class="shells">
           {previousSnapshot && <ShellButton history={history} snapshot={previousSnapshot} title="Shell before this step" isPrimary />}
           <ShellButton history={history} snapshot={snapshot} title="Shell after this step" />
-          <small>In a copy, which is deleted after an hour.</small>
+          <small>The shell runs in a copy, which is deleted after an hour.</small>
         </div>
       )}
-      {notes.map((each) => !!each && <p class="note">{visible(each)}</p>)}
+      {notes.map((each) => !!each && <p class="note">{escapeControls(each)}</p>)}
       {!!brief.argv?.length && <pre class="text" tabIndex={0}>{commandOf(step ?? brief)}</pre>}
       <p class="machine">{facts.filter(Boolean).join(" · ")}</p>
       {error && <Problem error={error} retry={reload} />}
@@ -136,7 +136,7 @@ function Details({ history, brief, search, onLoad }: { history: History; brief: 
 
 function Output({ step }: { step: Step }) {
   const element = useRef<HTMLPreElement>(null);
-  // Programs say at the end what has gone wrong.
+  // Scroll to the end, where programs usually print their errors.
   useEffect(() => element.current?.scrollTo(0, element.current.scrollHeight), []);
   const kept = atob(step.output ?? "").length;
   const isCut = kept < (step.outputBytes ?? 0);
@@ -148,12 +148,12 @@ function Output({ step }: { step: Step }) {
   );
 }
 
-/** For viewers, who may not read files. */
+/** Lists only the changed paths, because the role viewer may not read files. */
 function Paths({ step: { changedPaths = [], changedCount } }: { step: Step }) {
   return (
     <>
       <p class="quiet">{plural(changedCount, "file")}</p>
-      {changedPaths.length > 0 && <pre class="text" tabIndex={0}>{visible(changedPaths.join("\n"))}</pre>}
+      {changedPaths.length > 0 && <pre class="text" tabIndex={0}>{escapeControls(changedPaths.join("\n"))}</pre>}
     </>
   );
 }

@@ -1,32 +1,32 @@
-// The texts of steps, as people read them.
-import { visible } from "../format";
+// Formats the command, output and result of a step.
+import { escapeControls } from "../format";
 import type { Step } from "./data";
 
 const quote = (text: string): string => (/^[\w@%+=:,./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`);
 
 const SCRIPT_OPTIONS = ["-c", "-lc", "-l -c", "--login -c"];
 
-/** Returns the command of a step as one text; of `sh -c` only the script. */
+/** Returns the command of a step as one string. For `sh -c`, returns only the script. */
 export function commandOf({ argv = [] }: Step): string {
   const isScript = SCRIPT_OPTIONS.includes(argv.slice(1, -1).join(" ")) && argv[0].endsWith("sh");
-  return visible(isScript ? argv[argv.length - 1] : argv.map(quote).join(" "));
+  return escapeControls(isScript ? argv[argv.length - 1] : argv.map(quote).join(" "));
 }
 
 export const decodeOutput = ({ output = "" }: Step): string =>
   new TextDecoder().decode(Uint8Array.from(atob(output), (each) => each.charCodeAt(0)));
 
-/** Returns the output without colours. Unlike a terminal, the page lets no text overwrite another one. */
+/** Returns the output without colours. Unlike a terminal, the page never overwrites earlier text. */
 export const outputOf = (step: Step): string =>
-  visible(decodeOutput(step).replace(/\x1b\[[0-9;?]*[a-zA-Z]/g, "").replace(/\r+\n?/g, "\n"));
+  escapeControls(decodeOutput(step).replace(/\x1b\[[0-9;?]*[a-zA-Z]/g, "").replace(/\r+\n?/g, "\n"));
 
-/** Writes the time of a step, which can be very short. */
+/** Formats the duration of a step, which can be very short. */
 export function elapsed(seconds: number): string {
   if (seconds < 1) return `${Math.round(seconds * 1000)} ms`;
   if (seconds < 120) return `${seconds.toFixed(1)} s`;
   return seconds < 7200 ? `${(seconds / 60).toFixed(1)} min` : `${(seconds / 3600).toFixed(1)} h`;
 }
 
-/** Returns how a step has ended, and the colour of that. */
+/** Returns the label and the colour for the result of a step. */
 export function resultOf({ kind, exit, message = "" }: Step): [text: string, colour: string] {
   if (kind === "STEP_KIND_START") return message.startsWith("went back") ? ["Recovery", "warn"] : ["Start", "still"];
   if (kind === "STEP_KIND_END") return ["End", "still"];

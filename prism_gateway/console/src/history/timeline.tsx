@@ -1,17 +1,17 @@
-// The history of one sandbox: its facts, two charts, and its steps.
+// The history of one sandbox: a summary, two charts, and its steps.
 import { Fragment } from "preact";
 import { useState } from "preact/hooks";
-import { get, link, part } from "../api";
-import { bytes, count, dateTime, plural, shortImage, until, visible } from "../format";
-import { ownLabels } from "../labels";
-import { type Place, replacePlace, useData } from "../state";
+import { get, link, encodeSegment } from "../api";
+import { bytes, count, dateTime, plural, shortImage, until, escapeControls } from "../format";
+import { userLabels } from "../labels";
+import { type Route, replaceRoute, useData } from "../state";
 import { Empty, Heading, Loading, Problem, TextFilter } from "../ui";
 import { type History, numberOf, readSteps, secondsOf, type Step } from "./data";
 import { Export } from "./export";
 import { FullRow, StepRow, StepTable } from "./step";
 import { elapsed, resultOf } from "./texts";
 
-/** More rows would make the page slow. */
+/** Maximum number of steps per page. More rows would make the page slow. */
 const ROWS_MAX = 2000;
 
 interface Steps {
@@ -31,12 +31,12 @@ async function loadSteps(id: string, firstStep: number, search: string, signal: 
   return { steps: steps.slice(0, ROWS_MAX), hasMore: steps.length > ROWS_MAX, warning };
 }
 
-export function Timeline({ place }: { place: Place }) {
-  const [, name] = place.path;
-  const search = place.query.get("search") ?? "";
-  const wanted = place.query.has("step") ? Number(place.query.get("step")) : undefined;
-  const from = Number(place.query.get("from") ?? (search ? 0 : Math.floor((wanted ?? 0) / ROWS_MAX) * ROWS_MAX)) || 0;
-  const found = useData((signal) => get<History>(`/v1/histories/${part(name)}`, {}, signal), name);
+export function Timeline({ route }: { route: Route }) {
+  const [, name] = route.path;
+  const search = route.query.get("search") ?? "";
+  const wanted = route.query.has("step") ? Number(route.query.get("step")) : undefined;
+  const from = Number(route.query.get("from") ?? (search ? 0 : Math.floor((wanted ?? 0) / ROWS_MAX) * ROWS_MAX)) || 0;
+  const found = useData((signal) => get<History>(`/v1/histories/${encodeSegment(name)}`, {}, signal), name);
   const history = found.data;
   const loaded = useData(
     async (signal) => history && loadSteps(history.sandboxId, from, search, signal),
@@ -51,7 +51,7 @@ export function Timeline({ place }: { place: Place }) {
     found.reload();
     loaded.reload();
   };
-  const turn = (first: number) => {
+  const goToPage = (first: number) => {
     location.hash = link(path, { ...(search && { search }), from: String(first) });
     scrollTo(0, 0);
   };
@@ -68,17 +68,17 @@ export function Timeline({ place }: { place: Place }) {
       </Heading>
       <Facts history={history} />
       {error && <Problem error={error} retry={reload} />}
-      {warning && <Problem error={new Error(`The last steps may be missing: ${visible(warning)}`)} retry={reload} />}
+      {warning && <Problem error={new Error(`The last steps may be missing: ${escapeControls(warning)}`)} retry={reload} />}
       {!search && steps.length > 1 && (
         <section class="graphs">
-          <Bars title="Time" steps={steps} value={secondsOf} write={elapsed} address={address} />
-          <Bars title="Memory" steps={steps} value={(it) => it.exit?.usage?.peakMemoryBytes ?? 0} write={bytes} address={address} />
+          <Bars title="Time" steps={steps} value={secondsOf} format={elapsed} address={address} />
+          <Bars title="Memory" steps={steps} value={(it) => it.exit?.usage?.peakMemoryBytes ?? 0} format={bytes} address={address} />
         </section>
       )}
       <search class="filters">
         <TextFilter
           label="Search the steps" example="a path, a command or output" isLong value={search}
-          onChange={(text) => replacePlace(link(path, text ? { search: text } : {}))}
+          onChange={(text) => replaceRoute(link(path, text ? { search: text } : {}))}
         />
         {search && wanted !== undefined && <a href={link(path, { step: String(wanted) })}>Show all steps</a>}
       </search>
@@ -91,7 +91,7 @@ export function Timeline({ place }: { place: Place }) {
               <Fragment key={numberOf(step)}>
                 {!search && after(index) < numberOf(step) && <Missing first={after(index)} last={numberOf(step) - 1} />}
                 <StepRow
-                  history={history} step={step} search={search} request={numberOf(step) === wanted ? place : undefined}
+                  history={history} step={step} search={search} request={numberOf(step) === wanted ? route : undefined}
                   onOpen={(number) => window.history.replaceState(null, "", address(number))}
                 />
               </Fragment>
@@ -101,9 +101,9 @@ export function Timeline({ place }: { place: Place }) {
       )}
       {loaded.data && (from > 0 || hasMore) && (
         <nav class="pager" aria-label="Pages of the steps">
-          <button type="button" disabled={!from} onClick={() => turn(Math.max(0, from - ROWS_MAX))}>Earlier</button>
+          <button type="button" disabled={!from} onClick={() => goToPage(Math.max(0, from - ROWS_MAX))}>Earlier</button>
           <span class="quiet">From step {count(from)}</span>
-          <button type="button" disabled={!hasMore} onClick={() => turn(after(steps.length))}>Later</button>
+          <button type="button" disabled={!hasMore} onClick={() => goToPage(after(steps.length))}>Later</button>
         </nav>
       )}
     </>
@@ -123,7 +123,7 @@ function Facts({ history }: { history: History }) {
     <p class="summary quiet">
       {facts.filter(Boolean).join(" · ")}
       <span class="labels">
-        {ownLabels(history.labels).map((pair) => (
+        {userLabels(history.labels).map((pair) => (
           <a class="label" key={pair[0]} href={link("histories", { label: pair.join("=") })}>{pair.join("=")}</a>
         ))}
       </span>
@@ -134,7 +134,7 @@ function Facts({ history }: { history: History }) {
 function Missing({ first, last }: { first: number; last: number }) {
   return (
     <FullRow kind="missing">
-      {first === last ? `Step ${first} is` : `Steps ${first} to ${last} are`} missing: lost with a node, or never stored.
+      {first === last ? `Step ${first} is` : `Steps ${first} to ${last} are`} missing: either lost with a node, or never stored.
     </FullRow>
   );
 }
@@ -143,30 +143,30 @@ interface BarsProps {
   title: string;
   steps: Step[];
   value: (step: Step) => number;
-  write: (value: number) => string;
+  format: (value: number) => string;
   address: (step: number) => string;
 }
 
-/** More bars would be too thin to see. Then a bar stands for the largest of several steps. */
+/** More bars would be too thin to see. With more steps, each bar shows the maximum of several steps. */
 const BARS_MAX = 120;
 
-/** A bar for each step, which a click opens. The table has the same figures for the keyboard and screen readers. */
-function Bars({ title, steps, value, write, address }: BarsProps) {
-  const [pointed, point] = useState<Step>();
+/** A bar chart. A click on a bar opens its step. The table has the same figures for the keyboard and screen readers. */
+function Bars({ title, steps, value, format, address }: BarsProps) {
+  const [hovered, setHovered] = useState<Step>();
   const largest = (some: Step[]) => some.reduce((best, each) => (value(each) > value(best) ? each : best));
   const size = Math.ceil(steps.length / BARS_MAX);
   const bars = Array.from({ length: Math.ceil(steps.length / size) }, (_, at) => largest(steps.slice(at * size, (at + 1) * size)));
   const top = largest(bars);
-  const named = pointed ?? top;
+  const named = hovered ?? top;
   return (
     <figure class="graph">
       <figcaption>
-        <span>{title}</span><b>{write(value(named))}</b>
-        <span class="quiet">{pointed ? "in" : "at most, in"} step {numberOf(named)}</span>
+        <span>{title}</span><b>{format(value(named))}</b>
+        <span class="quiet">{hovered ? "in" : "at most, in"} step {numberOf(named)}</span>
       </figcaption>
-      <div class="bars" aria-hidden="true" onPointerLeave={() => point(undefined)}>
+      <div class="bars" aria-hidden="true" onPointerLeave={() => setHovered(undefined)}>
         {bars.map((step) => (
-          <div key={numberOf(step)} onPointerEnter={() => point(step)} onClick={() => replacePlace(address(numberOf(step)))}>
+          <div key={numberOf(step)} onPointerEnter={() => setHovered(step)} onClick={() => replaceRoute(address(numberOf(step)))}>
             <span class={resultOf(step)[1]} style={{ height: `${(100 * value(step)) / (value(top) || 1)}%` }} />
           </div>
         ))}

@@ -1,9 +1,9 @@
-// The first page: whether the cluster is healthy, and what fills it.
+// The first page: whether the cluster is healthy, and how its resources are used.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { get, link, post } from "../api";
 import { useCluster, useNodes } from "../cluster";
 import { ago, bytes, cores, count, plural, until } from "../format";
-import { attempt, tell } from "../notices";
+import { attempt, notify } from "../notices";
 import { Regions, useRegions } from "../regions";
 import { useRole } from "../roles";
 import { useClock, useData } from "../state";
@@ -41,7 +41,7 @@ export function ClusterPage() {
         <h2>Nodes</h2>
         {nodes.length ? <Nodes nodes={nodes} /> : (
           <Empty title="No node runs sandboxes yet" line={isOperator ? "prism-agent --control=CONTROL_NODE:8008" : ""}>
-            <p>{isOperator ? "Start" : "Ask an operator to start"} an agent on each machine that is to run sandboxes.</p>
+            <p>{isOperator ? "Start" : "Ask an operator to start"} an agent on each machine that should run sandboxes.</p>
           </Empty>
         )}
       </section>
@@ -62,7 +62,7 @@ export function ClusterPage() {
 
 function Health({ cluster, nodes }: Overview) {
   const problems = [...(cluster.warnings ?? [])];
-  if (!cluster.leaderId) problems.unshift("No control node leads. Changes wait until a majority is reachable.");
+  if (!cluster.leaderId) problems.unshift("The cluster has no leader. Changes wait until a majority of the control nodes is reachable.");
   for (const each of cluster.controlNodes ?? []) {
     if (!each.reachable) problems.push(`The control node ${each.name || each.id} does not answer.`);
   }
@@ -92,10 +92,10 @@ function Health({ cluster, nodes }: Overview) {
 function Sandboxes({ counts }: { counts: Record<string, number> }) {
   const total = Object.values(counts).reduce((sum, each) => sum + Number(each), 0);
   const isOperator = useRole("OPERATOR");
-  // Others see only the sandboxes of their project, which these numbers do not tell.
+  // Only operators get links: the counts cover all projects, but other roles can list only their own.
   const listOf = (state: string) =>
     isOperator ? link("sandboxes", { ...(state && { state }), projects: "all" }) : undefined;
-  // The queue is shown even if it is empty.
+  // The tiles for READY and PENDING are shown even if their count is 0.
   const shown = STATES.filter((state) => ["READY", "PENDING"].includes(state) || (counts[state] ?? 0) > 0);
   return (
     <section class="tiles" aria-label="Sandboxes by state">
@@ -132,7 +132,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
               )}
             </header>
             <Resources node={node} />
-            {node.state !== "NODE_STATE_READY" && <Silence node={node} />}
+            {node.state !== "NODE_STATE_READY" && <UnreachableNode node={node} />}
             {node.drainTime && <Drain node={node} until={node.drainTime} />}
             {node.cordoned && !node.drainTime && <p class="note">Accepts no new sandboxes.</p>}
             {broken && <p class="note">Cannot run sandboxes: {node.runtimes?.[0].message}</p>}
@@ -149,7 +149,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
           }}
         >
           <p>
-            The node gets no new sandboxes. Those that may move start again elsewhere, without their files. The
+            The node gets no new sandboxes. Sandboxes that may move start again elsewhere, without their files. The
             others are deleted after this time, with their files, unless they are stopped.
           </p>
           <OnlyCopies node={draining} />
@@ -164,7 +164,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
 
 const RESOURCES = [["CPU", "cpuMillicores"], ["Memory", "memoryBytes"], ["Disk", "diskBytes"]] as const;
 
-/** Shows what a machine uses, and below it how much of its offer sandboxes have reserved. */
+/** Shows the resource usage of a node, and below it the share of its capacity that sandboxes have reserved. */
 function Resources({ node }: { node: Node }) {
   const { capacity = {}, allocated = {}, total = {} } = node;
   const used = node.state === "NODE_STATE_READY" ? node.used : undefined;
@@ -196,13 +196,13 @@ function Resources({ node }: { node: Node }) {
   );
 }
 
-/** Says for how long a node has not answered. */
-function Silence({ node }: { node: Node }) {
+/** Shows how long a node has been unreachable. */
+function UnreachableNode({ node }: { node: Node }) {
   useClock();
   return <p class="note">Last heard {ago(node.lastSeenTime)}. If it comes back, so do its sandboxes.</p>;
 }
 
-/** Names what would be lost with a node. Only single nodes come with that. */
+/** Lists the data that would be lost with a node. GetNode returns this, but the list of nodes does not. */
 function OnlyCopies({ node }: { node: Node }) {
   const { data } = useData((signal) => get<Node>(`/v1/nodes/${node.id}`, {}, signal), node.id);
   if (!data?.onlyCopies?.length && !data?.moving && !data?.staying?.length) return null;
@@ -211,36 +211,36 @@ function OnlyCopies({ node }: { node: Node }) {
       {!!data.onlyCopies?.length && `It has the only copy of ${data.onlyCopies.join(", ")}. `}
       {!!data.moving && `Moving to other nodes: ${plural(data.moving, "item")}. `}
       {data.staying?.map((each) => `Cannot move ${each}. `)}
-      A drain moves snapshots, images, volumes and stopped sandboxes to other nodes if it can. Keep its disk until nothing is named here.
+      A drain moves snapshots, images, volumes and stopped sandboxes to other nodes if it can. Keep the node's disk until nothing is listed here.
     </p>
   );
 }
 
-/** Shows how far a drain is, and says when it has ended. */
+/** Shows the progress of a drain, and notifies the user when it is complete. */
 function Drain({ node, until: end }: { node: Node; until: string }) {
   useClock();
-  const left = node.sandboxes ?? 0;
-  // The cluster does not know how many there were. The bar begins with what this page has seen.
-  const most = useRef(left);
-  const before = useRef(left);
-  most.current = Math.max(most.current, left);
+  const remaining = node.sandboxes ?? 0;
+  // The cluster does not record the initial number of sandboxes, so the bar uses the highest number seen here.
+  const highest = useRef(remaining);
+  const before = useRef(remaining);
+  highest.current = Math.max(highest.current, remaining);
   useEffect(() => {
-    if (before.current && !left) tell(`${node.name} has no sandboxes any more. You can stop it.`);
-    before.current = left;
-  }, [left]);
-  if (!left) {
+    if (before.current && !remaining) notify(`${node.name} has no sandboxes any more. You can stop it.`);
+    before.current = remaining;
+  }, [remaining]);
+  if (!remaining) {
     return <><p class="note good" role="status">Drained. You can stop this node.</p><OnlyCopies node={node} /></>;
   }
   const isOver = Date.parse(end) <= Date.now();
   return (
     <div class="drain">
-      <Meter label="Drain" used={most.current - left} total={most.current} text={`${plural(left, "sandbox")} left`} />
-      <p class="note">{isOver ? "The rest is being deleted." : `What still runs is deleted ${until(end)}.`}</p>
+      <Meter label="Drain" used={highest.current - remaining} total={highest.current} text={`${plural(remaining, "sandbox")} left`} />
+      <p class="note">{isOver ? "The remaining sandboxes are being deleted." : `Sandboxes that still run are deleted ${until(end)}.`}</p>
     </div>
   );
 }
 
-/** Says how many changes a control node has not stored yet. Without a leader, nobody knows it. */
+/** Describes the replication lag of a control node. Without a leader, the lag is unknown. */
 function lag(each: ControlNode, controlNodes: ControlNode[]): string {
   if (!each.reachable) return `Last heard ${ago(each.lastContactTime)}`;
   const stored = each.matchIndex ?? 0;

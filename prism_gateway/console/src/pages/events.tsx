@@ -10,7 +10,7 @@ import { State } from "../ui";
 import { useChanges } from "../watch";
 
 const SHOWN = 8;
-/** So many elections, losses and failures stay in the list, however much else happens. */
+/** This many elections, losses and failures stay in the list, even if there are newer events. */
 const IMPORTANT_SHOWN = 4;
 const CHANGES_KEPT = 100;
 /** How many revisions back the list begins. */
@@ -25,16 +25,16 @@ interface Event {
   state: ComponentChildren;
 }
 
-const changeTime = (box: Sandbox): string =>
-  [box.createTime, box.scheduleTime, box.readyTime, box.endTime].filter(Boolean).sort().pop() ?? "";
+const changeTime = (sandbox: Sandbox): string =>
+  [sandbox.createTime, sandbox.scheduleTime, sandbox.readyTime, sandbox.endTime].filter(Boolean).sort().pop() ?? "";
 
-function sandboxEvent(box: Sandbox, project: string): Event {
+function sandboxEvent(sandbox: Sandbox, project: string): Event {
   return {
-    key: box.id,
-    time: changeTime(box),
-    isImportant: FAILED.includes(box.state),
-    subject: <a href={link(`sandboxes/${box.id}`, {}, project || undefined)}>{box.name}</a>,
-    state: <State of={box.state} note={box.message} />,
+    key: sandbox.id,
+    time: changeTime(sandbox),
+    isImportant: FAILED.includes(sandbox.state),
+    subject: <a href={link(`sandboxes/${sandbox.id}`, {}, project || undefined)}>{sandbox.name}</a>,
+    state: <State of={sandbox.state} note={sandbox.message} />,
   };
 }
 
@@ -61,7 +61,7 @@ function election({ controlNodes = [], leaderId, leaderTime }: Cluster): Event[]
   }];
 }
 
-/** Returns the newest events in order. Important ones keep a place among them. */
+/** Returns the newest events in order. Some rows are reserved for important events. */
 function choose(events: Event[]): Event[] {
   const sorted = events.filter(({ time }) => time).sort((a, b) => (a.time < b.time ? 1 : -1));
   const important = sorted.filter((each) => each.isImportant).slice(0, IMPORTANT_SHOWN);
@@ -69,7 +69,7 @@ function choose(events: Event[]): Event[] {
   return sorted.filter((each) => important.includes(each) || others.includes(each));
 }
 
-/** Returns sandboxes that have failed or were lost, also if that was long ago. */
+/** Returns sandboxes that have failed or were lost, even if that was long ago. */
 function useFailures({ sandboxes: counts = {} }: Cluster, allProjects: boolean): Sandbox[] {
   const query = { states: FAILED, newestFirst: true, pageSize: IMPORTANT_SHOWN, allProjects };
   const key = `${counts.FAILED ?? 0} ${counts.LOST ?? 0}`;
@@ -85,15 +85,15 @@ export function Events({ cluster, nodes }: { cluster: Cluster; nodes: Node[] }) 
   const [changes, setChanges] = useState<Sandbox[]>([]);
   useChanges(
     start, { allProjects },
-    (boxes) => setChanges((old) => {
-      const ids = new Set(boxes.map((each) => each.id));
-      return [...old.filter((each) => !ids.has(each.id)), ...boxes].slice(-CHANGES_KEPT);
+    (sandboxes) => setChanges((old) => {
+      const ids = new Set(sandboxes.map((each) => each.id));
+      return [...old.filter((each) => !ids.has(each.id)), ...sandboxes].slice(-CHANGES_KEPT);
     }),
     () => setStart(cluster.revision || 1),
   );
   const sandboxes = new Map([...useFailures(cluster, allProjects), ...changes].map((each) => [each.id, each]));
   const events = choose([
-    ...[...sandboxes.values()].map((box) => sandboxEvent(box, allProjects ? otherProject(box) : "")),
+    ...[...sandboxes.values()].map((sandbox) => sandboxEvent(sandbox, allProjects ? otherProject(sandbox) : "")),
     ...nodes.map(nodeEvent),
     ...election(cluster),
   ]);

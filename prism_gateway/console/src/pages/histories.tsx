@@ -6,12 +6,12 @@ import { hasFailed, type History, readHistories, type Selection } from "../histo
 import { Export } from "../history/export";
 import { Search } from "../history/search";
 import { Timeline } from "../history/timeline";
-import { isSelector, labelQuery, ownLabels } from "../labels";
-import { type Place, replacePlace, useData } from "../state";
+import { isSelector, labelQuery, userLabels } from "../labels";
+import { type Route, replaceRoute, useData } from "../state";
 import { Empty, Heading, Loading, Problem, TextFilter } from "../ui";
 
 const PAGE_SIZE = 50;
-/** Runs that the page shows before somebody asks for all. */
+/** Number of runs that are shown until the user expands the list. */
 const RUNS_SHOWN = 8;
 
 interface LabelCount {
@@ -22,16 +22,16 @@ interface LabelCount {
   updateTime?: string;
 }
 
-export function HistoriesPage({ place }: { place: Place }) {
-  return place.path[1] ? <Timeline key={place.path[1]} place={place} /> : <Overview place={place} />;
+export function HistoriesPage({ route }: { route: Route }) {
+  return route.path[1] ? <Timeline key={route.path[1]} route={route} /> : <Overview route={route} />;
 }
 
-function Overview({ place }: { place: Place }) {
-  const [label, search, failed, paths] = ["label", "search", "failed", "paths"].map((name) => place.query.get(name) ?? "");
+function Overview({ route }: { route: Route }) {
+  const [label, search, failed, paths] = ["label", "search", "failed", "paths"].map((name) => route.query.get(name) ?? "");
   const [attempts, setAttempts] = useState(0);
   const apply = (change: Record<string, string>) => {
     const pairs = Object.entries({ label, search, failed, paths, ...change }).filter(([, value]) => value);
-    replacePlace(link("histories", Object.fromEntries(pairs)));
+    replaceRoute(link("histories", Object.fromEntries(pairs)));
   };
   const { data, error, reload } = useData(
     async (signal) => get<{ labels?: LabelCount[]; totalSize?: number }>("/v1/histories:count", labelQuery(label), signal),
@@ -39,7 +39,7 @@ function Overview({ place }: { place: Place }) {
   );
   const selection = { label, onlyFailed: Boolean(failed) };
   const key = JSON.stringify(selection);
-  // All selected histories have the labels of the selector, so each of these counts all failures.
+  // All selected histories have the labels of the selector, so the count of such a label covers all failures.
   const whole = label ? data?.labels?.find((each) => each.histories === data.totalSize) : undefined;
   const total = data?.totalSize ?? 0;
   if (data && !total && !label) {
@@ -47,7 +47,7 @@ function Overview({ place }: { place: Place }) {
       <>
         <Heading title="Histories" />
         <Empty title="There are no histories yet" line="prismctl create web --history 7d --label run=1">
-          <p>A history keeps each command of a sandbox, with its output and its files, also after the sandbox is deleted.</p>
+          <p>A history keeps each command of a sandbox, with its output and its files, even after the sandbox is deleted.</p>
         </Empty>
       </>
     );
@@ -96,8 +96,8 @@ function Runs({ counts }: { counts: LabelCount[] }) {
   const [chosen, choose] = useState("");
   const [isComplete, setComplete] = useState(false);
   const of = (key: string) => counts.filter((each) => each.key === key);
-  // A label that names a run has few values.
-  const keys = ownLabels(Object.fromEntries(counts.map(({ key }) => [key, ""]))).map(([key]) => key)
+  // Prefer the label "run", and then labels with few values, which most likely identify runs.
+  const keys = userLabels(Object.fromEntries(counts.map(({ key }) => [key, ""]))).map(([key]) => key)
     .sort((a, b) => Number(b === "run") - Number(a === "run") || of(a).length - of(b).length);
   if (!keys.length) return null;
   const key = keys.includes(chosen) ? chosen : keys[0];
@@ -138,14 +138,14 @@ function Runs({ counts }: { counts: LabelCount[] }) {
 
 function Sandboxes({ selection }: { selection: Selection }) {
   const [page, setPage] = useState(0);
-  // The API does not select by failures, so its tokens cannot name a page of this list.
+  // The API cannot filter by failure, so its page tokens do not match the pages of this list.
   const { data, error, reload } = useData(async (signal) => {
     const rows: History[] = [];
     const needed = (page + 1) * PAGE_SIZE + 1;
     for await (const each of readHistories(selection, signal, needed)) if (rows.push(each) === needed) break;
     return { rows: rows.slice(page * PAGE_SIZE, needed - 1), hasMore: rows.length === needed };
   }, String(page));
-  const turn = (next: number) => {
+  const goToPage = (next: number) => {
     setPage(next);
     scrollTo(0, 0);
   };
@@ -167,9 +167,9 @@ function Sandboxes({ selection }: { selection: Selection }) {
       )}
       {data && (page > 0 || data.hasMore) && (
         <nav class="pager" aria-label="Pages of the list">
-          <button type="button" disabled={!page} onClick={() => turn(page - 1)}>Newer</button>
+          <button type="button" disabled={!page} onClick={() => goToPage(page - 1)}>Newer</button>
           <span class="quiet">Page {count(page + 1)}</span>
-          <button type="button" disabled={!data.hasMore} onClick={() => turn(page + 1)}>Older</button>
+          <button type="button" disabled={!data.hasMore} onClick={() => goToPage(page + 1)}>Older</button>
         </nav>
       )}
     </>
@@ -185,7 +185,7 @@ function Row({ history }: { history: History }) {
         <span class="labels">
           {!history.expireTime && <span class="label live">not deleted</span>}
           {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
-          {ownLabels(history.labels).slice(0, 3).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
+          {userLabels(history.labels).slice(0, 3).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
         </span>
       </td>
       <td>

@@ -1,4 +1,4 @@
-// Where the nodes have got the data of images from, and how long programs have waited for it.
+// The sources from which the nodes have downloaded image data, and how long programs have waited for it.
 import { get } from "../api";
 import { useNodes } from "../cluster";
 import { bytes, count } from "../format";
@@ -12,7 +12,7 @@ interface NodeData {
   failedReads?: number;
 }
 
-/** Each node is asked by itself. Prometheus has the figures of larger clusters. */
+/** Each node needs its own request. For larger clusters, use Prometheus. */
 const NODES_MAX = 50;
 const TITLES: Record<string, string> = {
   registry: "Registries", neighbour: "Other nodes", leader: "Through the leader", region: "Other regions",
@@ -54,13 +54,13 @@ export function ImageData() {
                     {!!data.failedReads && <p class="note">Failed reads: {count(data.failedReads)}</p>}
                   </td>
                 </>
-              ) : <td colSpan={sources.length + 2}>It does not answer.</td>}
+              ) : <td colSpan={sources.length + 2}>The node does not answer.</td>}
             </tr>
           ))}
         </tbody>
       </table>
       <p class="machine">
-        Bytes on the network by their source, and waits, since each agent has started.
+        Downloaded bytes by source, and waiting time, since the start of each agent.
         {ready.length > nodes.length && ` These are ${nodes.length} of ${count(ready.length)} nodes.`}{" "}
         <button type="button" onClick={reload}>Refresh</button>
       </p>

@@ -1,11 +1,11 @@
 // The images that the nodes have.
 import { useState } from "preact/hooks";
-import { getAll, part, remove } from "../api";
+import { getAll, encodeSegment, remove } from "../api";
 import { useList } from "../cluster";
 import { bytes, shortImage } from "../format";
 import { CreateSandbox } from "../sandbox/create";
 import { useRole } from "../roles";
-import { Danger, Dialog, Empty, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
+import { ReplicaWarning, Dialog, Empty, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
 import { ImageData } from "./image_data";
 import { describeFailures, ImportImage, type NodeFailure, PullImage } from "./new_image";
 
@@ -18,7 +18,7 @@ interface Image {
   redundancy?: Redundancy;
 }
 
-const pathOf = (reference: string): string => `/v1/images/${reference.split("/").map(part).join("/")}`;
+const pathOf = (reference: string): string => `/v1/images/${reference.split("/").map(encodeSegment).join("/")}`;
 
 export function ImagesPage() {
   const mayUse = useRole("USER");
@@ -46,7 +46,7 @@ export function ImagesPage() {
       {!data && !error && <Loading />}
       {data && !data.images?.length && (
         <Empty title="No node has an image yet" line="prismctl image pull python:3.12-slim">
-          <p>A node pulls the image of a new sandbox by itself. Pulled in advance, the first sandbox starts sooner.</p>
+          <p>A node pulls the image of a new sandbox automatically. If you pull it in advance, the first sandbox starts sooner.</p>
         </Empty>
       )}
       {data?.images && data.images.length > 0 && (
@@ -65,7 +65,7 @@ export function ImagesPage() {
                   <td class="wide">
                     {image.copies?.map((copy) => copy.nodeName).join(", ")}
                     {image.copies?.some((copy) => copy.inUse) && <span class="label">in use</span>}
-                    <Danger of={image.redundancy} />
+                    <ReplicaWarning of={image.redundancy} />
                   </td>
                   <td class="end">
                     {mayUse && (

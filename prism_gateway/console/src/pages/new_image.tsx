@@ -2,7 +2,7 @@
 import { useState } from "preact/hooks";
 import { address, stream } from "../api";
 import { bytes, shortImage } from "../format";
-import { tell } from "../notices";
+import { notify } from "../notices";
 import { send } from "../sandbox/uploads";
 import { useRole } from "../roles";
 import { Dialog, Field, Meter } from "../ui";
@@ -38,7 +38,7 @@ function Shared() {
 function describeProgress({ doneBytes, totalBytes, image, failure }: Progress): string {
   if (failure) return "failed";
   if (image) return "done";
-  return totalBytes ? `${bytes(doneBytes)} of ${bytes(totalBytes)}` : "begins";
+  return totalBytes ? `${bytes(doneBytes)} of ${bytes(totalBytes)}` : "starting";
 }
 
 export function PullImage({ onClose, onDone }: Props) {
@@ -57,10 +57,10 @@ export function PullImage({ onClose, onDone }: Props) {
         });
         onDone();
         if (failures.length) throw new Error(describeFailures(failures));
-        tell(`${image} is ready to use.`);
+        notify(`${image} is ready to use.`);
       }}
     >
-      <Field label="Image" hint="A name such as docker pull takes">
+      <Field label="Image" hint="An image name, as for docker pull">
         {(id) => <input id={id} name="image" required placeholder="python:3.12-slim" spellcheck={false} autofocus />}
       </Field>
       <label class="check"><input type="checkbox" name="all" /> On all nodes</label>
@@ -92,13 +92,13 @@ export function ImportImage({ onClose, onDone }: Props) {
         };
         onDone();
         if (failures.length) throw new Error(describeFailures(failures));
-        tell(`${images.flatMap((each) => each.references ?? []).map(shortImage).join(", ")}: ready to use.`);
+        notify(`${images.flatMap((each) => each.references ?? []).map(shortImage).join(", ")}: ready to use.`);
       }}
     >
-      <Field label="File" hint="What docker save writes, or an OCI layout as a tar file">
+      <Field label="File" hint="The output of docker save, or an OCI layout as a tar file">
         {(id) => <input id={id} name="file" type="file" required accept=".tar,.gz,.tgz" />}
       </Field>
-      <Field label="Name" hint="Only needed if the file has none">
+      <Field label="Name" hint="Only needed if the file contains no image name">
         {(id) => <input id={id} name="image" placeholder="team/app:v1" spellcheck={false} autocomplete="off" />}
       </Field>
       <Shared />

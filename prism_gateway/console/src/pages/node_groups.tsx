@@ -1,5 +1,5 @@
-// The node groups: how many nodes they have had, for how many waiting sandboxes, and why.
-import { get, part } from "../api";
+// The node groups: their size and waiting sandboxes over time, and the latest scaling decisions.
+import { get, encodeSegment } from "../api";
 import { ago, count, dateTime, plural } from "../format";
 import { Graph } from "../graph";
 import { useData, useInterval } from "../state";
@@ -31,9 +31,9 @@ const SHOWN_MS = 3600_000;
 
 async function load(signal: AbortSignal): Promise<NodeGroup[]> {
   const { groups = [] } = await get<{ groups?: NodeGroup[] }>("/v1/nodeGroups", {}, signal);
-  // Only single groups come with their notes.
+  // The list does not include the notes, so get each group separately.
   return Promise.all(
-    groups.slice(0, GROUPS_MAX).map(({ name }) => get<NodeGroup>(`/v1/nodeGroups/${part(name)}`, {}, signal)),
+    groups.slice(0, GROUPS_MAX).map(({ name }) => get<NodeGroup>(`/v1/nodeGroups/${encodeSegment(name)}`, {}, signal)),
   );
 }
 
@@ -50,7 +50,7 @@ export function NodeGroups() {
   );
 }
 
-/** The values stay the same until the next note. */
+/** Returns the points of a step function: each value holds until the next note. */
 function steps(notes: Note[], end: number, value: (note: Note) => number): [number, number][] {
   return notes.flatMap((note, index): [number, number][] => {
     const next = notes[index + 1];
@@ -82,18 +82,18 @@ function Group({ group }: { group: NodeGroup }) {
       {group.limit && <p class="note">It cannot grow: {group.limit}</p>}
       {group.instances?.filter((each) => each.onlyCopies?.length).map((each) => (
         <p class="note" key={each.name}>
-          {each.name} {each.state === "INSTANCE_STATE_ENDING" ? "will be taken away with" : "stays, because it has"} the
+          {each.name} {each.state === "INSTANCE_STATE_ENDING" ? "will be removed together with" : "stays, because it has"} the
           only copy of {each.onlyCopies?.join(", ")}.
         </p>
       ))}
       <div class="graphs">
         <Graph
           title="Nodes" points={steps(shown, end, ready)} wanted={steps(shown, end, wanted)} start={start}
-          limit={nodesMax} write={count}
+          limit={nodesMax} format={count}
         />
         <Graph
           title="Waiting sandboxes" points={steps(shown, end, waiting)} start={start}
-          limit={Math.max(...shown.map(waiting), 0)} before="at most" write={count}
+          limit={Math.max(...shown.map(waiting), 0)} before="at most" format={count}
         />
       </div>
       {decisions.length > 0 && (

@@ -1,6 +1,6 @@
 // Projects, each with its own sandboxes and quota.
 import { useState } from "preact/hooks";
-import { address, getAll, part, post, remove, request } from "../api";
+import { address, getAll, encodeSegment, post, remove, request } from "../api";
 import { useList } from "../cluster";
 import { bytes, cores, count, exactBytes, parseBytes } from "../format";
 import { useRole } from "../roles";
@@ -20,8 +20,8 @@ function readQuota(form: FormData): object {
   };
 }
 
-const share = (used: string, limit: number | undefined, write: (value: number) => string) =>
-  limit ? `${used} of ${write(limit)}` : used;
+const share = (used: string, limit: number | undefined, format: (value: number) => string) =>
+  limit ? `${used} of ${format(limit)}` : used;
 
 export function ProjectsPage() {
   const isOperator = useRole("OPERATOR");
@@ -72,7 +72,7 @@ export function ProjectsPage() {
         </table>
       )}
       {projects.length > 0 && (
-        <p class="machine">CPU, memory and disk add up the limits of a project's sandboxes, not what they use now.</p>
+        <p class="machine">CPU, memory and disk are the sums of the limits of a project's sandboxes, not their current usage.</p>
       )}
       <Incomplete list={data} command="prismctl project ls" />
       {isAlone && isOperator && (
@@ -87,7 +87,7 @@ export function ProjectsPage() {
         <Dialog
           title={`Delete the project ${removed.name}?`} action="Delete" isDangerous onClose={() => setRemoved(undefined)}
           onSubmit={async () => {
-            await remove(`/v1/projects/${part(removed.name)}`);
+            await remove(`/v1/projects/${encodeSegment(removed.name)}`);
             reload();
           }}
         >
@@ -107,7 +107,7 @@ function Edit({ project, onClose, onDone }: { project?: Project; onClose: () => 
       title={project ? `Limits of ${project.name}` : "New project"} action={project ? "Save" : "Create"} isWide onClose={onClose}
       onSubmit={async (form) => {
         const body = { quota: readQuota(form), weight: Number(form.get("weight") || 0) };
-        if (project) await request("PATCH", address(`/v1/projects/${part(project.name)}`), body);
+        if (project) await request("PATCH", address(`/v1/projects/${encodeSegment(project.name)}`), body);
         else await post("/v1/projects", { ...body, name: form.get("name") });
         onDone();
       }}

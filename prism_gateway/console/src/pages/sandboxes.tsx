@@ -2,24 +2,24 @@
 import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 import { chosenRegion, fullName, get, getAll, inRegion, link, otherProject, post } from "../api";
 import { useCluster } from "../cluster";
-import { ago, count, dateTime, parsePairs, plural, shortImage, word } from "../format";
-import { isSelector, labelQuery, ownLabels } from "../labels";
+import { ago, count, dateTime, parsePairs, plural, shortImage, enumLabel } from "../format";
+import { isSelector, labelQuery, userLabels } from "../labels";
 import { SandboxActions } from "../sandbox/actions";
 import { CreateSandbox } from "../sandbox/create";
 import { SandboxPage } from "../sandbox/page";
-import { addressName, Silence, useRegions } from "../regions";
+import { addressName, UnreachableRegion, useRegions } from "../regions";
 import { useRole } from "../roles";
-import { type Place, replacePlace, useClock, useData } from "../state";
+import { type Route, replaceRoute, useClock, useData } from "../state";
 import type { Node, Region, Sandbox } from "../types";
 import { Dialog, Empty, Heading, Loading, Problem, State, TextFilter } from "../ui";
 import { useChanges } from "../watch";
 
 const PAGE_SIZE = 50;
-/** Sandboxes that the question before their deletion names. */
+/** Maximum number of names in the dialog that confirms a deletion. */
 const NAMED_MAX = 10;
-/** The server searches for a moment, and returns what it has found. So often the page lets it continue. */
+/** Maximum number of requests per page. The server limits the time of each search, and may return a partial page. */
 const REQUESTS_MAX = 20;
-/** Changes add rows. When there are more, the page is loaded again. */
+/** The watch adds rows. Above this number of rows, the page is reloaded. */
 const ROWS_MAX = 4 * PAGE_SIZE;
 const STATES = [
   "READY", "PENDING", "SCHEDULED", "STARTING", "PAUSED", "SAVED", "STOPPING", "STOPPED", "QUEUED",
@@ -41,7 +41,7 @@ interface Rows {
   rows: Sandbox[];
   next: string;
   revision?: number;
-  /** The search goes on. */
+  /** Whether the search is still running. */
   isPartial?: boolean;
 }
 
@@ -58,7 +58,7 @@ async function loadRows(
   filters: Filters, region: string, token: string, signal: AbortSignal, show: (part: Rows) => void,
 ): Promise<Rows> {
   const found: Rows = { rows: [], next: token };
-  for (let turn = 0; turn < REQUESTS_MAX; turn += 1) {
+  for (let requests = 0; requests < REQUESTS_MAX; requests += 1) {
     const answer = await get<{ sandboxes?: Sandbox[]; nextPageToken?: string; revision?: number }>(
       "/v1/sandboxes",
       {
@@ -83,12 +83,12 @@ async function loadRows(
   return found;
 }
 
-function matches(box: Sandbox, filters: Filters): boolean {
-  const labels = box.spec?.labels ?? {};
+function matches(sandbox: Sandbox, filters: Filters): boolean {
+  const labels = sandbox.spec?.labels ?? {};
   return (
-    (box.name.includes(filters.name) || box.id.startsWith(filters.name)) &&
-    (filters.state ? box.state === `SANDBOX_STATE_${filters.state}` : box.state !== "SANDBOX_STATE_DELETED") &&
-    (!filters.node || filters.node === box.nodeName || filters.node === box.nodeId) &&
+    (sandbox.name.includes(filters.name) || sandbox.id.startsWith(filters.name)) &&
+    (filters.state ? sandbox.state === `SANDBOX_STATE_${filters.state}` : sandbox.state !== "SANDBOX_STATE_DELETED") &&
+    (!filters.node || filters.node === sandbox.nodeName || filters.node === sandbox.nodeId) &&
     Object.entries(parsePairs(filters.label)).every(([name, value]) => labels[name] === value)
   );
 }
@@ -98,34 +98,34 @@ function merge(page: Rows, changes: Sandbox[], filters: Filters, isFirst: boolea
   const rows = new Map(page.rows.map((each) => [each.id, each]));
   const added = new Map<string, Sandbox>();
   const oldest = page.rows.at(-1)?.createTime ?? "";
-  for (const box of changes) {
-    const isOnPage = isFirst && matches(box, filters) && (!page.next || (box.createTime ?? "") >= oldest);
-    if (box.state === "SANDBOX_STATE_DELETED" && filters.state !== "DELETED") {
-      rows.delete(box.id);
-      added.delete(box.id);
-    } else if (rows.has(box.id)) rows.set(box.id, box);
-    else if (isOnPage) added.set(box.id, box);
+  for (const sandbox of changes) {
+    const isOnPage = isFirst && matches(sandbox, filters) && (!page.next || (sandbox.createTime ?? "") >= oldest);
+    if (sandbox.state === "SANDBOX_STATE_DELETED" && filters.state !== "DELETED") {
+      rows.delete(sandbox.id);
+      added.delete(sandbox.id);
+    } else if (rows.has(sandbox.id)) rows.set(sandbox.id, sandbox);
+    else if (isOnPage) added.set(sandbox.id, sandbox);
   }
-  // Many can have the same time, and must not change places.
-  const time = (box: Sandbox) => Date.parse(box.createTime ?? "") || 0;
+  // The sort is stable, so sandboxes with the same creation time keep their order.
+  const time = (sandbox: Sandbox) => Date.parse(sandbox.createTime ?? "") || 0;
   return { ...page, rows: [...[...added.values()].reverse(), ...rows.values()].sort((a, b) => time(b) - time(a)) };
 }
 
-export function SandboxesPage({ place }: { place: Place }) {
-  return place.path[1] ? <SandboxPage key={place.path[1]} place={place} /> : <List place={place} />;
+export function SandboxesPage({ route }: { route: Route }) {
+  return route.path[1] ? <SandboxPage key={route.path[1]} route={route} /> : <List route={route} />;
 }
 
-function List({ place }: { place: Place }) {
+function List({ route }: { route: Route }) {
   useClock(5000);
   const mayChange = useRole("USER");
-  const filters = readFilters(place.query);
+  const filters = readFilters(route.query);
   if (!useRole("OPERATOR")) filters.projects = "";
   const regions = useRegions();
-  const [isCreating, setCreating] = useState(place.query.has("new"));
+  const [isCreating, setCreating] = useState(route.query.has("new"));
   const [isDeleting, setDeleting] = useState(false);
   const [byRegion, setByRegion] = useState<Record<string, Sandbox[]>>({});
   const selected = Object.values(byRegion).flat();
-  const onSelect = (region: string, boxes: Sandbox[]) => setByRegion((old) => ({ ...old, [region]: boxes }));
+  const onSelect = (region: string, sandboxes: Sandbox[]) => setByRegion((old) => ({ ...old, [region]: sandboxes }));
   const cluster = useCluster();
   return (
     <>
@@ -139,11 +139,11 @@ function List({ place }: { place: Place }) {
       {filters.regions === "all" && regions.length > 0 ? regions.map((each) => (
         <section key={each.name} aria-label={`Region ${each.name}`}>
           <h2>{each.name}</h2>
-          <Silence region={each} />
+          <UnreachableRegion region={each} />
           <Results filters={filters} section={each} onSelect={onSelect} />
         </section>
       )) : <Results filters={filters} onSelect={onSelect} />}
-      {isDeleting && <DeleteSelected boxes={selected} onClose={() => setDeleting(false)} />}
+      {isDeleting && <DeleteSelected sandboxes={selected} onClose={() => setDeleting(false)} />}
       {isCreating && mayChange && <CreateSandbox onClose={() => setCreating(false)} />}
     </>
   );
@@ -153,66 +153,66 @@ interface ResultsProps {
   filters: Filters;
   /** The region, if the page shows several. */
   section?: Region;
-  onSelect: (region: string, boxes: Sandbox[]) => void;
+  onSelect: (region: string, sandboxes: Sandbox[]) => void;
 }
 
-/** The sandboxes of one region. Each region has its own requests and pages, so it waits for no other one. */
+/** The sandboxes of one region. Each region has its own requests and pages, so a slow region delays no other. */
 function Results({ filters, section, onSelect }: ResultsProps) {
   const mayChange = useRole("USER");
   const region = section ? addressName(section) : chosenRegion();
-  const isSilent = Boolean(section?.problem);
+  const isUnreachable = Boolean(section?.problem);
   const key = JSON.stringify(filters);
   const [tokens, setTokens] = useState<string[]>([]);
   const [selectedIds, selectIds] = useState<string[]>([]);
   useEffect(() => setTokens([]), [key]);
   const token = tokens.at(-1) ?? "";
-  // A browser has only six connections to the gateway. Requests for silent regions must not take them.
+  // A browser has only six connections to the gateway. Requests to unreachable regions must not occupy them.
   const loaded = useData<Rows | undefined>(
-    async (signal, show) => (isSilent ? undefined : loadRows(filters, region, token, signal, show)),
-    key + token + isSilent,
+    async (signal, show) => (isUnreachable ? undefined : loadRows(filters, region, token, signal, show)),
+    key + token + isUnreachable,
   );
   const [page, setPage] = useState<Rows>();
-  // The old rows stay until the new ones arrive, so that the page does not flicker while somebody types.
+  // The old rows stay until the new ones arrive, so that the page does not flicker while the user types.
   useEffect(() => {
     if (loaded.data || loaded.error) setPage(loaded.data);
   }, [loaded.data, loaded.error]);
-  const hasAll = filters.projects === "all";
+  const allProjects = filters.projects === "all";
   const interruption = useChanges(
-    loaded.data?.isPartial ? undefined : loaded.data?.revision, { allProjects: hasAll, ...inRegion(region) },
+    loaded.data?.isPartial ? undefined : loaded.data?.revision, { allProjects, ...inRegion(region) },
     (changes) => setPage((old) => old && merge(old, changes, filters, !tokens.length)),
     loaded.reload,
   );
   const rowCount = page?.rows.length ?? 0;
-  // Changes have added many rows, or have removed all.
+  // Reload if the watch has added too many rows, or has removed all rows.
   const isOutdated = rowCount > ROWS_MAX || (!rowCount && Boolean(page?.next && loaded.data?.rows.length));
   useEffect(() => {
     if (isOutdated) loaded.reload();
   }, [isOutdated]);
   // The buttons are below the list, and the next page begins at its top.
-  const turn = (next: string[]) => {
+  const goToPage = (next: string[]) => {
     setTokens(next);
     if (section) document.querySelector(`section[aria-label="Region ${section.name}"]`)?.scrollIntoView();
     else scrollTo(0, 0);
   };
-  const rows = page?.rows.filter((box) => !isSilent || matches(box, filters)) ?? [];
-  const selected = isSilent ? [] : rows.filter((box) => selectedIds.includes(box.id) && isSelectable(box, hasAll));
+  const rows = page?.rows.filter((sandbox) => !isUnreachable || matches(sandbox, filters)) ?? [];
+  const selected = isUnreachable ? [] : rows.filter((sandbox) => selectedIds.includes(sandbox.id) && isSelectable(sandbox, allProjects));
   useLayoutEffect(() => {
     onSelect(region, selected);
     return () => onSelect(region, []);
-  }, [selected.map((box) => box.id).join()]);
+  }, [selected.map((sandbox) => sandbox.id).join()]);
   const isFiltered = Object.values(filters).some(Boolean);
   const cluster = useCluster();
   const problem = loaded.error ?? interruption ?? (section ? undefined : cluster.error);
-  const isEmpty = page && !rows.length && !page.isPartial && !isSilent;
+  const isEmpty = page && !rows.length && !page.isPartial && !isUnreachable;
   return (
     <>
       {problem && <Problem error={problem} retry={loaded.reload} />}
-      {!page && !loaded.error && !isSilent && <Loading />}
+      {!page && !loaded.error && !isUnreachable && <Loading />}
       {page?.isPartial && <p class="quiet" role="status">Searching…</p>}
-      {isEmpty && section && <p class="quiet">{page.next ? "There are more to search." : "No sandbox matches."}</p>}
+      {isEmpty && section && <p class="quiet">{page.next ? "There are more sandboxes to search." : "No sandbox matches."}</p>}
       {isEmpty && !section && (isFiltered || tokens.length ? (
         <Empty title="No sandbox matches">
-          <p>{page.next ? "There are more to search." : <a href={link("sandboxes")}>Show all sandboxes</a>}</p>
+          <p>{page.next ? "There are more sandboxes to search." : <a href={link("sandboxes")}>Show all sandboxes</a>}</p>
         </Empty>
       ) : (
         <Empty title="There are no sandboxes yet" line={`prismctl create ${fullName({ name: "web" })}`}>
@@ -225,24 +225,24 @@ function Results({ filters, section, onSelect }: ResultsProps) {
       ))}
       {rows.length > 0 && (
         <Table
-          rows={rows} mayChange={mayChange && !isSilent} hasAll={hasAll} region={region}
-          selected={selected} onSelect={(boxes) => selectIds(boxes.map((each) => each.id))}
+          rows={rows} mayChange={mayChange && !isUnreachable} allProjects={allProjects} region={region}
+          selected={selected} onSelect={(sandboxes) => selectIds(sandboxes.map((each) => each.id))}
         />
       )}
-      {page && !page.isPartial && !isSilent && (tokens.length > 0 || page.next) && (
+      {page && !page.isPartial && !isUnreachable && (tokens.length > 0 || page.next) && (
         <nav class="pager" aria-label={section ? `Pages of ${section.name}` : "Pages of the list"}>
-          <button type="button" disabled={!tokens.length} onClick={() => turn(tokens.slice(0, -1))}>Newer</button>
+          <button type="button" disabled={!tokens.length} onClick={() => goToPage(tokens.slice(0, -1))}>Newer</button>
           <span class="quiet">Page {count(tokens.length + 1)}</span>
-          <button type="button" disabled={!page.next} onClick={() => turn([...tokens, page.next])}>Older</button>
+          <button type="button" disabled={!page.next} onClick={() => goToPage([...tokens, page.next])}>Older</button>
         </nav>
       )}
     </>
   );
 }
 
-function DeleteSelected({ boxes, onClose }: { boxes: Sandbox[]; onClose: () => void }) {
-  // While the dialog is open, some can vanish from the list.
-  const [all] = useState(boxes);
+function DeleteSelected({ sandboxes, onClose }: { sandboxes: Sandbox[]; onClose: () => void }) {
+  // Keep the initial selection, because sandboxes can leave the list while the dialog is open.
+  const [all] = useState(sandboxes);
   return (
     <Dialog
       title={`Delete ${plural(all.length, "sandbox")}?`} action="Delete" isDangerous onClose={onClose}
@@ -269,11 +269,11 @@ function FilterBar({ filters, counts }: { filters: Filters; counts: Record<strin
   const nodes = useData((signal) => getAll<{ nodes?: Node[] }>("/v1/nodes", "nodes", signal), "nodes");
   const apply = (name: keyof Filters, value: string) => {
     const pairs = Object.entries({ ...filters, [name]: value }).filter(([, each]) => each);
-    // The list of all regions must not depend on one of them.
+    // The list of all regions must not depend on the chosen region.
     const region = name === "regions" ? "" : chosenRegion();
-    replacePlace(link("sandboxes", { ...Object.fromEntries(pairs), region }));
+    replaceRoute(link("sandboxes", { ...Object.fromEntries(pairs), region }));
   };
-  // The cluster counts the sandboxes of all projects together. Only operators see whether there are several.
+  // The cluster counts the sandboxes of all projects together. Only operators can see if there are several projects.
   const areCounted = isOperator && !filters.regions && (!hasProjects || filters.projects === "all");
   return (
     <search class="filters">
@@ -282,7 +282,7 @@ function FilterBar({ filters, counts }: { filters: Filters; counts: Record<strin
         <option value="">All states</option>
         {STATES.map((state) => (
           <option key={state} value={state}>
-            {word(state, "")}{areCounted && counts[state] ? ` (${count(counts[state])})` : ""}
+            {enumLabel(state, "")}{areCounted && counts[state] ? ` (${count(counts[state])})` : ""}
           </option>
         ))}
       </select>
@@ -315,22 +315,22 @@ function FilterBar({ filters, counts }: { filters: Filters; counts: Record<strin
   );
 }
 
-/** Whether a sandbox can be deleted from this list. Those of other projects cannot. */
-const isSelectable = (box: Sandbox, hasAll: boolean): boolean =>
-  !(hasAll && otherProject(box)) && !["SANDBOX_STATE_DELETING", "SANDBOX_STATE_DELETED"].includes(box.state);
+/** Whether a sandbox can be deleted from this list. Sandboxes of other projects cannot. */
+const isSelectable = (sandbox: Sandbox, allProjects: boolean): boolean =>
+  !(allProjects && otherProject(sandbox)) && !["SANDBOX_STATE_DELETING", "SANDBOX_STATE_DELETED"].includes(sandbox.state);
 
 interface TableProps {
   rows: Sandbox[];
   mayChange: boolean;
-  hasAll: boolean;
+  allProjects: boolean;
   region: string;
   selected: Sandbox[];
-  onSelect: (boxes: Sandbox[]) => void;
+  onSelect: (sandboxes: Sandbox[]) => void;
 }
 
-function Table({ rows, mayChange, hasAll, region, selected, onSelect }: TableProps) {
-  const selectable = rows.filter((box) => isSelectable(box, hasAll));
-  const other = (box: Sandbox) => (hasAll ? otherProject(box) : "");
+function Table({ rows, mayChange, allProjects, region, selected, onSelect }: TableProps) {
+  const selectable = rows.filter((sandbox) => isSelectable(sandbox, allProjects));
+  const other = (sandbox: Sandbox) => (allProjects ? otherProject(sandbox) : "");
   return (
     <table class="list">
       <thead>
@@ -349,35 +349,35 @@ function Table({ rows, mayChange, hasAll, region, selected, onSelect }: TablePro
         </tr>
       </thead>
       <tbody>
-        {rows.map((box) => (
-          <tr key={box.id}>
+        {rows.map((sandbox) => (
+          <tr key={sandbox.id}>
             <td>
               {mayChange && (
                 <input
-                  type="checkbox" aria-label={`Select ${box.name}`} disabled={!isSelectable(box, hasAll)}
-                  checked={selected.includes(box)}
+                  type="checkbox" aria-label={`Select ${sandbox.name}`} disabled={!isSelectable(sandbox, allProjects)}
+                  checked={selected.includes(sandbox)}
                   onChange={(event) => onSelect(event.currentTarget.checked
-                    ? [...selected, box] : selected.filter((each) => each !== box))}
+                    ? [...selected, sandbox] : selected.filter((each) => each !== sandbox))}
                 />
               )}
-              <a href={link(`sandboxes/${box.id}`, { region }, other(box) || undefined)}>{box.name}</a>
-              {other(box) && <span class="label">in {other(box)}</span>}
+              <a href={link(`sandboxes/${sandbox.id}`, { region }, other(sandbox) || undefined)}>{sandbox.name}</a>
+              {other(sandbox) && <span class="label">in {other(sandbox)}</span>}
               <span class="labels">
-                {ownLabels(box.spec?.labels).slice(0, 3).map(([name, value]) => (
+                {userLabels(sandbox.spec?.labels).slice(0, 3).map(([name, value]) => (
                   <span class="label" key={name}>{name}={value}</span>
                 ))}
               </span>
             </td>
             <td>
-              <State of={box.state} />
-              {(box.reason || box.message) && (
-                <small class="reason" title={box.message}>{box.message || word(box.reason, "")}</small>
+              <State of={sandbox.state} />
+              {(sandbox.reason || sandbox.message) && (
+                <small class="reason" title={sandbox.message}>{sandbox.message || enumLabel(sandbox.reason, "")}</small>
               )}
             </td>
-            <td class="wide mono">{shortImage(box.spec?.image || "host")}</td>
-            <td class="wide whole">{box.nodeName || "–"}</td>
-            <td class="time wide" title={dateTime(box.createTime)}>{ago(box.createTime)}</td>
-            <td class="end">{mayChange && !other(box) && <SandboxActions box={{ ...box, region }} isShort />}</td>
+            <td class="wide mono">{shortImage(sandbox.spec?.image || "host")}</td>
+            <td class="wide whole">{sandbox.nodeName || "–"}</td>
+            <td class="time wide" title={dateTime(sandbox.createTime)}>{ago(sandbox.createTime)}</td>
+            <td class="end">{mayChange && !other(sandbox) && <SandboxActions sandbox={{ ...sandbox, region }} isShort />}</td>
           </tr>
         ))}
       </tbody>

@@ -1,6 +1,6 @@
-// Texts such as tokens and keys that sandboxes get. Nobody can read them back.
+// Secrets, such as tokens and keys, that are passed to sandboxes. The API never returns their values.
 import { useState } from "preact/hooks";
-import { get, part, post, remove } from "../api";
+import { get, encodeSegment, post, remove } from "../api";
 import { ago, dateTime } from "../format";
 import { useRole } from "../roles";
 import { useData } from "../state";
@@ -62,11 +62,11 @@ export function SecretsPage() {
         <Dialog
           title={`Delete the secret ${removed.name}?`} action="Delete" isDangerous onClose={() => setRemoved(undefined)}
           onSubmit={async () => {
-            await remove(`/v1/secrets/${part(removed.name)}`);
+            await remove(`/v1/secrets/${encodeSegment(removed.name)}`);
             reload();
           }}
         >
-          <p>Nobody can bring it back.</p>
+          <p>This cannot be undone.</p>
         </Dialog>
       )}
     </>

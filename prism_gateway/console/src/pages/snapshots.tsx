@@ -1,14 +1,14 @@
 // Saved disks of sandboxes.
 import { useState } from "preact/hooks";
-import { get, getAll, link, part, remove } from "../api";
+import { get, getAll, link, encodeSegment, remove } from "../api";
 import { useList } from "../cluster";
 import { ago, bytes, dateTime, until } from "../format";
 import { useRole } from "../roles";
 import { createCopy } from "../sandbox/actions";
 import { Changes } from "../sandbox/changes";
-import type { Place } from "../state";
+import type { Route } from "../state";
 import type { SandboxSpec } from "../types";
-import { Danger, Dialog, Empty, Field, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
+import { ReplicaWarning, Dialog, Empty, Field, Heading, Incomplete, Loading, Menu, Problem, type Redundancy } from "../ui";
 
 interface Snapshot {
   id: string;
@@ -23,8 +23,8 @@ interface Snapshot {
   redundancy?: Redundancy;
 }
 
-export function SnapshotsPage({ place }: { place: Place }) {
-  const [, name] = place.path;
+export function SnapshotsPage({ route }: { route: Route }) {
+  const [, name] = route.path;
   if (!name) return <Snapshots />;
   return (
     <>
@@ -39,7 +39,7 @@ function Snapshots() {
   const mayUse = useRole("USER");
   const [open, setOpen] = useState<{ isRemoval: boolean; name: string }>();
   const { data, error, reload } = useList(
-    "images", // Nodes store and report both in the same way.
+    "images", // Snapshots share the change counter of images.
     (signal) => getAll<{ snapshots?: Snapshot[] }>("/v1/snapshots", "snapshots", signal),
   );
   const close = () => setOpen(undefined);
@@ -56,7 +56,7 @@ function Snapshots() {
       )}
       {data?.snapshots && data.snapshots.length > 0 && (
         <table class="list">
-          <thead><tr><th>Name</th><th class="wide">Of</th><th class="wide">Image</th><th>Data</th><th class="wide">Nodes</th><th>Saved</th><th><span class="hidden">Actions</span></th></tr></thead>
+          <thead><tr><th>Name</th><th class="wide">Sandbox</th><th class="wide">Image</th><th>Data</th><th class="wide">Nodes</th><th>Saved</th><th><span class="hidden">Actions</span></th></tr></thead>
           <tbody>
             {data.snapshots.map((each) => (
               <tr key={each.id}>
@@ -66,7 +66,7 @@ function Snapshots() {
                 <td>{bytes(each.dataBytes)}{each.memoryFormat && <span class="label">with programs</span>}</td>
                 <td class="wide">
                   {each.copies?.map((copy) => copy.nodeName).join(", ")}
-                  <Danger of={each.redundancy} />
+                  <ReplicaWarning of={each.redundancy} />
                   {each.redundancy?.inObjectStore && <span class="label">in the object store</span>}
                 </td>
                 <td title={dateTime(each.createTime)}>{ago(each.createTime)}</td>
@@ -88,7 +88,7 @@ function Snapshots() {
         <Dialog
           title={`Delete the snapshot ${open.name}?`} action="Delete" isDangerous onClose={close}
           onSubmit={async () => {
-            await remove(`/v1/snapshots/${part(open.name)}`);
+            await remove(`/v1/snapshots/${encodeSegment(open.name)}`);
             reload();
           }}
         >
@@ -98,9 +98,9 @@ function Snapshots() {
         <Dialog
           title={`New sandbox from ${open.name}`} action="Create" onClose={close}
           onSubmit={async (form, signal) => {
-            const { spec } = await get<{ spec: SandboxSpec }>(`/v1/snapshots/${part(open.name)}`);
-            const box = await createCopy(spec, String(form.get("name")));
-            if (!signal.aborted) location.hash = link(`sandboxes/${box.id}`);
+            const { spec } = await get<{ spec: SandboxSpec }>(`/v1/snapshots/${encodeSegment(open.name)}`);
+            const sandbox = await createCopy(spec, String(form.get("name")));
+            if (!signal.aborted) location.hash = link(`sandboxes/${sandbox.id}`);
           }}
         >
           <Field label="Name" hint="If empty, Prism chooses one.">

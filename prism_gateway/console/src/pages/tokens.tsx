@@ -1,8 +1,8 @@
-// Tokens, which say who may use the cluster.
+// Tokens, which control who may use the cluster.
 import { useContext, useState } from "preact/hooks";
-import { chosenProject, get, getAll, part, post, remove } from "../api";
+import { chosenProject, get, getAll, encodeSegment, post, remove } from "../api";
 import { useList } from "../cluster";
-import { ago, dateTime, parseDuration, until, word } from "../format";
+import { ago, dateTime, parseDuration, until, enumLabel } from "../format";
 import { SessionContext, useRole } from "../roles";
 import { useData } from "../state";
 import type { Project } from "../types";
@@ -61,7 +61,7 @@ export function TokensPage() {
       {data && !data.tokens?.length && (
         <Empty title="The cluster is open" line="prismctl token create admin --role operator">
           <p>
-            Everybody who can connect may do everything. From the first token on, each call needs one. Create it on the
+            Everybody who can connect may do everything. Once a token exists, each call needs one. Create the first token on the
             command line, and sign in here with it.
           </p>
         </Empty>
@@ -73,7 +73,7 @@ export function TokensPage() {
             {data.tokens.map((token) => (
               <tr key={token.id}>
                 <td>{token.name}</td>
-                <td>{word(token.role, "ROLE_")}</td>
+                <td>{enumLabel(token.role, "ROLE_")}</td>
                 <td class="wide">{token.role === "ROLE_OPERATOR" ? "all" : token.project || "default"}</td>
                 <td title={dateTime(token.lastUseTime)}>{token.lastUseTime ? ago(token.lastUseTime) : "–"}</td>
                 <td class="wide" title={dateTime(token.expireTime)}>{token.expireTime ? until(token.expireTime) : "never"}</td>
@@ -94,7 +94,7 @@ export function TokensPage() {
           title={changed.isRemoval ? `Revoke ${changed.token.name}?` : `New secret for ${changed.token.name}?`}
           action={changed.isRemoval ? "Revoke" : "Replace"} isDangerous onClose={() => setChanged(undefined)}
           onSubmit={async () => {
-            const path = `/v1/tokens/${part(changed.token.id)}`;
+            const path = `/v1/tokens/${encodeSegment(changed.token.id)}`;
             if (changed.isRemoval) {
               await remove(path);
               reload();

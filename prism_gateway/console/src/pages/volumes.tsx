@@ -1,6 +1,6 @@
 // Directories that outlive sandboxes.
 import { useState } from "preact/hooks";
-import { getAll, part, post, remove } from "../api";
+import { getAll, encodeSegment, post, remove } from "../api";
 import { useList } from "../cluster";
 import { ago, bytes, count, dateTime, parseBytes } from "../format";
 import { useRole } from "../roles";
@@ -79,11 +79,11 @@ export function VolumesPage() {
         <Dialog
           title={`Delete the volume ${removed.name}?`} action="Delete" isDangerous onClose={() => setRemoved(undefined)}
           onSubmit={async () => {
-            await remove(`/v1/volumes/${part(removed.name)}`);
+            await remove(`/v1/volumes/${encodeSegment(removed.name)}`);
             reload();
           }}
         >
-          <p>Its files are deleted. Nobody can bring them back.</p>
+          <p>Its files are deleted. This cannot be undone.</p>
         </Dialog>
       )}
     </>

@@ -1,7 +1,7 @@
-// What people do with a sandbox: the buttons, and the dialogs that they open.
+// The actions for a sandbox: the buttons, and the dialogs that they open.
 import { useState } from "preact/hooks";
-import { address, chosenRegion, inRegion, link, part, post, remove, request } from "../api";
-import { attempt, tell } from "../notices";
+import { address, chosenRegion, inRegion, link, encodeSegment, post, remove, request } from "../api";
+import { attempt, notify } from "../notices";
 import { copiedLabels } from "../labels";
 import type { Sandbox, SandboxSpec } from "../types";
 import { Dialog, Field, Menu } from "../ui";
@@ -11,19 +11,19 @@ const NAME_HINT = "a-z, 0-9 and “-”. If empty, Prism chooses one.";
 
 type Open = "delete" | "snapshot" | "restore" | "fork";
 
-const sandboxPath = (box: Sandbox): string => `/v1/sandboxes/${part(box.id)}`;
+const sandboxPath = (sandbox: Sandbox): string => `/v1/sandboxes/${encodeSegment(sandbox.id)}`;
 
 /** Shows the actions that the sandbox's state allows. `isShort` puts all of them into a menu. */
-export function SandboxActions({ box, isShort, onChange }: {
-  box: Sandbox;
+export function SandboxActions({ sandbox, isShort, onChange }: {
+  sandbox: Sandbox;
   isShort?: boolean;
-  onChange?: (box: Sandbox) => void;
+  onChange?: (sandbox: Sandbox) => void;
 }) {
   const [open, setOpen] = useState<Open>();
-  const state = box.state.replace("SANDBOX_STATE_", "");
+  const state = sandbox.state.replace("SANDBOX_STATE_", "");
   const call = (verb: string, body = {}) =>
-    attempt(async () => onChange?.(await post(`${sandboxPath(box)}:${verb}`, body)));
-  const canSave = box.canSaveMemory && ["READY", "PAUSED"].includes(state);
+    attempt(async () => onChange?.(await post(`${sandboxPath(sandbox)}:${verb}`, body)));
+  const canSave = sandbox.canSaveMemory && ["READY", "PAUSED"].includes(state);
   const isGone = ["DELETING", "DELETED"].includes(state);
   const hasDisk = ["READY", "PAUSED", "SAVED", "STOPPED"].includes(state);
   const first = (
@@ -47,26 +47,26 @@ export function SandboxActions({ box, isShort, onChange }: {
   return (
     <>
       {!isShort && first}
-      {!isGone && <Menu label={`Actions for ${box.name}`}>{isShort && first}{others}</Menu>}
+      {!isGone && <Menu label={`Actions for ${sandbox.name}`}>{isShort && first}{others}</Menu>}
       {open === "delete" && (
         <Dialog
-          title={`Delete ${box.name}?`} action="Delete" isDangerous onClose={close}
+          title={`Delete ${sandbox.name}?`} action="Delete" isDangerous onClose={close}
           onSubmit={async (_, signal) => {
-            await remove(sandboxPath(box));
+            await remove(sandboxPath(sandbox));
             if (!isShort && !signal.aborted) location.hash = link("sandboxes");
           }}
         >
           <p>Its programs end, and its files are removed. A snapshot would keep the files.</p>
         </Dialog>
       )}
-      {open === "snapshot" && <Snapshot box={box} onClose={close} />}
+      {open === "snapshot" && <Snapshot sandbox={sandbox} onClose={close} />}
       {open === "restore" && (
         <Dialog
-          title={`Restore ${box.name}?`} action="Restore" isDangerous onClose={close}
+          title={`Restore ${sandbox.name}?`} action="Restore" isDangerous onClose={close}
           onSubmit={async (form) => {
-            const restored = await post<Sandbox>(`${sandboxPath(box)}:restore`, { snapshot: form.get("snapshot") });
+            const restored = await post<Sandbox>(`${sandboxPath(sandbox)}:restore`, { snapshot: form.get("snapshot") });
             onChange?.(restored);
-            tell(`${box.name} is restored.`);
+            notify(`${sandbox.name} is restored.`);
           }}
         >
           <p>Its programs end, and the files of the snapshot replace all its files. Volumes stay as they are.</p>
@@ -75,7 +75,7 @@ export function SandboxActions({ box, isShort, onChange }: {
           </Field>
         </Dialog>
       )}
-      {open === "fork" && <Fork box={box} onClose={close} />}
+      {open === "fork" && <Fork sandbox={sandbox} onClose={close} />}
     </>
   );
 }
@@ -87,13 +87,13 @@ export async function createCopy(spec: SandboxSpec, name: string): Promise<Sandb
   return (await request("POST", address("/v1/sandboxes", inRegion(chosenRegion())), body)).json();
 }
 
-function Snapshot({ box, onClose }: { box: Sandbox; onClose: () => void }) {
+function Snapshot({ sandbox, onClose }: { sandbox: Sandbox; onClose: () => void }) {
   return (
     <Dialog
-      title={`Save a snapshot of ${box.name}`} action="Save" onClose={onClose}
+      title={`Save a snapshot of ${sandbox.name}`} action="Save" onClose={onClose}
       onSubmit={async (form) => {
-        const saved = await post<{ name: string }>("/v1/snapshots", { sandbox: box.id, name: form.get("name") });
-        tell(`The snapshot ${saved.name} is saved.`);
+        const saved = await post<{ name: string }>("/v1/snapshots", { sandbox: sandbox.id, name: form.get("name") });
+        notify(`The snapshot ${saved.name} is saved.`);
       }}
     >
       <p>A snapshot keeps all files. New sandboxes can start from it.</p>
@@ -104,18 +104,18 @@ function Snapshot({ box, onClose }: { box: Sandbox; onClose: () => void }) {
   );
 }
 
-function Fork({ box, onClose }: { box: Sandbox; onClose: () => void }) {
+function Fork({ sandbox, onClose }: { sandbox: Sandbox; onClose: () => void }) {
   return (
     <Dialog
-      title={`Fork ${box.name}`} action="Fork" onClose={onClose}
+      title={`Fork ${sandbox.name}`} action="Fork" onClose={onClose}
       onSubmit={async (form, signal) => {
         const { sandboxes: [copy] } = await post<{ sandboxes: [Sandbox] }>(
-          `${sandboxPath(box)}:fork`, { name: form.get("name") },
+          `${sandboxPath(sandbox)}:fork`, { name: form.get("name") },
         );
         if (!signal.aborted) location.hash = link(`sandboxes/${copy.id}`);
       }}
     >
-      <p>The new sandbox has a copy of all files. Programs do not run on in it.</p>
+      <p>The new sandbox has a copy of all files. Running programs are not copied.</p>
       <Field label="Name of the new sandbox" hint={NAME_HINT}>
         {(id) => <input id={id} name="name" pattern={NAME} autocomplete="off" />}
       </Field>

@@ -1,7 +1,7 @@
 // The files that a sandbox or a snapshot has added, changed and removed.
 import { useState } from "preact/hooks";
 import { address, getAll, type Query, request, watch } from "../api";
-import { count, visible } from "../format";
+import { count, escapeControls } from "../format";
 import { useData } from "../state";
 import { Empty, Loading, Problem } from "../ui";
 
@@ -12,7 +12,7 @@ interface Change {
   rawPath?: string;
 }
 
-/** A sandbox decides how many changes it has, and how large they are. A page must stay usable. */
+/** Limits that keep the page usable: a sandbox controls the number and the size of its changes. */
 const ROWS_MAX = 1000;
 const PATCH_LENGTH_MAX = 200_000;
 const DATA = "/v1/changes/data";
@@ -21,11 +21,11 @@ const TYPES: Record<string, [title: string, colour: string]> = {
   CHANGE_TYPE_REMOVED: ["Removed", "bad"],
 };
 
-/** `of` has the field `sandbox` or `snapshot`. `start` names what it is compared with by default. */
+/** `of` has the field `sandbox` or `snapshot`. `start` is the label of the default base of the comparison. */
 export function Changes({ of, start }: { of: Query; start: string }) {
   const [since, setSince] = useState("");
   const [path, setPath] = useState("/");
-  const [turn, setTurn] = useState(0);
+  const [reloadCount, setReloadCount] = useState(0);
   const query = { ...of, since, path };
   const snapshots = useData((signal) => getAll<{ snapshots?: { name: string }[] }>("/v1/snapshots", "snapshots", signal), "");
   return (
@@ -39,11 +39,11 @@ export function Changes({ of, start }: { of: Query; start: string }) {
           </select>
         </label>
         <label>In <input class="mono" defaultValue="/" onChange={(event) => setPath(event.currentTarget.value || "/")} /></label>
-        <button type="button" onClick={() => setTurn(turn + 1)}>Compare again</button>
+        <button type="button" onClick={() => setReloadCount(reloadCount + 1)}>Compare again</button>
         <a href={address(DATA, query)} download="changes.patch">Download a patch</a>
         <a href={address(DATA, { ...query, format: "CHANGES_FORMAT_TAR" })} download="changes.tar">Download the files</a>
       </div>
-      <ChangeList key={turn} query={query} />
+      <ChangeList key={reloadCount} query={query} />
     </>
   );
 }
@@ -51,7 +51,7 @@ export function Changes({ of, start }: { of: Query; start: string }) {
 const hasPatch = ({ rawPath, fileType = "" }: Change): boolean =>
   !rawPath && ["FILE_TYPE_REGULAR", "FILE_TYPE_SYMLINK"].includes(fileType);
 
-/** With `opens`, it begins with the lines of the first file that has this text in its path, or else of the first file. */
+/** Lists the changes. With `opens`, expands the first file whose path contains that text, or else the first file. */
 export function ChangeList({ query, opens }: { query: Query; opens?: string }) {
   const [clicked, setShown] = useState<string>();
   const { data, error, reload } = useData(async (signal) => {
@@ -81,8 +81,8 @@ export function ChangeList({ query, opens }: { query: Query; opens?: string }) {
                   <td><span class={`state ${colour}`}>{title}</span></td>
                   <td class="long">
                     {hasPatch(each)
-                      ? <button type="button" class="link mono" aria-expanded={isShown} onClick={() => setShown(isShown ? "" : each.path)}>{visible(each.path)}</button>
-                      : <span class="mono">{visible(each.path)}</span>}
+                      ? <button type="button" class="link mono" aria-expanded={isShown} onClick={() => setShown(isShown ? "" : each.path)}>{escapeControls(each.path)}</button>
+                      : <span class="mono">{escapeControls(each.path)}</span>}
                     {isShown && <Patch query={{ ...query, path: each.path }} />}
                   </td>
                 </tr>
@@ -113,8 +113,8 @@ function Patch({ query }: { query: Query }) {
   if (error) return <Problem error={error} retry={reload} />;
   if (data === undefined) return <Loading />;
   const colours: Record<string, string> = { "+": "added", "-": "removed" };
-  // The row has the path already, and nobody reads the hashes.
-  const lines = visible(data).split("\n");
+  // Drop the header of the patch: the row already shows the path, and the hashes are not useful.
+  const lines = escapeControls(data).split("\n");
   const begin = lines.findIndex((line) => line.startsWith("@@"));
   const shown = lines.filter((line, at) => at >= begin || !/^(diff|index|---|\+\+\+) /.test(line));
   return <pre>{shown.map((line) => <span class={colours[line[0]]}>{line}{"\n"}</span>)}</pre>;

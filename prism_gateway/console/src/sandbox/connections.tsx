@@ -1,6 +1,6 @@
-// What a sandbox has connected to, and what was refused.
+// The allowed and the refused connections of a sandbox.
 import { useState } from "preact/hooks";
-import { address, get, part, request } from "../api";
+import { address, get, encodeSegment, request } from "../api";
 import { ago, bytes, count, dateTime, plural } from "../format";
 import { attempt } from "../notices";
 import { useRole } from "../roles";
@@ -11,18 +11,18 @@ import { NotRunning } from "./not_running";
 
 /** States in which the node has the log. */
 const ON_NODE = ["READY", "PAUSED", "SAVED", "STOPPING", "STOPPED", "QUEUED", "FAILED"];
-/** Bytes change with each packet, so there is no stream of changes. */
+/** Polling interval. There is no watch, because the byte counts change with each packet. */
 const RELOAD_MS = 5000;
 
-export function Connections({ box }: { box: Sandbox }) {
-  if (ON_NODE.includes(box.state.replace("SANDBOX_STATE_", ""))) return <Log box={box} />;
-  return <NotRunning box={box} title="Its connections cannot be shown now" />;
+export function Connections({ sandbox }: { sandbox: Sandbox }) {
+  if (ON_NODE.includes(sandbox.state.replace("SANDBOX_STATE_", ""))) return <Log sandbox={sandbox} />;
+  return <NotRunning sandbox={sandbox} title="Its connections cannot be shown now" />;
 }
 
-function Log({ box }: { box: Sandbox }) {
+function Log({ sandbox }: { sandbox: Sandbox }) {
   const [onlyRefused, setOnlyRefused] = useState(false);
-  const path = `/v1/sandboxes/${part(box.id)}/connections`;
-  const { data, error, reload } = useData((signal) => get<ConnectionLog>(path, { onlyRefused }, signal), `${box.id} ${onlyRefused}`);
+  const path = `/v1/sandboxes/${encodeSegment(sandbox.id)}/connections`;
+  const { data, error, reload } = useData((signal) => get<ConnectionLog>(path, { onlyRefused }, signal), `${sandbox.id} ${onlyRefused}`);
   useInterval(reload, RELOAD_MS);
   const { connections = [], dropped } = data ?? {};
   return (
@@ -36,7 +36,7 @@ function Log({ box }: { box: Sandbox }) {
       {data && !connections.length && <Empty title={onlyRefused ? "Nothing was refused" : "No connections to other machines"} />}
       {dropped && (
         <p class="quiet">
-          The log had no room for {!onlyRefused && `${plural(dropped.allowedCount, "allowed connection")} (${bytes(dropped.sentBytes)} sent, ${bytes(dropped.receivedBytes)} received) and `}
+          The log was full, and omits {!onlyRefused && `${plural(dropped.allowedCount, "allowed connection")} (${bytes(dropped.sentBytes)} sent, ${bytes(dropped.receivedBytes)} received) and `}
           {plural(dropped.refusedCount, "refused connection")}.
         </p>
       )}
@@ -48,14 +48,14 @@ function Log({ box }: { box: Sandbox }) {
               <th class="wide">Received</th><th class="wide">Last</th><th>Result</th><th>Rule</th>
             </tr>
           </thead>
-          <tbody>{connections.map((each) => <Row key={`${each.name} ${each.address} ${each.port} ${each.protocol} ${each.rule} ${each.allowOption} ${each.detail} ${each.url}`} of={each} box={box} />)}</tbody>
+          <tbody>{connections.map((each) => <Row key={`${each.name} ${each.address} ${each.port} ${each.protocol} ${each.rule} ${each.allowOption} ${each.detail} ${each.url}`} of={each} sandbox={sandbox} />)}</tbody>
         </table>
       )}
     </>
   );
 }
 
-/** An option for one name or one address. The sandbox chooses the name, so a pattern or a range gets no button. */
+/** Matches an option for one name or address. The sandbox controls the name, so a pattern or a range gets no button. */
 const OPTION = /^--allow(?:-dns (?<name>[\w.-]+)| \[(?<ipv6>[\da-f:.]+)\]| (?<ip>[\d.]+|[\da-f]*:[\da-f]*:[\da-f:.]*))(?::(?<port>\d+))?(?<udp>\/udp)?$/;
 
 function ruleOf(option: string): NetworkRule | undefined {
@@ -78,15 +78,15 @@ function covers(rule: NetworkRule, wanted: NetworkRule): boolean {
   return hasPort && ["TRANSPORT_PROTOCOL_UNSPECIFIED", wanted.protocol].includes(rule.protocol);
 }
 
-/** The option that a refused connection needs. The log keeps the refusal after it was allowed. */
-function Needs({ option, box }: { option: string; box: Sandbox }) {
+/** Shows the option that would allow a refused connection. The entry stays in the log after the rule is added. */
+function MissingRule({ option, sandbox }: { option: string; sandbox: Sandbox }) {
   const mayUse = useRole("USER");
   const rule = ruleOf(option);
-  const { allow = [], allowDns = [] } = box.spec?.network ?? {};
+  const { allow = [], allowDns = [] } = sandbox.spec?.network ?? {};
   if (rule && [...allow, ...allowDns].some((each) => covers(each, rule))) return <>Allowed since then</>;
   const target = option.split(" ")[1];
   const add = () =>
-    attempt(() => request("PATCH", address(`/v1/sandboxes/${part(box.id)}`), { [rule?.name ? "addAllowDns" : "addAllow"]: [rule] }), `${box.name} may now reach ${target}`);
+    attempt(() => request("PATCH", address(`/v1/sandboxes/${encodeSegment(sandbox.id)}`), { [rule?.name ? "addAllowDns" : "addAllow"]: [rule] }), `${sandbox.name} may now reach ${target}`);
   return (
     <>
       Needs <code>{option}</code> {mayUse && rule && <button type="button" aria-label={`Allow ${target}`} onClick={add}>Allow</button>}
@@ -94,7 +94,7 @@ function Needs({ option, box }: { option: string; box: Sandbox }) {
   );
 }
 
-function Row({ of, box }: { of: Connection; box: Sandbox }) {
+function Row({ of, sandbox }: { of: Connection; sandbox: Sandbox }) {
   const host = of.name || of.address || "";
   const isRefused = of.result === "CONNECTION_RESULT_REFUSED";
   const notes = [of.url, of.detail, of.failedCount && `${count(of.failedCount)} failed`, of.cachedBytes && `${bytes(of.cachedBytes)} cached`];
@@ -112,7 +112,7 @@ function Row({ of, box }: { of: Connection; box: Sandbox }) {
       <td><span class={`state ${isRefused ? "bad" : "good"}`}>{isRefused ? "Refused" : "Allowed"}</span></td>
       <td class="long">
         {of.rule && <code>{of.rule}</code>}
-        {of.allowOption && <Needs option={of.allowOption} box={box} />}
+        {of.allowOption && <MissingRule option={of.allowOption} sandbox={sandbox} />}
         {notes.filter(Boolean).map((note) => <small>{note}</small>)}
       </td>
     </tr>

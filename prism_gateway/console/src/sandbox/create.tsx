@@ -11,7 +11,7 @@ const QUOTA_WAIT_S = 3600;
 
 const text = (form: FormData, name: string): string => String(form.get(name) ?? "").trim();
 
-/** Returns the spec that the form describes. Throws an Error that names a wrong value. */
+/** Returns the spec that the form describes. Throws an Error that names the invalid value. */
 export function readSpec(form: FormData): SandboxSpec {
   const spec: SandboxSpec = { image: text(form, "image") || "host", limits: {} };
   const limits = spec.limits!;
@@ -42,8 +42,8 @@ export function CreateSandbox({ image, onClose }: { image?: string; onClose: () 
       onSubmit={async (form, signal) => {
         const waitForQuota = form.get("wait") !== null;
         const body = { name: text(form, "name"), spec: readSpec(form), waitForQuota };
-        const box = await post<Sandbox>("/v1/sandboxes", body, signal, waitForQuota ? QUOTA_WAIT_S : undefined);
-        if (!signal.aborted) location.hash = link(`sandboxes/${box.id}`);
+        const sandbox = await post<Sandbox>("/v1/sandboxes", body, signal, waitForQuota ? QUOTA_WAIT_S : undefined);
+        if (!signal.aborted) location.hash = link(`sandboxes/${sandbox.id}`);
       }}
     >
       <div class="grid">
@@ -70,18 +70,18 @@ export function CreateSandbox({ image, onClose }: { image?: string; onClose: () 
       <details class="more">
         <summary>More settings</summary>
         <div class="grid">
-          <Field label="Priority" hint="In a full cluster, it takes the place of those with a lower one.">
+          <Field label="Priority" hint="In a full cluster, it preempts sandboxes with a lower priority.">
             {(id) => (
               <select id={id} name="priority">
                 {Object.keys(PRIORITIES).map((each) => <option key={each} selected={each === "normal"}>{each}</option>)}
               </select>
             )}
           </Field>
-          <Field label="Devices" hint="GPUs and others that it has for itself.">
+          <Field label="Devices" hint="GPUs and other devices for its exclusive use.">
             {(id) => <input id={id} name="devices" placeholder="none, or nvidia.com/gpu=1" spellcheck={false} />}
           </Field>
           <Field label="Delete when idle for">{(id) => <input id={id} name="idle" placeholder="never, or 30 min" />}</Field>
-          <Field label="Names on the internet" hint="It can connect to these, or with * to all. None: no network.">
+          <Field label="Names on the internet" hint="It can connect to these hosts; * allows all. If empty, it has no network.">
             {(id) => <input id={id} name="names" placeholder="pypi.org, *.example.org" spellcheck={false} />}
           </Field>
           <Field label="Public ports" hint="Everybody can open these. For other ports you create links.">
@@ -96,7 +96,7 @@ export function CreateSandbox({ image, onClose }: { image?: string; onClose: () 
           <input type="checkbox" name="command" /> Start the image's own command, as docker run does
         </label>
         <label class="check">
-          <input type="checkbox" name="wait" /> If the project has no room, wait up to an hour for it
+          <input type="checkbox" name="wait" /> If the project's quota is used up, wait up to an hour
         </label>
       </details>
     </Dialog>

@@ -1,7 +1,7 @@
 // Shows a small file, and saves changes to it.
 import { useEffect, useRef, useState } from "preact/hooks";
 import { request } from "../api";
-import { tell } from "../notices";
+import { notify } from "../notices";
 import { Dialog, Loading, Problem } from "../ui";
 
 export const EDITABLE_BYTES_MAX = 1024 * 1024;
@@ -11,9 +11,9 @@ const key = (link: string): string => `draft ${link}`;
 function keepDraft(link: string, path: string, draft: string): void {
   try {
     sessionStorage.setItem(key(link), draft);
-    tell(`Your changes to ${path} are not saved. Open the file again to continue.`);
+    notify(`Your changes to ${path} are not saved. Open the file again to continue.`);
   } catch {
-    tell(`Your changes to ${path} are lost: the browser has no room to keep them.`, true);
+    notify(`Your changes to ${path} are lost: the browser has no room to keep them.`, true);
   }
 }
 
@@ -28,7 +28,7 @@ export function Editor({ link, path, onClose }: { link: string; path: string; on
   const [draft, setDraft] = useState<string>();
   const [error, setError] = useState<unknown>();
   const element = useRef<HTMLTextAreaElement>(null);
-  /** Whether the changes are saved, or the person does not want them. */
+  /** Whether the changes are saved, or the user has discarded them. */
   const isDone = useRef(false);
   // Text fields turn all line ends into "\n".
   const isChanged = (field = element.current) => field !== null && field.value !== text?.replace(/\r\n?/g, "\n");
@@ -52,7 +52,7 @@ export function Editor({ link, path, onClose }: { link: string; path: string; on
     addEventListener("beforeunload", onLeave);
     return () => {
       removeEventListener("beforeunload", onLeave);
-      // The Back button, or the end of the session, closes the editor without a question.
+      // The Back button, or the end of the session, closes the editor without a confirmation.
       if (!isDone.current && isChanged(field)) keepDraft(link, path, field.value);
     };
   }, [text]);
@@ -67,14 +67,14 @@ export function Editor({ link, path, onClose }: { link: string; path: string; on
         const changed = String(form.get("text")).replaceAll("\r\n", lineEnd);
         await request("PUT", link, new Blob([changed]));
         isDone.current = true;
-        tell(`${path} is saved.`);
+        notify(`${path} is saved.`);
       }}
     >
       {error !== undefined ? <Problem error={error} /> : text === undefined ? <Loading /> : (
         <>
           {draft !== undefined && (
             <p class="quiet" role="status">
-              These are your changes from before, which are not saved.{" "}
+              These are your earlier changes, which are not saved.{" "}
               <button type="button" class="link" onClick={() => {
                 element.current!.value = text;
                 setDraft(undefined);

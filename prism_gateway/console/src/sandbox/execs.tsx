@@ -1,6 +1,6 @@
 // The commands that run or ran in a sandbox.
 import { useState } from "preact/hooks";
-import { fullName, link, part, post } from "../api";
+import { fullName, link, encodeSegment, post } from "../api";
 import { ago, dateTime } from "../format";
 import { attempt } from "../notices";
 import { useRole } from "../roles";
@@ -8,13 +8,13 @@ import { useClock } from "../state";
 import type { ExecInfo, Sandbox } from "../types";
 import { Empty, Loading, Menu, Problem } from "../ui";
 import { useWatch } from "../watch";
-import { keepTerminal, SHELL } from "./kept_terminal";
+import { storeTerminal, SHELL } from "./kept_terminal";
 import { NotRunning, whyNotRunning } from "./not_running";
 
-/** States in which the node knows what has run. */
+/** States in which the node has the list of commands. */
 const ON_NODE = ["READY", "PAUSED", "SAVED", "STOPPING", "STOPPED", "FAILED"];
 
-/** The command line. That of the console's own terminals would say nothing. */
+/** Returns the command line, or "Terminal" for the shells that the console starts. */
 const describe = ({ argv = [], execId }: ExecInfo): string =>
   argv.join() === SHELL.join() ? "Terminal" : argv.join(" ") || execId;
 
@@ -25,14 +25,14 @@ function result(exec: ExecInfo): [string, string] {
   return ["bad", reason ? reason.replaceAll("_", " ").toLowerCase() : `Exit status ${exitCode}`];
 }
 
-export function Execs({ box }: { box: Sandbox }) {
+export function Execs({ sandbox }: { sandbox: Sandbox }) {
   const mayUse = useRole("USER");
-  const path = `/v1/sandboxes/${part(box.id)}/execs`;
+  const path = `/v1/sandboxes/${encodeSegment(sandbox.id)}/execs`;
   const [known, setKnown] = useState<Map<string, ExecInfo>>();
-  const state = box.state.replace("SANDBOX_STATE_", "");
+  const state = sandbox.state.replace("SANDBOX_STATE_", "");
   const isOnNode = ON_NODE.includes(state);
   // The watch ends when the sandbox stops.
-  const error = useWatch<{ execs?: ExecInfo[] }>(isOnNode ? `${box.id} ${state}` : undefined, {
+  const error = useWatch<{ execs?: ExecInfo[] }>(isOnNode ? `${sandbox.id} ${state}` : undefined, {
     path: `${path}:watch`,
     onMessages: (messages, isNew) => setKnown((old) => {
       const execs = messages.flatMap((each) => each.execs ?? []);
@@ -42,19 +42,19 @@ export function Execs({ box }: { box: Sandbox }) {
   useClock();
   if (!known && isOnNode) return error ? <Problem error={error} /> : <Loading />;
   const execs = [...(known?.values() ?? [])].reverse();
-  if (!execs.length && !isOnNode && whyNotRunning(box)) return <NotRunning box={box} title="Its commands cannot be shown now" />;
+  if (!execs.length && !isOnNode && whyNotRunning(sandbox)) return <NotRunning sandbox={sandbox} title="Its commands cannot be shown now" />;
   if (!execs.length) {
     return (
-      <Empty title="Nothing has run yet" line={`prismctl exec ${fullName(box)} uname -a`}>
+      <Empty title="Nothing has run yet" line={`prismctl exec ${fullName(sandbox)} uname -a`}>
         {mayUse && <p>Open a terminal, or run a command from your own machine.</p>}
       </Empty>
     );
   }
   const signal = (exec: ExecInfo, number: number) => () =>
-    attempt(() => post(`${path}/${part(exec.execId)}:kill`, { signal: number }));
+    attempt(() => post(`${path}/${encodeSegment(exec.execId)}:kill`, { signal: number }));
   const attach = (exec: ExecInfo) => () => {
-    keepTerminal(box.id, { execId: exec.execId, sequence: 0 });
-    location.hash = link(`sandboxes/${box.id}/terminal`);
+    storeTerminal(sandbox.id, { execId: exec.execId, sequence: 0 });
+    location.hash = link(`sandboxes/${sandbox.id}/terminal`);
   };
   return (
     <table class="list">

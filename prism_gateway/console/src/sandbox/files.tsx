@@ -1,9 +1,9 @@
-// The files of a sandbox: look at them, change small ones, and move them in and out.
+// The files of a sandbox: browse, upload and download them, and edit small ones.
 import { useState } from "preact/hooks";
-import { address, fullName, get, link, part, post, remove } from "../api";
+import { address, fullName, get, link, encodeSegment, post, remove } from "../api";
 import { ago, bytes, dateTime } from "../format";
 import { attempt } from "../notices";
-import { useClock, useData, usePlace } from "../state";
+import { useClock, useData, useRoute } from "../state";
 import type { FileInfo, Sandbox } from "../types";
 import { copyText, Dialog, Empty, Field, Loading, Menu, Problem } from "../ui";
 import { Editor, EDITABLE_BYTES_MAX } from "./editor";
@@ -16,38 +16,38 @@ const FIRST_DIRECTORY = "/workspace";
 const join = (directory: string, name: string): string => `${directory === "/" ? "" : directory}/${name}`;
 const nameOf = (path: string): string => path.slice(path.lastIndexOf("/") + 1);
 
-interface Asked {
+interface NamePrompt {
   title: string;
   action: string;
   name?: string;
   run: (name: string) => Promise<unknown>;
 }
 
-export function Files({ box }: { box: Sandbox }) {
-  if (["SANDBOX_STATE_READY", "SANDBOX_STATE_PAUSED"].includes(box.state)) return <Directory box={box} />;
+export function Files({ sandbox }: { sandbox: Sandbox }) {
+  if (["SANDBOX_STATE_READY", "SANDBOX_STATE_PAUSED"].includes(sandbox.state)) return <Directory sandbox={sandbox} />;
   return (
-    <NotRunning box={box} title="Files need a running sandbox">
-      {["SANDBOX_STATE_STOPPED", "SANDBOX_STATE_QUEUED"].includes(box.state) && (
-        <a href={archiveOf(box, FIRST_DIRECTORY)} download={`${box.name}.tar`}>Download {FIRST_DIRECTORY} as tar</a>
+    <NotRunning sandbox={sandbox} title="Files need a running sandbox">
+      {["SANDBOX_STATE_STOPPED", "SANDBOX_STATE_QUEUED"].includes(sandbox.state) && (
+        <a href={archiveOf(sandbox, FIRST_DIRECTORY)} download={`${sandbox.name}.tar`}>Download {FIRST_DIRECTORY} as tar</a>
       )}
     </NotRunning>
   );
 }
 
-const archiveOf = (box: Sandbox, path: string): string => address(`/v1/sandboxes/${part(box.id)}/archive`, { path });
+const archiveOf = (sandbox: Sandbox, path: string): string => address(`/v1/sandboxes/${encodeSegment(sandbox.id)}/archive`, { path });
 
-function Directory({ box }: { box: Sandbox }) {
-  const base = `/v1/sandboxes/${part(box.id)}/files`;
-  // In the address, so that the Back button and a reload do what people expect.
-  const place = usePlace();
-  const directory = place.query.get("path") || FIRST_DIRECTORY;
+function Directory({ sandbox }: { sandbox: Sandbox }) {
+  const base = `/v1/sandboxes/${encodeSegment(sandbox.id)}/files`;
+  // The directory is in the URL, so that the Back button and a reload work as expected.
+  const route = useRoute();
+  const directory = route.query.get("path") || FIRST_DIRECTORY;
   const setDirectory = (path: string) => {
-    location.hash = link(`sandboxes/${place.path[1]}/files`, { path });
+    location.hash = link(`sandboxes/${route.path[1]}/files`, { path });
   };
   const [edited, setEdited] = useState<string>();
-  const [asked, setAsked] = useState<Asked>();
+  const [namePrompt, setNamePrompt] = useState<NamePrompt>();
   const [removed, setRemoved] = useState<FileInfo>();
-  const [isTarget, setTarget] = useState(false);
+  const [isDropTarget, setDropTarget] = useState(false);
   const [uploads, setUploads] = useState<Upload[]>([]);
   const { data, error, reload } = useData(
     async (signal) => {
@@ -67,15 +67,15 @@ function Directory({ box }: { box: Sandbox }) {
   const names = directory.split("/").filter(Boolean);
   return (
     <section
-      class={`files ${isTarget ? "target" : ""}`}
+      class={`files ${isDropTarget ? "target" : ""}`}
       onDragOver={(event) => {
         event.preventDefault();
-        setTarget(true);
+        setDropTarget(true);
       }}
-      onDragLeave={() => setTarget(false)}
+      onDragLeave={() => setDropTarget(false)}
       onDrop={(event) => {
         event.preventDefault();
-        setTarget(false);
+        setDropTarget(false);
         void upload(event.dataTransfer?.files ?? []);
       }}
     >
@@ -100,7 +100,7 @@ function Directory({ box }: { box: Sandbox }) {
           />
         </label>
         <Menu label="More actions">
-          <button type="button" onClick={() => setAsked({
+          <button type="button" onClick={() => setNamePrompt({
             title: "New file", action: "Create",
             run: async (name) => {
               const path = join(directory, name);
@@ -108,11 +108,11 @@ function Directory({ box }: { box: Sandbox }) {
               setEdited(path);
             },
           })}>New file…</button>
-          <button type="button" onClick={() => setAsked({
+          <button type="button" onClick={() => setNamePrompt({
             title: "New directory", action: "Create",
             run: (name) => post(`${base}:makeDirectory`, { path: join(directory, name) }),
           })}>New directory…</button>
-          <a href={archiveOf(box, directory)} download={`${box.name}.tar`}>
+          <a href={archiveOf(sandbox, directory)} download={`${sandbox.name}.tar`}>
             Download all as tar
           </a>
         </Menu>
@@ -121,7 +121,7 @@ function Directory({ box }: { box: Sandbox }) {
       {error && <Problem error={error} retry={error.status === 404 ? () => setDirectory("/") : reload} />}
       {!data && !error && <Loading />}
       {data?.length === 0 && (
-        <Empty title="This directory is empty" line={`prismctl cp ./file ${fullName(box)}:${directory}/`}>
+        <Empty title="This directory is empty" line={`prismctl cp ./file ${fullName(sandbox)}:${directory}/`}>
           <p>Drop files here, or choose Upload.</p>
         </Empty>
       )}
@@ -133,7 +133,7 @@ function Directory({ box }: { box: Sandbox }) {
               <Row
                 key={file.path} file={file} link={address(base, { path: file.path })}
                 onOpen={() => (isDirectory(file) ? setDirectory(file.path) : setEdited(file.path))}
-                onRename={() => setAsked({
+                onRename={() => setNamePrompt({
                   title: `Rename ${nameOf(file.path)}`, action: "Rename", name: nameOf(file.path),
                   run: (name) => post(`${base}:move`, { sourcePath: file.path, targetPath: join(directory, name) }),
                 })}
@@ -147,16 +147,16 @@ function Directory({ box }: { box: Sandbox }) {
         setEdited(undefined);
         reload();
       }} />}
-      {asked && (
+      {namePrompt && (
         <Dialog
-          title={asked.title} action={asked.action} onClose={() => setAsked(undefined)}
+          title={namePrompt.title} action={namePrompt.action} onClose={() => setNamePrompt(undefined)}
           onSubmit={async (form) => {
-            await asked.run(String(form.get("name")));
+            await namePrompt.run(String(form.get("name")));
             reload();
           }}
         >
           <Field label="Name">
-            {(id) => <input id={id} name="name" required defaultValue={asked.name} autocomplete="off" autofocus />}
+            {(id) => <input id={id} name="name" required defaultValue={namePrompt.name} autocomplete="off" autofocus />}
           </Field>
         </Dialog>
       )}

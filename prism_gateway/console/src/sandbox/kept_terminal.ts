@@ -3,7 +3,7 @@
 /** The command of a terminal. */
 export const SHELL = ["/bin/sh", "-c", "command -v bash >/dev/null && exec bash -l; exec sh -l"];
 
-export interface KeptTerminal {
+export interface StoredTerminal {
   /** Id of the command. Empty while it is not known whether the command has started. */
   execId: string;
   /** Idempotency key of the command: a second attempt does not start a second shell. */
@@ -14,20 +14,20 @@ export interface KeptTerminal {
 
 const key = (sandbox: string): string => `terminal ${sandbox}`;
 
-export function findTerminal(sandbox: string): KeptTerminal | undefined {
+export function findTerminal(sandbox: string): StoredTerminal | undefined {
   try {
-    return JSON.parse(sessionStorage.getItem(key(sandbox)) ?? "") as KeptTerminal;
+    return JSON.parse(sessionStorage.getItem(key(sandbox)) ?? "") as StoredTerminal;
   } catch {
     return undefined;
   }
 }
 
-export const keepTerminal = (sandbox: string, kept: KeptTerminal): void =>
-  sessionStorage.setItem(key(sandbox), JSON.stringify(kept));
+export const storeTerminal = (sandbox: string, stored: StoredTerminal): void =>
+  sessionStorage.setItem(key(sandbox), JSON.stringify(stored));
 
 export const forgetTerminal = (sandbox: string): void => sessionStorage.removeItem(key(sandbox));
 
-/** Tells which of several pages with the same shell opened it last. */
+/** Tracks which of several pages with the same shell opened it last. */
 export class TerminalOwner {
   private readonly page = crypto.getRandomValues(new Uint32Array(4)).join("-");
   private execId = "";
@@ -37,7 +37,7 @@ export class TerminalOwner {
     return localStorage.getItem(ownerKey(this.execId)) === this.page;
   }
 
-  /** Makes this page the owner, unless it has been that before. */
+  /** Makes this page the owner, but only on its first connection. */
   claim(execId: string): void {
     if (this.execId) return;
     this.execId = execId;

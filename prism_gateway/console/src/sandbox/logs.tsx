@@ -1,6 +1,6 @@
 // The output of all commands of a sandbox, as it is written.
 import { useEffect, useRef, useState } from "preact/hooks";
-import { fullName, part, watch } from "../api";
+import { fullName, encodeSegment, watch } from "../api";
 import { retryMs, toApiError } from "../state";
 import type { Sandbox } from "../types";
 import { Empty, Problem } from "../ui";
@@ -27,7 +27,7 @@ interface Output {
 export const fromBase64 = (text: string): Uint8Array =>
   Uint8Array.from(atob(text), (each) => each.charCodeAt(0));
 
-/** Puts the parts of each output stream together into lines. */
+/** Assembles the chunks of each output stream into lines. */
 class Lines {
   all: Line[] = [];
   private count = 0;
@@ -54,29 +54,29 @@ class Lines {
   }
 }
 
-export function Logs({ box }: { box: Sandbox }) {
-  const [, setTurn] = useState(0);
+export function Logs({ sandbox }: { sandbox: Sandbox }) {
+  const [, setRenderCount] = useState(0);
   const current = useRef(new Lines());
   const lines = current.current;
   const [error, setError] = useState<unknown>();
   const [filter, setFilter] = useState("");
   const [isFollowing, setFollowing] = useState(true);
   const element = useRef<HTMLPreElement>(null);
-  const hasOutput = !["PENDING", "SCHEDULED", "DELETED"].includes(box.state.replace("SANDBOX_STATE_", ""));
+  const hasOutput = !["PENDING", "SCHEDULED", "DELETED"].includes(sandbox.state.replace("SANDBOX_STATE_", ""));
   useEffect(() => {
     if (!hasOutput) return;
-    const control = new AbortController();
+    const controller = new AbortController();
     let timer = 0;
     const showSoon = () => {
       timer ||= window.setTimeout(() => {
         timer = 0;
-        setTurn((old) => old + 1);
+        setRenderCount((old) => old + 1);
       }, SHOW_MS);
     };
     let retryTimer = 0;
     let failures = 0;
     const run = async () => {
-      // After an interruption all output comes again, so that nothing is missing or there twice.
+      // After an interruption, read all output again, so that no line is missing or duplicated.
       const found = new Lines();
       const onOutput = (output: Output) => {
         found.add(output);
@@ -84,25 +84,25 @@ export function Logs({ box }: { box: Sandbox }) {
         showSoon();
       };
       try {
-        const path = `/v1/sandboxes/${part(box.id)}/logs`;
-        await watch<Output>(path, { follow: true, tailLines: LINES_MAX }, control.signal, onOutput, () => {
+        const path = `/v1/sandboxes/${encodeSegment(sandbox.id)}/logs`;
+        await watch<Output>(path, { follow: true, tailLines: LINES_MAX }, controller.signal, onOutput, () => {
           failures = 0;
           setError(undefined);
         });
       } catch (failure) {
-        if (control.signal.aborted) return;
-        // A sandbox that has ended has all its output here, which is no problem.
+        if (controller.signal.aborted) return;
+        // SANDBOX_GONE is not shown as an error: the sandbox has ended, and its output is complete.
         if (toApiError(failure).reason !== "SANDBOX_GONE") setError(failure);
-        if (toApiError(failure).isPassing) retryTimer = window.setTimeout(run, retryMs(++failures));
+        if (toApiError(failure).isTransient) retryTimer = window.setTimeout(run, retryMs(++failures));
       }
     };
     void run();
     return () => {
-      control.abort();
+      controller.abort();
       clearTimeout(timer);
       clearTimeout(retryTimer);
     };
-  }, [box.id, hasOutput]);
+  }, [sandbox.id, hasOutput]);
   useEffect(() => {
     if (isFollowing) element.current?.scrollTo(0, element.current.scrollHeight);
   });
@@ -121,7 +121,7 @@ export function Logs({ box }: { box: Sandbox }) {
       </div>
       {error !== undefined && <Problem error={error} />}
       {lines.all.length === 0 ? error === undefined && (
-        <Empty title="No program has written anything yet" line={`prismctl exec ${fullName(box)} echo hello`} />
+        <Empty title="No program has written anything yet" line={`prismctl exec ${fullName(sandbox)} echo hello`} />
       ) : (
         <pre ref={element} tabIndex={0} aria-label="Output">
           {shown.slice(-LINES_MAX).map((line) => (

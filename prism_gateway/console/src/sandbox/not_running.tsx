@@ -1,4 +1,4 @@
-// What pages say that need a running sandbox.
+// The placeholder for tabs that need a running sandbox.
 import type { ComponentChildren } from "preact";
 import type { Sandbox } from "../types";
 import { Empty } from "../ui";
@@ -15,13 +15,13 @@ const ADVICE: Record<string, string> = {
   DELETED: "The sandbox has been deleted.",
 };
 
-/** Says why a sandbox does not become ready by itself; empty if it does. */
-export const whyNotRunning = (box: Sandbox): string => ADVICE[box.state.replace("SANDBOX_STATE_", "")] ?? "";
+/** Returns why a sandbox is not running; empty if it is ready or still being created. */
+export const whyNotRunning = (sandbox: Sandbox): string => ADVICE[sandbox.state.replace("SANDBOX_STATE_", "")] ?? "";
 
-export function NotRunning({ box, title, children }: { box: Sandbox; title: string; children?: ComponentChildren }) {
+export function NotRunning({ sandbox, title, children }: { sandbox: Sandbox; title: string; children?: ComponentChildren }) {
   return (
     <Empty title={title}>
-      <p>{whyNotRunning(box) || "This opens as soon as the sandbox is ready."}</p>
+      <p>{whyNotRunning(sandbox) || "This opens as soon as the sandbox is ready."}</p>
       {children}
     </Empty>
   );

@@ -1,24 +1,24 @@
-// The facts of a sandbox.
+// The overview tab of a sandbox.
 import { useState } from "preact/hooks";
-import { ago, bytes, cores, count, dateTime, PRIORITIES, shortImage, until, word } from "../format";
-import { ownLabels, publicPorts } from "../labels";
+import { ago, bytes, cores, count, dateTime, PRIORITIES, shortImage, until, enumLabel } from "../format";
+import { userLabels, publicPorts } from "../labels";
 import { useRole } from "../roles";
 import type { Sandbox } from "../types";
 import { whyNotRunning } from "./not_running";
 import { Ports } from "./ports";
 import { type Sample, Usage } from "./usage";
 
-/** Why a sandbox waits: each node's own reason. */
-function Waiting({ box }: { box: Sandbox }) {
+/** Shows why a sandbox is pending, with the reason for each node. */
+function Waiting({ sandbox }: { sandbox: Sandbox }) {
   return (
     <section class="problem busy">
       <h2>Why it waits</h2>
-      {(box.explanation?.length ? box.explanation : [box.message]).map((each) => <p key={each}>{each}</p>)}
-      {!!box.placement?.length && (
+      {(sandbox.explanation?.length ? sandbox.explanation : [sandbox.message]).map((each) => <p key={each}>{each}</p>)}
+      {!!sandbox.placement?.length && (
         <table>
           <thead><tr><th>Node</th><th>Reason</th></tr></thead>
           <tbody>
-            {box.placement.map((each) => (
+            {sandbox.placement.map((each) => (
               <tr key={each.nodeId}><td>{each.nodeName}</td><td>{each.reason}</td></tr>
             ))}
           </tbody>
@@ -31,40 +31,40 @@ function Waiting({ box }: { box: Sandbox }) {
 const priorityName = (priority: number): string =>
   Object.keys(PRIORITIES).find((name) => PRIORITIES[name] === priority) ?? count(priority);
 
-/** What happens when another sandbox takes its place, unless it keeps its files. */
+/** Descriptions of the preemption policies. The default policy, which keeps the files, is not shown. */
 const ON_PREEMPTION: Record<string, string> = {
   ON_PREEMPTION_REQUEUE: "starts again on any node, without its files",
   ON_PREEMPTION_DELETE: "is deleted",
 };
 
-function Facts({ box }: { box: Sandbox }) {
+function Facts({ sandbox }: { sandbox: Sandbox }) {
   const [isComplete, setComplete] = useState(false);
-  const { spec = {} } = box;
+  const { spec = {} } = sandbox;
   const names = spec.network?.allowDns?.map((each) => each.name).join(", ");
   const facts: [string, string | 0 | undefined, string?][] = [
     ["Image", shortImage(spec.image || "host"), spec.image],
-    ["Node", box.nodeName],
-    ["Created", ago(box.createTime), dateTime(box.createTime)],
-    ["Will be deleted", box.expireTime && until(box.expireTime), dateTime(box.expireTime)],
+    ["Node", sandbox.nodeName],
+    ["Created", ago(sandbox.createTime), dateTime(sandbox.createTime)],
+    ["Will be deleted", sandbox.expireTime && until(sandbox.expireTime), dateTime(sandbox.expireTime)],
     ["Network", spec.network?.mode === "NETWORK_MODE_EGRESS" ? `may connect to ${names || "some addresses"}` : "none"],
     ["Volumes", spec.volumes?.map((each) => `${each.name} in ${each.path}`).join(", ")],
     ["Devices", Object.entries(spec.devices ?? {}).map(([kind, number]) => `${number} ${kind}`).join(", ")],
     ["Priority", spec.priority ? priorityName(spec.priority) : ""],
     ["On preemption", ON_PREEMPTION[spec.onPreemption ?? ""]],
-    ["Preemption", box.preemption],
+    ["Preemption", sandbox.preemption],
     ["Public ports", publicPorts(spec.labels).join(", ")],
-    ["Labels", ownLabels(spec.labels).map((pair) => pair.join("=")).join(", ")],
+    ["Labels", userLabels(spec.labels).map((pair) => pair.join("=")).join(", ")],
   ];
   const others: typeof facts = [
-    ["Id", box.id],
-    ["Runtime", box.runtime],
-    ["Processes at most", count(spec.limits?.processesMax)],
+    ["Id", sandbox.id],
+    ["Runtime", sandbox.runtime],
+    ["Process limit", count(spec.limits?.processesMax)],
     ["Reserved memory", spec.limits?.reservedMemoryBytes && bytes(spec.limits.reservedMemoryBytes)],
     ["Reserved CPU", spec.limits?.reservedCpuMillicores && cores(spec.limits.reservedCpuMillicores)],
-    ["Ready since", box.readyTime && ago(box.readyTime), dateTime(box.readyTime)],
-    ["Placed", `${count(box.generation)} times`],
-    ["Why there", box.nodeName && box.explanation?.join(" ")],
-    ["Killed for memory", box.usage?.oomKills && `${count(box.usage.oomKills)} processes`],
+    ["Ready since", sandbox.readyTime && ago(sandbox.readyTime), dateTime(sandbox.readyTime)],
+    ["Placed", `${count(sandbox.generation)} times`],
+    ["Why this node", sandbox.nodeName && sandbox.explanation?.join(" ")],
+    ["Killed for memory", sandbox.usage?.oomKills && `${count(sandbox.usage.oomKills)} processes`],
     ["Variables", Object.keys(spec.env ?? {}).join(", ")],
   ];
   return (
@@ -82,23 +82,23 @@ function Facts({ box }: { box: Sandbox }) {
   );
 }
 
-export function Overview({ box, samples }: { box: Sandbox; samples: Sample[] }) {
+export function Overview({ sandbox, samples }: { sandbox: Sandbox; samples: Sample[] }) {
   const mayUse = useRole("USER");
-  const state = box.state.replace("SANDBOX_STATE_", "");
+  const state = sandbox.state.replace("SANDBOX_STATE_", "");
   const isAlive = state === "READY" || state === "PAUSED";
   return (
     <>
-      {state === "PENDING" && <Waiting box={box} />}
-      {state !== "PENDING" && box.reason && (
+      {state === "PENDING" && <Waiting sandbox={sandbox} />}
+      {state !== "PENDING" && sandbox.reason && (
         <div class={`problem ${state === "SCHEDULED" || state === "STARTING" ? "busy" : ""}`}>
-          <p>{box.message || word(box.reason, "")}</p>
-          {state === "LOST" && <p class="quiet">{whyNotRunning(box)}</p>}
+          <p>{sandbox.message || enumLabel(sandbox.reason, "")}</p>
+          {state === "LOST" && <p class="quiet">{whyNotRunning(sandbox)}</p>}
         </div>
       )}
-      {isAlive && <Usage box={box} samples={samples} />}
+      {isAlive && <Usage sandbox={sandbox} samples={samples} />}
       <div class="columns">
-        <Facts box={box} />
-        {mayUse && isAlive && <Ports box={box} />}
+        <Facts sandbox={sandbox} />
+        {mayUse && isAlive && <Ports sandbox={sandbox} />}
       </div>
     </>
   );

@@ -1,20 +1,20 @@
 // Links to the programs that listen on ports of a sandbox.
 import { useState } from "preact/hooks";
-import { address, part, post, request } from "../api";
+import { address, encodeSegment, post, request } from "../api";
 import { publicLabel, publicPorts } from "../labels";
 import { attempt } from "../notices";
 import type { Sandbox } from "../types";
 import { Command, Menu } from "../ui";
 
-/** Length of one part of a host name. */
+/** Maximum length of a DNS label. */
 const LABEL_MAX = 63;
 
 const isLoopback = (host: string): boolean => /^(localhost$|127\.|\[::1\])/.test(host);
 
 /** Returns the address of a port, as `prismctl sandbox url` makes it. */
-export function portAddress(box: Sandbox, port: number, ticket: string): string {
+export function portAddress(sandbox: Sandbox, port: number, ticket: string): string {
   const domain = document.querySelector<HTMLMetaElement>("meta[name=prism-domain]")?.content ?? "localhost";
-  const name = box.project ? `${box.project}-${box.id}` : box.id;
+  const name = sandbox.project ? `${sandbox.project}-${sandbox.id}` : sandbox.id;
   const label = `${port}-${name}`;
   // Without a domain, the host names of ports exist only on the gateway's own machine.
   const hasHosts = domain !== "localhost" || isLoopback(location.hostname);
@@ -26,17 +26,17 @@ export function portAddress(box: Sandbox, port: number, ticket: string): string 
 }
 
 /** Returns a link that lets whoever has it use a port for an hour. */
-async function createLink(box: Sandbox, port: number): Promise<string> {
-  const path = `/v1/sandboxes/${part(box.id)}/ports/${port}:createTicket`;
+async function createLink(sandbox: Sandbox, port: number): Promise<string> {
+  const path = `/v1/sandboxes/${encodeSegment(sandbox.id)}/ports/${port}:createTicket`;
   const { ticket = "" } = await post<{ ticket?: string }>(path);
-  return portAddress(box, port, ticket);
+  return portAddress(sandbox, port, ticket);
 }
 
 /** Opens a port in a new tab. The tab is opened first: browsers allow this only directly after a click. */
-async function openPort(box: Sandbox, port: number): Promise<void> {
+async function openPort(sandbox: Sandbox, port: number): Promise<void> {
   const tab = open("about:blank");
   const isOpen = await attempt(async () => {
-    const link = await createLink(box, port);
+    const link = await createLink(sandbox, port);
     if (!tab) throw new Error("The browser has blocked the new tab. Allow it for this page.");
     tab.opener = null;
     tab.location.replace(link);
@@ -44,14 +44,14 @@ async function openPort(box: Sandbox, port: number): Promise<void> {
   if (!isOpen) tab?.close();
 }
 
-export function Ports({ box }: { box: Sandbox }) {
+export function Ports({ sandbox }: { sandbox: Sandbox }) {
   const [port, setPort] = useState("");
   const [opened, setOpened] = useState<number[]>([]);
   const [link, setLink] = useState("");
-  const open = publicPorts(box.spec?.labels);
-  const shown = [...new Set([...open, ...opened, ...(box.usage?.ports ?? [])])].sort((a, b) => a - b);
+  const open = publicPorts(sandbox.spec?.labels);
+  const shown = [...new Set([...open, ...opened, ...(sandbox.usage?.ports ?? [])])].sort((a, b) => a - b);
   const setPublic = (each: number, isPublic: boolean) =>
-    attempt(() => request("PATCH", address(`/v1/sandboxes/${part(box.id)}`), {
+    attempt(() => request("PATCH", address(`/v1/sandboxes/${encodeSegment(sandbox.id)}`), {
       labels: { [publicLabel(each)]: isPublic ? "true" : "" },
     }));
   return (
@@ -65,10 +65,10 @@ export function Ports({ box }: { box: Sandbox }) {
         <ul class="links">
           {shown.map((each) => (
             <li key={each}>
-              <button type="button" class="link" onClick={() => openPort(box, each)}>Port {each}</button>
+              <button type="button" class="link" onClick={() => openPort(sandbox, each)}>Port {each}</button>
               {open.includes(each) && <span class="label">public</span>}
               <Menu label={`Actions for port ${each}`}>
-                <button type="button" onClick={() => attempt(async () => setLink(await createLink(box, each)))}>
+                <button type="button" onClick={() => attempt(async () => setLink(await createLink(sandbox, each)))}>
                   Create a link for others
                 </button>
                 {open.includes(each)
@@ -90,7 +90,7 @@ export function Ports({ box }: { box: Sandbox }) {
         onSubmit={(event) => {
           event.preventDefault();
           setOpened([...opened, Number(port)]);
-          void openPort(box, Number(port));
+          void openPort(sandbox, Number(port));
         }}
       >
         <input

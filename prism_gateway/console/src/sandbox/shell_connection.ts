@@ -1,14 +1,14 @@
-// A shell in a sandbox, over a WebSocket that may break: no output and no input is lost.
-import { endSession, part, socket } from "../api";
-import { findTerminal, forgetTerminal, keepTerminal, type KeptTerminal, SHELL, TerminalOwner } from "./kept_terminal";
+// A shell in a sandbox, over a WebSocket that reconnects without losing output or input.
+import { endSession, encodeSegment, socket } from "../api";
+import { findTerminal, forgetTerminal, storeTerminal, type StoredTerminal, SHELL, TerminalOwner } from "./kept_terminal";
 import { fromBase64 } from "./logs";
 
-/** After a reload, so much of the earlier output is shown again. */
+/** After a reload, this much of the earlier output is shown again. */
 const REPLAYED_BYTES = 256 * 1024;
-/** Input that may have to be sent again. Nobody types more in the time that a gateway needs to restart. */
+/** Maximum input that is kept for resending. It is more than a user can type while a gateway restarts. */
 const INPUT_BYTES_MAX = 1024 * 1024;
 const RETRY_MS = [100, 300, 1000, 2000];
-/** Statuses of errors that a new attempt does not change. */
+/** Statuses of errors that are not retried. */
 const FINAL = new Set(["NOT_FOUND", "FAILED_PRECONDITION", "PERMISSION_DENIED", "INVALID_ARGUMENT"]);
 
 interface Response {
@@ -34,15 +34,15 @@ function toBase64(data: Uint8Array): string {
 
 export class ShellConnection {
   private socket?: WebSocket;
-  private kept: KeptTerminal;
+  private stored: StoredTerminal;
   private readonly replayedUntil: number;
-  /** Only the page that opened the shell last numbers its input. Another one may also be typing. */
+  /** Only the page that opened the shell last sends offsets with its input. Other pages can still send input. */
   private readonly owner = new TerminalOwner();
   /** Input of this page. `end` counts the bytes since the page was loaded. */
   private readonly inputs: { end: number; data: Uint8Array }[] = [];
   private inputBytes = 0;
   private sentBytes = 0;
-  /** Bytes that the shell had got from earlier pages. Undefined until this page is connected. */
+  /** Bytes that the shell had received from earlier pages. Undefined until this page is connected. */
   private earlierBytes?: number;
   private isStarted = false;
   private isClosed = false;
@@ -54,10 +54,10 @@ export class ShellConnection {
     private readonly events: ShellEvents,
   ) {
     const found = findTerminal(sandbox);
-    this.kept = found ?? { execId: "", requestId: `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`, sequence: 0 };
-    this.replayedUntil = this.kept.sequence;
-    this.kept.sequence = Math.max(0, this.kept.sequence - REPLAYED_BYTES);
-    keepTerminal(sandbox, { ...this.kept, sequence: this.replayedUntil });
+    this.stored = found ?? { execId: "", requestId: `console-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`, sequence: 0 };
+    this.replayedUntil = this.stored.sequence;
+    this.stored.sequence = Math.max(0, this.stored.sequence - REPLAYED_BYTES);
+    storeTerminal(sandbox, { ...this.stored, sequence: this.replayedUntil });
     this.connect();
   }
 
@@ -91,18 +91,18 @@ export class ShellConnection {
     this.sentBytes = end;
   }
 
-  /** Sends the input that the shell has not got. `received` is not known after a restart of the agent. */
+  /** Sends the input that the shell has not received. `received` is not known after a restart of the agent. */
   private sendMissingInput(received?: number): void {
     this.earlierBytes ??= received ?? 0;
     const known = this.owner.isThisPage && received !== undefined;
-    const got = known ? received - this.earlierBytes : this.sentBytes;
-    for (const input of [...this.inputs]) if (input.end > got) this.sendInput(input);
+    const deliveredBytes = known ? received - this.earlierBytes : this.sentBytes;
+    for (const input of [...this.inputs]) if (input.end > deliveredBytes) this.sendInput(input);
   }
 
   private connect(): void {
-    const base = `/v1/sandboxes/${part(this.sandbox)}/execs`;
-    const { execId, requestId, sequence } = this.kept;
-    const opened = socket(execId ? `${base}/${part(execId)}:attach` : base);
+    const base = `/v1/sandboxes/${encodeSegment(this.sandbox)}/execs`;
+    const { execId, requestId, sequence } = this.stored;
+    const opened = socket(execId ? `${base}/${encodeSegment(execId)}:attach` : base);
     this.socket = opened;
     this.isStarted = false;
     const start = execId
@@ -120,9 +120,9 @@ export class ShellConnection {
 
   private read({ started, output, exit, error }: Response): void {
     if (started) {
-      this.kept.execId = started.execId;
+      this.stored.execId = started.execId;
       this.owner.claim(started.execId);
-      keepTerminal(this.sandbox, { ...this.kept, sequence: Math.max(this.kept.sequence, this.replayedUntil) });
+      storeTerminal(this.sandbox, { ...this.stored, sequence: Math.max(this.stored.sequence, this.replayedUntil) });
       this.isStarted = true;
       this.events.onStatus("");
       this.resize();
@@ -130,9 +130,9 @@ export class ShellConnection {
     } else if (output) {
       this.attempts = 0;
       const data = fromBase64(output.data ?? "");
-      this.kept.sequence = output.sequence || this.kept.sequence + data.length;
-      const isReplay = this.kept.sequence <= this.replayedUntil;
-      if (!isReplay) keepTerminal(this.sandbox, this.kept);
+      this.stored.sequence = output.sequence || this.stored.sequence + data.length;
+      const isReplay = this.stored.sequence <= this.replayedUntil;
+      if (!isReplay) storeTerminal(this.sandbox, this.stored);
       this.events.onOutput(data, isReplay);
     } else if (exit) {
       this.end(exit.reason === "NOT_FOUND" ? "This sandbox has no shell." : `The shell has ended with status ${exit.exitCode ?? 0}.`);

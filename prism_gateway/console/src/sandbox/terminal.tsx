@@ -9,7 +9,7 @@ import { ShellConnection } from "./shell_connection";
 const SCROLLBACK_LINES = 10_000;
 
 /** Copies the selected text with Ctrl+C, which interrupts the program only if nothing is selected. */
-function copies(event: KeyboardEvent, screen: Screen): boolean {
+function handleCopyKey(event: KeyboardEvent, screen: Screen): boolean {
   if (event.type !== "keydown" || !event.ctrlKey || event.code !== "KeyC" || !screen.hasSelection()) return false;
   event.preventDefault();
   // The Clipboard API needs HTTPS, except on the gateway's own machine.
@@ -18,20 +18,20 @@ function copies(event: KeyboardEvent, screen: Screen): boolean {
   return true;
 }
 
-/** The terminal takes all keys, also Tab. With Ctrl+F6, people who use the keyboard get out of it. */
-function leaves(event: KeyboardEvent): boolean {
+/** Moves the focus out of the terminal on Ctrl+F6. The terminal captures all other keys, including Tab. */
+function handleLeaveKey(event: KeyboardEvent): boolean {
   if (event.type !== "keydown" || !event.ctrlKey || event.key !== "F6") return false;
   event.preventDefault();
   document.querySelector<HTMLElement>(".tabs [aria-current]")?.focus();
   return true;
 }
 
-export function Terminal({ box }: { box: Sandbox }) {
+export function Terminal({ sandbox }: { sandbox: Sandbox }) {
   const element = useRef<HTMLDivElement>(null);
   const [status, setStatus] = useState("");
   const [ended, setEnded] = useState("");
   const [number, setNumber] = useState(0);
-  const isReady = box.state === "SANDBOX_STATE_READY";
+  const isReady = sandbox.state === "SANDBOX_STATE_READY";
   const [isOpen, setOpen] = useState(isReady);
   const restart = () => {
     setEnded("");
@@ -56,13 +56,14 @@ export function Terminal({ box }: { box: Sandbox }) {
     });
     const fit = new FitAddon();
     screen.loadAddon(fit);
-    screen.attachCustomKeyEventHandler((event) => !copies(event, screen) && !leaves(event));
+    screen.attachCustomKeyEventHandler((event) => !handleCopyKey(event, screen) && !handleLeaveKey(event));
     screen.open(element.current);
     fit.fit();
     screen.focus();
-    // The terminal answers questions of programs. During a replay it must not answer them again.
+    // The terminal answers queries of programs, such as for the cursor position. During a replay it must not answer
+    // them again.
     let replays = 0;
-    const connection = new ShellConnection(box.id, {
+    const connection = new ShellConnection(sandbox.id, {
       onOutput: (data, isReplay) => {
         if (isReplay) replays += 1;
         screen.write(data, () => {
@@ -84,12 +85,12 @@ export function Terminal({ box }: { box: Sandbox }) {
       connection.close();
       screen.dispose();
     };
-  }, [box.id, isOpen, number]);
-  if (!isOpen) return <NotRunning box={box} title="A terminal needs a running sandbox" />;
-  const reason = whyNotRunning(box);
+  }, [sandbox.id, isOpen, number]);
+  if (!isOpen) return <NotRunning sandbox={sandbox} title="A terminal needs a running sandbox" />;
+  const reason = whyNotRunning(sandbox);
   return (
     <section class="terminal">
-      <div class="screen"><div ref={element} aria-label={`Terminal of ${box.name}`} /></div>
+      <div class="screen"><div ref={element} aria-label={`Terminal of ${sandbox.name}`} /></div>
       <small>Ctrl+F6 leaves the terminal.</small>
       {(reason || ended || status) && (
         <p class="status" role="status">

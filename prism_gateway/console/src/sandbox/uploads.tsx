@@ -1,7 +1,7 @@
-// Sends files into a sandbox one after the other, and shows how far they are.
+// Uploads files to a sandbox one at a time, and shows the progress.
 import { Meter } from "../ui";
 import { bytes } from "../format";
-import { tell } from "../notices";
+import { notify } from "../notices";
 
 export interface Upload {
   name: string;
@@ -10,9 +10,9 @@ export interface Upload {
 }
 
 /**
- * Sends a file, and returns the text of the answer.
+ * Sends a file, and returns the text of the response.
  *
- * `fetch` does not tell how much it has sent.
+ * Uses XMLHttpRequest, because `fetch` does not report upload progress.
  */
 export function send(
   method: string,
@@ -33,7 +33,7 @@ export function send(
       try {
         message = JSON.parse(request.responseText).error.message;
       } catch {
-        // The answer is not from the API.
+        // The response is not from the API.
       }
       reject(new Error(message));
     };
@@ -56,7 +56,7 @@ export async function uploadAll(
         onChange(uploads.filter((each) => each.sent >= 0).map((each) => ({ ...each })));
       });
     } catch (error) {
-      tell(`${file.name}: ${(error as Error).message}`, true);
+      notify(`${file.name}: ${(error as Error).message}`, true);
     }
     uploads[index].sent = -1;
     onDone();

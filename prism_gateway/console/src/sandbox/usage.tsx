@@ -1,4 +1,4 @@
-// What a sandbox has used in the last hour.
+// The resource usage of a sandbox in the last hour.
 import { bytes, cores, duration } from "../format";
 import { Graph } from "../graph";
 import type { Sandbox } from "../types";
@@ -12,16 +12,16 @@ export interface Sample {
 }
 
 const SHOWN_S = 3600;
-/** A graph is at least so wide, so that its first minute is not a dot. */
+/** Minimum time span of a graph, so that the first samples are not drawn as a dot. */
 const SHOWN_S_MIN = 60;
-/** A graph needs no more than a measurement for so many seconds. */
+/** A graph keeps about one sample per this many seconds. */
 const STEP_S = 5;
 
 const readSample = (time = "", cpuTime = "0", memory = 0, disk = 0): Sample => ({
   time: Date.parse(time) / 1000, cpuTime: Number.parseFloat(cpuTime), memory, disk,
 });
 
-/** Adds what is new in the usage of a sandbox. */
+/** Appends the new samples from the usage of a sandbox. */
 export function addSamples(samples: Sample[], { usage }: Sandbox): void {
   if (!usage?.measureTime) return;
   const history = usage.history?.map((each) => readSample(each.time, each.cpuTime, each.memoryBytes, each.diskBytes));
@@ -34,8 +34,8 @@ export function addSamples(samples: Sample[], { usage }: Sandbox): void {
   while (samples[0].time < now.time - SHOWN_S) samples.shift();
 }
 
-export function Usage({ box, samples }: { box: Sandbox; samples: Sample[] }) {
-  const { cpuMillicores, memoryBytes, diskBytes } = box.spec?.limits ?? {};
+export function Usage({ sandbox, samples }: { sandbox: Sandbox; samples: Sample[] }) {
+  const { cpuMillicores, memoryBytes, diskBytes } = sandbox.spec?.limits ?? {};
   const end = samples.at(-1)?.time ?? 0;
   const start = Math.min(samples[0]?.time ?? 0, end - SHOWN_S_MIN);
   const loads = samples.slice(1).map((each, index): [number, number] => {
@@ -45,14 +45,14 @@ export function Usage({ box, samples }: { box: Sandbox; samples: Sample[] }) {
   return (
     <section aria-label="Usage">
       <div class="graphs">
-        <Graph title="CPU" points={loads} start={start} limit={cpuMillicores ?? 0} write={cores} />
+        <Graph title="CPU" points={loads} start={start} limit={cpuMillicores ?? 0} format={cores} />
         <Graph
           title="Memory" points={samples.map((each) => [each.time, each.memory])} start={start}
-          limit={memoryBytes ?? 0} write={bytes}
+          limit={memoryBytes ?? 0} format={bytes}
         />
         <Graph
           title="Disk" points={samples.map((each) => [each.time, each.disk])} start={start}
-          limit={diskBytes ?? 0} write={bytes}
+          limit={diskBytes ?? 0} format={bytes}
         />
       </div>
       <small>The last {duration(end - start)}</small>

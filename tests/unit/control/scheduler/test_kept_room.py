@@ -113,7 +113,7 @@ async def test_those_that_are_kept_out_get_the_room_after_some_minutes(leader, k
 @pytest.mark.parametrize("keep", [turn, network])
 async def test_an_update_says_that_room_is_kept_and_succeeds_later(leader, keep):
     keep(leader)
-    assert "is kept for other sandboxes" in (await submit(leader, GROW)).message
+    assert "is reserved for other sandboxes" in (await submit(leader, GROW)).message
     assert isinstance(await submit(leader, replace(GROW, reserved_memory_bytes=9 * MIB)), Ok)
     leader.step(120_000)
     assert isinstance(await submit(leader, GROW), Ok)

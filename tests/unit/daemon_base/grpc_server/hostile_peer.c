@@ -29,8 +29,8 @@ static void *allocate(void *old, size_t size) {
 #include "../../../../prism_daemon_base/grpc_server/http2/connection.c"
 #undef realloc
 
-/* What all connections have stored, and those of strangers. */
-static size_t stored_by_all, stored_by_strangers;
+/* What all connections have stored, and what the unauthenticated ones have stored. */
+static size_t stored_by_all, stored_by_anonymous;
 
 static void end_upload(nghttp2_session *session, int32_t id, uint32_t *flags) {
     nghttp2_nv trailer = {(uint8_t *)"x-a", (uint8_t *)"b", 3, 1, 0};
@@ -134,7 +134,7 @@ static void answer(struct connection *server, int32_t call) {
 static void play_client(void) {
     bool is_anonymous = random_below(2);
     struct connection *server = prism_http2_open(
-        1 + random_below(100), 100000, 1000 << random_below(14), is_anonymous ? &stored_by_strangers : &stored_by_all,
+        1 + random_below(100), 100000, 1000 << random_below(14), is_anonymous ? &stored_by_anonymous : &stored_by_all,
         is_anonymous);
     nghttp2_session_callbacks *callbacks;
     nghttp2_session *client;

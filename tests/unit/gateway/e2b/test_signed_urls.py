@@ -59,11 +59,11 @@ async def test_sandbox_is_found_by_the_tokens_of_its_project(
     assert await setup.search.find(signed("sb-3", "operator"), "a") == "sb-3"
 
 
-async def test_strangers_cause_few_lists_and_leave_room_for_others(
+async def test_anonymous_clients_cause_few_lists_and_leave_room_for_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     setup = Setup(monkeypatch)
-    work = [setup.search.find(signed(f"sb-{n}", "none"), "stranger") for n in range(100)]
+    work = [setup.search.find(signed(f"sb-{n}", "none"), "attacker") for n in range(100)]
     good = setup.search.find(signed("sb-1", "operator"), "friend")
     *results, found = await asyncio.gather(*work, good, return_exceptions=True)
     assert found == "sb-1"

@@ -95,7 +95,7 @@ def test_kernel_reads_across_files_only_after_the_last_chunk_has_come(
     with mounted(blob_mounts, small_files) as early:
         assert requests_to_read(store, early, names[:100]) >= 100
         shutil.move(tmp_path / "away", last)
-        blob_mounts.note_complete(small_files.id)
+        blob_mounts.mark_complete(small_files.id)
         assert requests_to_read(store, early, names[100:]) < len(FILES) / 10
         with mounted(blob_mounts, small_files) as late:
             assert requests_to_read(store, late, names) < len(FILES) / 10

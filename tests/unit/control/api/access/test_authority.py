@@ -262,7 +262,7 @@ async def test_a_token_allows_its_role_in_its_project(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("method", [LIST, *sorted(rules.AGENTS)])
-async def test_a_stranger_cannot_claim_to_be_a_daemon(tmp_path: Path, method: str) -> None:
+async def test_an_anonymous_client_cannot_claim_to_be_a_daemon(tmp_path: Path, method: str) -> None:
     caller.metadata.set([(caller.ORIGIN, "ipv4:127.0.0.1:1")])
     with pytest.raises(UnauthenticatedError):
         await Bench(tmp_path).authority.identify(method, CALL)

@@ -43,7 +43,7 @@ def test_a_role_has_only_its_calls(role: Role) -> None:
     assert sorted(found) == sorted(_ADDED[role].split())
 
 
-def test_strangers_can_only_look_at_health_log_in_and_join() -> None:
+def test_anonymous_clients_can_only_check_health_log_in_and_join() -> None:
     services = {path.split("/")[1].rpartition(".")[2] for path in rules.PUBLIC}
     assert services == {"Health", "ServerReflection", "LoginService", "JoinService"}
     assert not rules.PUBLIC & (rules.ROLES.keys() | rules.AGENTS)

@@ -51,7 +51,7 @@ async def test_a_sandbox_without_a_runtime_gets_that_of_its_project() -> None:
     leader = Leader()
     leader.run(demand("vm"))
     await leader.sandboxes.CreateSandbox(request(""), CALL)
-    with pytest.raises(InvalidArgumentError, match="demands the isolation vm"):
+    with pytest.raises(InvalidArgumentError, match="requires the isolation vm"):
         await leader.sandboxes.CreateSandbox(request("gvisor"), CALL)
     assert [row.spec.runtime for row in leader.machine.sandboxes()] == ["vm"]
 
@@ -72,7 +72,7 @@ async def test_a_fork_cannot_choose_a_weaker_runtime() -> None:
     leader.report(ObservedState.DELETED)
     leader.run(register(runtimes=(RuntimeRow("vm", True),)), demand("vm"))
     leader.create_in_state(SandboxState.READY, "machine", runtime="vm")
-    with pytest.raises(InvalidArgumentError, match="demands the isolation vm"):
+    with pytest.raises(InvalidArgumentError, match="requires the isolation vm"):
         await leader.fork("machine", spec=pb.SandboxSpec(runtime="namespaces"))
     (fork,) = await leader.fork("machine", only_disk=True)
     assert fork.spec.runtime == "vm"
@@ -106,7 +106,7 @@ def test_another_region_starts_no_weaker_sandbox_once_it_knows_the_isolation() -
     start = commands.StartSandbox("", b"", "s1", project="search")
     for refused in driver.run(start, create("s2", project="search")):
         assert isinstance(refused, Refused)
-        assert "demands the isolation vm" in refused.message
+        assert "requires the isolation vm" in refused.message
 
 
 def test_a_node_keeps_memory_for_qemu() -> None:

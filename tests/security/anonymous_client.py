@@ -15,7 +15,7 @@ _PORTS = {8008: PeerRole.CONTROL, 4200: PeerRole.CONTROL, 7117: PeerRole.AGENT}
 _REFUSED = ("UNAUTHENTICATED", "PERMISSION_DENIED")
 #: They serve people who have no token yet, if the cluster has an identity provider.
 _LOGIN = ("/StartLogin", "/FinishLogin")
-#: What control nodes send. A stranger can send it too.
+#: What control nodes send. An attacker can send it too.
 _FORWARDED = (("prism-origin", "ipv4:127.0.0.1:1"), ("prism-forwarded", "1"))
 
 

@@ -21,7 +21,7 @@ from tests.attacked_server import AttackedServer
 from tests.unit.daemon_base.grpc_server import http2_client as client
 from tests.unit.daemon_base.grpc_server.guarded_server import METHOD, TOKEN
 
-#: All strangers together may store 64 MiB. These attackers cannot even do that.
+#: All unauthenticated clients together may store 64 MiB. These attackers cannot even do that.
 GROWTH_MAX = 40 * MIB
 #: The server reads nothing more from an attacker that has not got an answer for so long.
 _PATIENCE_S = 0.5
@@ -138,7 +138,7 @@ def test_incomplete_messages_of_unknown_callers(server: AttackedServer) -> None:
     check(server, [messages() for _ in range(4)])
 
 
-def test_strangers_cannot_use_up_the_memory_for_new_clients(server: AttackedServer) -> None:
+def test_anonymous_clients_cannot_use_up_the_memory_for_new_clients(server: AttackedServer) -> None:
     request = health_pb2.HealthCheckRequest().SerializeToString()
     calls = [
         client.request(call, path=_WATCH.encode()) + client.message(call, request, is_last=True)
