@@ -141,7 +141,8 @@ def _become_root_of_namespace(data_dir: Path | None, *, is_purge: bool = False) 
     a root user. The process must have only one thread, and no event loop.
 
     Args:
-        data_dir: The agent's data directory; None: it has none, because it only tests runtimes.
+        data_dir: The agent's data directory; None means that it has none, because it only tests
+            runtimes.
         is_purge: The process only removes sandboxes.
 
     Raises:

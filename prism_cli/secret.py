@@ -17,7 +17,7 @@ from prism_client.sync.client import Client
 from prism_formats.archive import links
 
 #: Limit for reading a secret. The cluster accepts no secret this long.
-_CHARACTERS_MAX = 64 * 1024
+_READ_BYTES_MAX = 64 * 1024
 
 
 @command(
@@ -91,11 +91,11 @@ def _read(file: Path | None) -> str:
         return str(typer.prompt("Value", hide_input=True, err=True))
     try:
         if file is None:
-            data = sys.stdin.buffer.read(_CHARACTERS_MAX)
+            data = sys.stdin.buffer.read(_READ_BYTES_MAX)
             return data.decode().removesuffix("\n").removesuffix("\r")
         links.resolve(file)
         with file.open("rb") as opened:
-            return opened.read(_CHARACTERS_MAX).decode()
+            return opened.read(_READ_BYTES_MAX).decode()
     except OSError as error:
         raise typer.BadParameter(f"{file}: {error.strerror}", param_hint="'--file'") from None
     except UnicodeDecodeError:

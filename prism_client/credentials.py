@@ -26,7 +26,7 @@ class Renewal:
     Attributes:
         expire_s: When the token expires, in seconds since 1970.
         refresh_token: The refresh token from the identity provider.
-        project: Project of the token; empty: the default project.
+        project: Project of the token; empty means the default project.
     """
 
     expire_s: int

@@ -28,7 +28,7 @@ class Members:
     """The API addresses of the members of one cluster. All connections of a process share them.
 
     Args:
-        file: The cache file; None: the addresses are not stored.
+        file: The cache file; None means that the addresses are not stored.
     """
 
     def __init__(self, file: Path | None) -> None:
@@ -66,8 +66,8 @@ def members_of(given: tuple[str, ...], authority: str) -> Members:
 
     Args:
         given: The addresses that the user has given.
-        authority: Identifies the cluster's certificate authority; empty: the cluster does not use
-            TLS.
+        authority: Identifies the cluster's certificate authority; empty means that the cluster does
+            not use TLS.
     """
     name = hashlib.sha256(" ".join((authority, *sorted(given))).encode()).hexdigest()[:32]
     return Members(config_directory() / "members" / name if authority else None)

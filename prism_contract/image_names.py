@@ -202,8 +202,8 @@ def parse_registry(address: str, field: str = "registry") -> str:
     """Return the address of a registry in the form of `ImageName.registry`.
 
     Args:
-        address: HOST or HOST:PORT, or a URL as Docker writes it into its config.json; empty: Docker
-            Hub.
+        address: HOST or HOST:PORT, or a URL as Docker writes it into its config.json; empty means
+            Docker Hub.
         field: Name of the field, for errors.
 
     Raises:

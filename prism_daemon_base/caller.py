@@ -69,7 +69,7 @@ class Caller:
     Attributes:
         name: Display name of the token or the daemon; empty if the cluster needs no tokens.
         role: The caller's permissions in `project`. An OPERATOR may do everything.
-        project: Name of the project to which the call applies; empty: the default project.
+        project: Name of the project to which the call applies; empty means the default project.
         only_port: The only sandbox id and port that the call may reach; None if there is no such
             restriction.
         token_id: Id of the token; empty if the call is made without one.

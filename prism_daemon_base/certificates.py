@@ -120,7 +120,7 @@ def create_authority(common_name: str, validity: Validity, hosts: Sequence[str] 
     Args:
         common_name: Name of the authority. Authorities that a process trusts need different names.
         validity: How long the authority's certificate is valid.
-        hosts: The only hosts for which the authority can sign certificates; empty: all hosts.
+        hosts: The only hosts for which the authority can sign certificates; empty means all hosts.
     """
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(common_name)

@@ -34,7 +34,7 @@ def configure(endpoint: str, service: str) -> None:
     The variables OTEL_… of OpenTelemetry work too, such as OTEL_TRACES_SAMPLER.
 
     Args:
-        endpoint: URL of a collector that takes OTLP over HTTP; empty: no traces.
+        endpoint: URL of a collector that takes OTLP over HTTP; empty means no traces.
         service: Name of the program.
 
     Raises:

@@ -98,8 +98,8 @@ class Cluster:
         Args:
             key: The client's API key: a token of the cluster. If the cluster needs no tokens, any
                 text is accepted.
-            project: Project of the calls; empty: the token's project.
-            region: Region that serves the calls; empty: this one.
+            project: Project of the calls; empty means the token's project.
+            region: Region that serves the calls; empty means this one.
 
         Raises:
             UnauthenticatedError: The key is not a token, but the cluster needs one.
@@ -155,7 +155,7 @@ class Cluster:
         return self.in_project(project), sandbox_id
 
     def in_project(self, project: str) -> Connection:
-        """Return the gateway's own connection to a project; empty: the default project."""
+        """Return the gateway's own connection to a project; empty means the default project."""
         if not project:
             return self.own
         return _cached_connection(self._projects, project, replace(self._config, project=project))

@@ -46,8 +46,9 @@ class GatewaySettings:
         connections_max: Maximum number of concurrent client connections.
         port_idle_timeout_s: Time without data after which a connection to a port is closed.
         e2b_image: Image of E2B's template `base`.
-        e2b_image_key: Key of the metadata that names the image of an E2B sandbox; empty: none.
-        e2b_history_s: The option `history` of E2B sandboxes; None: its default.
+        e2b_image_key: Key of the metadata that names the image of an E2B sandbox; empty if there is
+            none.
+        e2b_history_s: The option `history` of E2B sandboxes; None means its default.
         e2b_internet: Whether E2B sandboxes have access to the internet.
         e2b_builds: How many templates are built at the same time.
         secret: Derives the access tokens of sandboxes.
@@ -160,7 +161,7 @@ def read_secret(path: str, cluster: ClientConfig) -> bytes:
     than everybody else.
 
     Args:
-        path: File with the secret; empty: none.
+        path: File with the secret; empty if there is none.
         cluster: The gateway's own token.
 
     Raises:

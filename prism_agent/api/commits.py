@@ -71,9 +71,10 @@ class Committer:
             sandbox_id: The sandbox.
             reference: Reference for the new image.
             changes: Instructions of a Dockerfile that change the settings of the image.
-            settings: Settings of the new image, as JSON; empty: keep those of the sandbox's image.
+            settings: Settings of the new image, as JSON; if empty, keep those of the sandbox's
+                image.
             exclude: Absolute paths in the sandbox whose changes are left out.
-            size_bytes_max: The remaining quota of the project for this image; 0: no limit.
+            size_bytes_max: The remaining quota of the project for this image; 0 means no limit.
             is_cache: Whether this node may evict the new image.
 
         Raises:

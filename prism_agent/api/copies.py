@@ -48,8 +48,8 @@ class ImageTransferService(
     Args:
         store: The images.
         snapshots: The snapshots.
-        bucket: The object store, which this node reads for nodes without access to it; None: this
-            node has no object store.
+        bucket: The object store, which this node reads for nodes without access to it; None means
+            that this node has no object store.
         node_name: The node's name.
     """
 

@@ -33,11 +33,11 @@ class Health:
         data_dir: The data directory; the check covers its file system.
         runtimes: The status of each runtime when the agent started.
         cgroup: A description of the cgroups in use, and of any missing features (empty: none).
-        cgroups: The cgroups of the sandboxes; None: they have none.
+        cgroups: The cgroups of the sandboxes; None means that they have none.
         journal: The journal of the sandboxes.
         egress: Whether sandboxes can have a network.
-        isolated: Why this node cannot connect sandboxes to each other; empty: it can.
-        session: The control session; None: the agent has no control nodes.
+        isolated: Why this node cannot connect sandboxes to each other; empty means that it can.
+        session: The control session; None means that the agent has no control nodes.
     """
 
     def __init__(

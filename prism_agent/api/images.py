@@ -60,7 +60,8 @@ class ImageService(image_pb2_grpc.ImageServiceServicer):
         store: The images.
         node: The node's id and name.
         committer: Creates images from sandboxes.
-        objects: Fetches objects from other nodes; None: this node only pulls from registries.
+        objects: Fetches objects from other nodes; None means that this node only pulls from
+            registries.
     """
 
     def __init__(

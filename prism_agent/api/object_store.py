@@ -33,7 +33,7 @@ class ObjectStoreService(agent_pb2_grpc.ObjectStoreServiceServicer):
     """Writes and removes folders in the object store. The leader decides; this node keeps no state.
 
     Args:
-        bucket: The object store; None: this node has none.
+        bucket: The object store; None means that this node has none.
         images: The images of this node.
         snapshots: The snapshots of this node.
     """

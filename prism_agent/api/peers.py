@@ -20,13 +20,13 @@ _LEADER_TIMEOUT_S: Final = 2.0
 #: Certificates that are remembered: several for each node of a large cluster.
 _PEERS_MAX: Final = 10_000
 
-#: Returns whether the cluster admits a certificate; None: the leader does not answer.
+#: Returns whether the cluster admits a certificate; None means that the leader does not answer.
 AskLeader: TypeAlias = Callable[[agent_pb2.CheckPeerRequest], Awaitable[bool | None]]
 
 
 @dataclass(slots=True)
 class _Peer:
-    #: The last answer of the leader; None: there was none.
+    #: The last answer of the leader; None if there was none.
     is_admitted: bool | None = None
     expires_s: float = float("-inf")
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -74,7 +74,7 @@ class PeerCheck:
 
 
 async def ask_leader(leader: Callable[[], str], request: agent_pb2.CheckPeerRequest) -> bool | None:
-    """Ask the leader whether the cluster admits a certificate; None: no response.
+    """Ask the leader whether the cluster admits a certificate; None means no response.
 
     `leader` returns the leader's address, or an empty string if there is no session.
     """

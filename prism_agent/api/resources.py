@@ -26,7 +26,7 @@ class Resources:
         runtimes: The status of each runtime when the agent started.
         sandboxes: The sandboxes of this node.
         disk: Measures the sync latency of the disk.
-        cgroups: The cgroups of the sandboxes; None: they have none.
+        cgroups: The cgroups of the sandboxes; None means that they have none.
         images: The images of this node.
     """
 

@@ -17,7 +17,7 @@ class NodeLease:
         self._data = data
         self._sandboxes = sandboxes
         self._lease_s = 0.0
-        #: Monotonic time until which the leader counts this node as alive; None: no lease yet.
+        #: Monotonic time until which the leader counts this node as alive; None means no lease yet.
         self._lease_until_s: float | None = None
         self._fenced = False
 

@@ -117,9 +117,9 @@ class Session:
         self._heartbeat_times_s: dict[int, float] = {}
         #: Collects the first assignments of a session until all have arrived; None after that.
         self._first_assignments: list[WantedSandbox] | None = []
-        #: Address of the leader; empty: there is no session.
+        #: Address of the leader; empty if there is no session.
         self.connected_to = ""
-        #: Why there is no session; empty: there is one.
+        #: Why there is no session; empty if there is one.
         self.last_error = "no session yet"
         #: The certificate with which the session has begun; None without TLS.
         self._certificate: tls.Certificate | None = None

@@ -46,7 +46,7 @@ _TERMINALS_MAX: Final = 1_048_576
 
 @dataclass(frozen=True, slots=True)
 class CapacityFlags:
-    """The values of --cpu, --memory, --disk and --slots; None: use the default."""
+    """The values of --cpu, --memory, --disk and --slots; if None, use the default."""
 
     cpu_millicores: int | None = None
     memory_bytes: int | None = None
@@ -101,7 +101,7 @@ def _raise_setting(name: str, wanted: int) -> int:
 
 
 def shortage(data_dir: Path, cgroups: Cgroups | None) -> str:
-    """Return why the node should take no new sandboxes now; empty: it can take them."""
+    """Return why the node should take no new sandboxes now; empty means that it can take them."""
     return disk_shortage(data_dir) or memory_shortage(cgroups)
 
 

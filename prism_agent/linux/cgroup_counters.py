@@ -50,7 +50,7 @@ class CgroupCounters:
         self._lock = threading.Lock()
         self._descriptors: dict[str, int] = {}
         self._is_closed = False
-        #: The page cache size at the last reading; None: there was none.
+        #: The page cache size at the last reading; None if there was none.
         self._caches_bytes: int | None = None
         #: The last value of a mark that cannot be reset.
         self._old_mark_bytes = 0

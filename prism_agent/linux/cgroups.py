@@ -258,7 +258,7 @@ class CgroupsBase:
     """
 
     #: The file that a single-threaded process writes to in order to enter a cgroup.
-    _entry = "cgroup.procs"
+    _join_file = "cgroup.procs"
     #: What to write to the `_freezer` file to freeze and to thaw.
     _freezer_states = ("1", "0")
 
@@ -288,7 +288,7 @@ class CgroupsBase:
 
     def procs_files(self, name: str) -> Sequence[str]:
         """Return the files to which a process writes 0 to enter the cgroup."""
-        return [f"{path}/{self._entry}" for path in self._paths(name)]
+        return [f"{path}/{self._join_file}" for path in self._paths(name)]
 
     def pids(self, name: str) -> set[int]:
         """Return the pids of the processes in a cgroup."""

@@ -40,7 +40,7 @@ class CgroupsV1(CgroupsBase):
 
     # Moving a process takes a lock against all forks on the machine, which takes about 12 ms.
     # Moving only the current thread does not.
-    _entry = "tasks"
+    _join_file = "tasks"
     _freezer_states = ("FROZEN", "THAWED")
 
     def __init__(self, mounts: dict[str, Path], node_id: str) -> None:
@@ -123,7 +123,7 @@ class CgroupsV1(CgroupsBase):
     def procs_files(self, name: str) -> Sequence[str]:
         """Return the files to which a process writes 0 to enter the cgroup."""
         files = list(super().procs_files(name))
-        return files if self._cpuset is None else [*files, f"{self._cpuset}/{self._entry}"]
+        return files if self._cpuset is None else [*files, f"{self._cpuset}/{self._join_file}"]
 
     def close(self) -> bool:
         """Remove the agent's own cgroups if they are empty."""

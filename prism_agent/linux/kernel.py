@@ -30,7 +30,7 @@ class Kernel:
         )
         return check(int(result), "openat2")
 
-    def file_system(self, descriptor: int) -> int:
+    def file_system_type(self, descriptor: int) -> int:
         """Return the kernel's number for the type of the file system with a file."""
         buffer = ctypes.create_string_buffer(256)
         check(libc.fstatfs(ctypes.c_int(descriptor), buffer), "fstatfs")

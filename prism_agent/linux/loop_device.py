@@ -27,7 +27,7 @@ _SECTOR_BYTES: Final = 512
 _CONTROL: Final = "/dev/loop-control"
 #: Errors of `open` if the kernel has no loop driver, or has not loaded it.
 _NO_DRIVER: Final = frozenset({errno.ENOENT, errno.ENODEV, errno.ENXIO})
-#: The device that was last attached to a file, by the file's device and inode; empty: none was.
+#: The device that was last attached to a file, by the file's device and inode; empty if none was.
 _device_names: dict[tuple[int, int], str] = {}
 #: Another program can take a free device first.
 _ATTEMPTS: Final = 64

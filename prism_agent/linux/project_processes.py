@@ -75,7 +75,7 @@ def charged(
 
     Args:
         name: What the process is, for the log.
-        project: The project; empty: the default one.
+        project: The project; empty means the default one.
         pidfd: A descriptor of the process, which must stay open during the block.
         extra_bytes: Returns the memory that the agent needs for the process. Thread-safe.
     """

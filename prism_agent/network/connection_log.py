@@ -247,7 +247,9 @@ class ConnectionLogs:
             return await asyncio.to_thread(_read, self._directory(sandbox_id), own, only_refused)
 
     async def gather(self, sandbox_id: str) -> Path | None:
-        """Write the whole log of a stopped sandbox to `FILE`, and return its path; None: no log.
+        """Write the whole log of a stopped sandbox to `FILE`, and return its path.
+
+        None means no log.
 
         Raises:
             OSError: The disk is full.

@@ -37,7 +37,7 @@ class Endpoint(asyncio.Protocol):
 
         Args:
             client: The connection.
-            context: For TLS; None: the client does not use it.
+            context: For TLS; None means that the client does not use it.
 
         Raises:
             OSError: The client has no valid certificate, or has disconnected.

@@ -67,7 +67,7 @@ class _ActiveNetwork:
     policy: Policy | None
     #: Whether it has a private network.
     is_private: bool = False
-    #: Its project; empty: the default one.
+    #: Its project; empty means the default one.
     project: str = ""
     port_reserve: int = 0
     #: Whether `policy` is known to be in effect. An earlier agent may have failed to apply it.
@@ -75,7 +75,7 @@ class _ActiveNetwork:
     #: Counts how often the rules were replaced. A lookup that began under earlier rules does not
     #: open the firewall.
     generation: int = 0
-    #: Name of the sandbox's cgroup; empty: the sandbox has not started yet, or has none.
+    #: Name of the sandbox's cgroup; empty means that the sandbox has not started yet, or has none.
     cgroup: str = ""
     #: Held while the relay is started or ended.
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -316,7 +316,7 @@ class NetworkManager:
         Args:
             record: The sandbox's record.
             spec: Its new spec.
-            cgroup: The cgroup for its relay; empty: none.
+            cgroup: The cgroup for its relay; empty if there is none.
             process: Its first process, if its programs use the network namespace of this process.
 
         Raises:
@@ -396,7 +396,7 @@ class NetworkManager:
         Args:
             record: The sandbox's record.
             spec: Its spec.
-            cgroup: The cgroup for its relay; empty: none.
+            cgroup: The cgroup for its relay; empty if there is none.
             process: Its first process.
         """
         try:
@@ -507,7 +507,7 @@ class NetworkManager:
 
 
 def _network_from_spec(spec: sandbox_pb2.SandboxSpec) -> _ActiveNetwork | None:
-    """Return the network that a spec asks for; None: it asks for none.
+    """Return the network that a spec asks for; None means that it asks for none.
 
     Raises:
         InvalidArgumentError: The spec is invalid.

@@ -238,7 +238,7 @@ def rules(policy: Policy, peers: str = "", *, keeps_open: bool = False) -> str:
 
     Args:
         policy: Where the sandbox may connect to.
-        peers: The addresses of its private network; empty: it has none.
+        peers: The addresses of its private network; empty means that it has none.
         keeps_open: Whether resolved addresses and UDP flows stay open. If so, the policy must only
             add rules to the current policy.
     """

@@ -75,7 +75,7 @@ class PrivateNetworks:
         self._members: dict[str, _Member] = {}
         #: Held while a sandbox joins. Two sandboxes that join at once would miss each other.
         self._lock = asyncio.Lock()
-        #: Why sandboxes cannot have private networks; empty: they can.
+        #: Why sandboxes cannot have private networks; empty means that they can.
         self.problem = "not checked: the fake runtime has no networks"
 
     async def probe(self) -> None:

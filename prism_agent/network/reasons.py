@@ -46,7 +46,8 @@ class Rule(msgspec.Struct, frozen=True):
     ports: Ports
     #: Whether the rule applies only to the node's proxy.
     is_proxied: bool = False
-    #: When it was added to the rules of a running relay; 0: the relay has started with it.
+    #: When it was added to the rules of a running relay; 0 means that the relay has started with
+    #: it.
     added_ns: int = 0
 
     def allows(self, connection: pb.Connection) -> bool:

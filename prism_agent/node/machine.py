@@ -32,7 +32,7 @@ class Machine:
     """The parts of an agent on which its sandboxes are built.
 
     Attributes:
-        cgroups: The cgroups that limit the sandboxes; None: the agent may not use any.
+        cgroups: The cgroups that limit the sandboxes; None means that the agent may not use any.
         journal: The records of the sandboxes on this machine.
         networks: Connects sandboxes.
         secrets: The values of secrets.

@@ -42,27 +42,28 @@ class Settings:
     egress: bool = False
     #: Whether to make swap space for the memory of idle sandboxes.
     zram: bool = False
-    #: DNS servers that resolve names for sandboxes; empty: those in /etc/resolv.conf.
+    #: DNS servers that resolve names for sandboxes; empty means those in /etc/resolv.conf.
     dns_servers: list[tuple[str, int]] = field(default_factory=list)
     images: ImageSettings = field(default_factory=ImageSettings)
-    #: Disk space for the downloads of sandboxes; None: a tenth of the disk.
+    #: Disk space for the downloads of sandboxes; None means a tenth of the disk.
     download_disk_bytes: int | None = None
     vm: VmSettings = field(default_factory=VmSettings)
-    #: The object store for replicas of snapshots and saved images; None: there is none.
+    #: The object store for replicas of snapshots and saved images; None if there is none.
     object_store: Location | None = None
-    #: Directory with the volumes that all nodes can use; None: there is none.
+    #: Directory with the volumes that all nodes can use; None if there is none.
     network_volumes: Path | None = None
     #: Directories with CDI files, which describe devices such as GPUs.
     cdi_spec_dirs: tuple[Path, ...] = ()
-    #: Port for direct connections to ports of sandboxes; 0: any free port.
+    #: Port for direct connections to ports of sandboxes; 0 means any free port.
     direct_port: int = 0
-    #: The files with the certificate of this agent; None: the cluster issues it, if it uses TLS.
+    #: The files with the certificate of this agent; None means that the cluster issues it, if it
+    #: uses TLS.
     tls_files: CertificateFiles | None = None
-    #: With this token the agent gets its first certificate; empty: there is none.
+    #: With this token the agent gets its first certificate; empty if there is none.
     join_token: str = field(default="", repr=False)
     #: File with such a token. It is empty if the cluster does not use TLS.
     join_token_file: Path | None = None
-    #: Records the calls of this agent; None: they are not recorded.
+    #: Records the calls of this agent; None means that they are not recorded.
     audit: AuditLog | None = None
 
 

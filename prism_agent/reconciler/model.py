@@ -150,14 +150,14 @@ class RecordedState(msgspec.Struct):
     start_count: int = -1
     reason: str = ""
     message: str = ""
-    #: The format of its saved memory, which a node must support to resume it; empty: it cannot be
-    #: saved.
+    #: The format of its saved memory, which a node must support to resume it; empty means that it
+    #: cannot be saved.
     memory_format: str = ""
     #: Its disk has saved programs.
     has_memory: bool = False
     #: The `start_count` of the last restore that has taken effect, or 0 if there was none.
     restored_start: int = 0
-    #: Why the restore in `wanted` has failed; empty: it has not failed.
+    #: Why the restore in `wanted` has failed; empty means that it has not failed.
     restore_failure: str = ""
 
     @property

@@ -76,7 +76,7 @@ class VmSettings:
     """The operator's settings for virtual machines.
 
     Attributes:
-        kernel: The kernel of the virtual machines; None: search for one.
+        kernel: The kernel of the virtual machines; if None, search for one.
         accelerators: The accelerators to try. The first one with which a machine boots is used.
         is_wanted: Whether --runtime=auto includes the runtime `vm`.
     """

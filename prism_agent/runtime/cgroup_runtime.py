@@ -121,7 +121,8 @@ class CgroupRuntime(Runtime):
         """Check the requirements, and create the files that all sandboxes share.
 
         Returns:
-            The version of the program that isolates sandboxes; empty: the agent does it itself.
+            The version of the program that isolates sandboxes; empty means that the agent does it
+            itself.
 
         Raises:
             SeccompError, OSError, StartError: A requirement is missing; the text says which.

@@ -29,7 +29,7 @@ class Guest(DiskUser, Protocol):
         """Measures the guest's use of the node's resources; None if that is not possible."""
 
     async def find_user(self, text: str) -> "User":
-        """Resolve NAME, UID, NAME:GROUP or UID:GID to a user, as Docker does; empty: root."""
+        """Resolve NAME, UID, NAME:GROUP or UID:GID to a user, as Docker does; empty means root."""
 
     def open_files(self, access: FileAccess) -> Files:
         """Begin a file call. With `PAUSED_FILES`, it also works while the guest is frozen."""

@@ -36,7 +36,7 @@ class SandboxLocation:
     Attributes:
         uid: The host uid of the sandbox's root user.
         disk: Its own disk.
-        cgroups: The cgroups of all sandboxes; None: this one has none.
+        cgroups: The cgroups of all sandboxes; None means that this one has none.
         cgroup: The name of its cgroup.
         measure: Returns its usage.
     """
@@ -52,28 +52,30 @@ class ProcessGuest:
     """A `Guest` whose files, and by default whose ports, the node's kernel can access directly.
 
     Args:
-        place: The user id, disk and cgroup of the sandbox.
+        location: The user id, disk and cgroup of the sandbox.
         execs: How commands reach its supervisor.
         process: Its first process. The guest closes it.
-        file_server: The process whose root directory has the sandbox's files; None: `process`.
+        file_server: The process whose root directory has the sandbox's files; None means `process`.
     """
 
     def __init__(
         self,
-        place: SandboxLocation,
+        location: SandboxLocation,
         execs: ExecChannel,
         process: Process,
         file_server: Process | None = None,
     ) -> None:
         self.execs = execs
-        self._location = place
+        self._location = location
         self._process = process
         self._file_server = file_server or process
         #: The thread that looks up users other than root. Programs can block a lookup, so each
         #: sandbox has its own thread.
         self._user_thread: ThreadPoolExecutor | None = None
         self._is_closed = False
-        self._counters = None if place.cgroups is None else place.cgroups.counters(place.cgroup)
+        self._counters = (
+            None if location.cgroups is None else location.cgroups.counters(location.cgroup)
+        )
 
     @property
     def footprint(self) -> Footprint | None:

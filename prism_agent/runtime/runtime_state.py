@@ -28,13 +28,13 @@ class _Field(Generic[_Value]):
 class RuntimeState:
     """Typed access to `Record.runtime_state`."""
 
-    #: The host's id of the sandbox's root; 0: none was assigned.
+    #: The host's id of the sandbox's root; 0 if none was assigned.
     uid = _Field(0)
-    #: The host's id of its first process; 0: none runs.
+    #: The host's id of its first process; 0 if none runs.
     pid = _Field(0)
     #: Start time of that process in clock ticks since boot. Detects that the id was reused.
     start_ticks = _Field(0)
-    #: Name of its cgroup below the agent's cgroup; empty: it has none.
+    #: Name of its cgroup below the agent's cgroup; empty means that it has none.
     cgroup = _Field("")
     #: Only for a virtual machine: its memory size, its other limits that are fixed while it runs
     #: (`sizes.shape`), and whether it is paused (0 or 1).
@@ -44,7 +44,8 @@ class RuntimeState:
     #: 1: the disk was marked with the header of a guest's disk, and QEMU may have written to it
     #: since.
     has_guest_disk = _Field(0)
-    #: The header for a save of this machine, as JSON without sizes; empty: it cannot be saved.
+    #: The header for a save of this machine, as JSON without sizes; empty means that it cannot be
+    #: saved.
     machine = _Field("")
     #: The file in the sandbox's directory from which the VM was resumed: its disk, or its resume
     #: file (`ticket_of`). Empty if the VM was booted.
@@ -54,7 +55,10 @@ class RuntimeState:
         self.record = record
 
     def find_process(self) -> Process | None:
-        """Return the first process of the sandbox, which the caller closes; None: it has ended."""
+        """Return the first process of the sandbox, which the caller closes.
+
+        None means that it has ended.
+        """
         if not self.pid or self.record.boot_id not in ("", boot_id()):
             return None
         try:

@@ -36,7 +36,10 @@ class ExpiryTimer:
         self._is_open = True
 
     def set_time(self, time_ms: int) -> None:
-        """Set the time of the cluster in ms since 1970; 0: the leader does not send it."""
+        """Set the time of the cluster in ms since 1970.
+
+        0 means that the leader does not send it.
+        """
         if time_ms:
             self._offset_s = time_ms / 1000 - time.monotonic()
 
@@ -79,7 +82,7 @@ class ExpiryTimer:
 
 
 def _idle_timeout_s(handle: SandboxHandle) -> float:
-    """Return the time without activity after which a sandbox is deleted; 0: no limit."""
+    """Return the time without activity after which a sandbox is deleted; 0 means no limit."""
     # Paused sandboxes are idle on purpose: only their TTL ends them.
     paused = handle.record.phase in (Phase.PAUSED, Phase.RESUMING, Phase.SAVING)
     if handle.running is None or paused or not handle.spec.HasField("idle_timeout"):
@@ -89,7 +92,7 @@ def _idle_timeout_s(handle: SandboxHandle) -> float:
 
 
 def _time_left_s(handle: SandboxHandle, now_s: float) -> float | None:
-    """Return the time until a sandbox may expire; None: it has no deadline."""
+    """Return the time until a sandbox may expire; None means that it has no deadline."""
     if handle.record.phase in (Phase.DELETING, Phase.DELETED):
         return None
     delays = []
@@ -101,7 +104,10 @@ def _time_left_s(handle: SandboxHandle, now_s: float) -> float | None:
 
 
 def _expiry_reason(handle: SandboxHandle, now_s: float) -> tuple[str, str] | None:
-    """Return why a sandbox has expired, as a reason code and a message; None: it has not."""
+    """Return why a sandbox has expired, as a reason code and a message.
+
+    None means that it has not.
+    """
     if handle.record.wanted.expire_time_s and now_s >= handle.record.wanted.expire_time_s:
         return "TTL_EXPIRED", "its time to live has passed"
     timeout_s = _idle_timeout_s(handle)

@@ -90,9 +90,9 @@ class SandboxHandle:
     monitor_task: asyncio.Task[None] | None = None
     #: Why the agent is killing all processes, as a reason code and a message. Otherwise None.
     end_reason: tuple[str, str] | None = None
-    #: The message for the leader about failed reads of the image; empty: none has failed.
+    #: The message for the leader about failed reads of the image; empty if none has failed.
     failed_read: str = ""
-    #: The grace period of the stop in progress; None: there is none.
+    #: The grace period of the stop in progress; None if there is none.
     grace: GracePeriod | None = None
     #: Code that needs both this lock and `guest_lock` must take this lock first.
     disk: DiskLock = field(default_factory=DiskLock)

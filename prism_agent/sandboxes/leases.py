@@ -56,7 +56,7 @@ class Leases:
             execs.link.set_lease(left_s)
 
     def left_s(self, record: Record) -> float | None:
-        """Return how long a sandbox may run without its agent; None: it has no lease."""
+        """Return how long a sandbox may run without its agent; None means that it has no lease."""
         if not record.wanted.reschedules or self._until_s is None:
             return None
         # The grace time lets the agent stop the sandbox first, with a reason.

@@ -41,7 +41,7 @@ def build_report(
     Args:
         sandbox: The sandbox as the reconciler holds it.
         phase_time_s: Wall clock time at which the sandbox entered its phase.
-        phase: The phase to report; None: the sandbox's own.
+        phase: The phase to report; None means the sandbox's own.
     """
     report = agent_pb2.SandboxReport(
         sandbox_id=sandbox.sandbox_id,

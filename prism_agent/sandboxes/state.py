@@ -89,7 +89,7 @@ class AgentState:
         return handle
 
     def project_of(self, sandbox_id: str) -> str:
-        """Return the project of a sandbox; empty: the default project."""
+        """Return the project of a sandbox; empty means the default project."""
         sandbox = self.reconciler.sandboxes.get(sandbox_id)
         return "" if sandbox is None else sandbox.wanted.project
 

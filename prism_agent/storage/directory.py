@@ -28,7 +28,7 @@ class NodeState(msgspec.Struct, kw_only=True):
     term: int = 0
     #: The first cluster that accepted this node. A node never changes its cluster.
     cluster_id: str = ""
-    #: Wall clock time until which the leader counts this node as alive; 0: never registered.
+    #: Wall clock time until which the leader counts this node as alive; 0 if never registered.
     lease_until_s: float = 0.0
     #: The `leadership_id` of the last welcome, and the log index of the latest list from that
     #: leader.
@@ -74,7 +74,7 @@ class DataDirectory:
         self.layers = path / "layers"
         #: Lists the disks that may be frozen, so that a restarted agent can thaw them.
         self.frozen = path / "frozen"
-        #: The directory of the volumes that other nodes can use too; None: there is none.
+        #: The directory of the volumes that other nodes can use too; None if there is none.
         self.network_volumes: NetworkDirectory | None = None
         self._lock = self._open(path)
         self.state = self._load()
@@ -148,7 +148,7 @@ class DataDirectory:
         """Return the name of the node, which later agent processes use too.
 
         Args:
-            wanted: The name that the user has given; empty: the last one, or a generated one.
+            wanted: The name that the user has given; empty means the last one, or a generated one.
 
         Raises:
             StartupError: The name cannot be stored.

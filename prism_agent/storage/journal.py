@@ -68,7 +68,7 @@ class Journal:
         self._connection: sqlite3.Connection | None = None
         #: Descriptor of `journal-wal`, while the database is open.
         self._log = -1
-        #: Changes for the next write, by sandbox ID; None: forget the sandbox.
+        #: Changes for the next write, by sandbox ID; if None, forget the sandbox.
         self._pending: dict[str, Record | None] = {}
         #: The error of the last write, by sandbox ID, for changes that are still pending.
         self._failures: dict[str, OSError] = {}
@@ -79,7 +79,7 @@ class Journal:
         self._copied = 0
         #: A sync has failed. Nothing counts as synced until the database has all transactions.
         self._is_untrusted = False
-        #: Describes the damage that was found when the database was read; empty: there was none.
+        #: Describes the damage that was found when the database was read; empty if there was none.
         self.problem = ""
         #: Guards all fields above. Never held during a sync.
         self._lock = threading.Lock()
@@ -154,7 +154,7 @@ class Journal:
             self.flush()
 
     def failure(self, sandbox_id: str) -> OSError | None:
-        """Return the error of the last write for a sandbox; None: it has succeeded."""
+        """Return the error of the last write for a sandbox; None means that it has succeeded."""
         return self._failures.get(sandbox_id)
 
     def _write(self, keys: Collection[str]) -> None:

@@ -15,14 +15,14 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     boot_id: str = ""
     #: The state that the runtime needs to find the sandbox again. Only runtimes read it.
     runtime_state: dict[str, int | str] = {}  # noqa: RUF012  # msgspec copies it
-    #: Its network device; empty: it has no network.
+    #: Its network device; empty means that it has no network.
     device: str = ""
-    #: Its address in its private network; empty: it has none.
+    #: Its address in its private network; empty means that it has none.
     address: str = ""
     #: The index of the reserved port range of its relay.
     port_reserve: int = 0
-    #: Digest of its image; empty: the image `host`. A stopped sandbox needs the same image again,
-    #: even if the reference in its spec now stands for another one.
+    #: Digest of its image; empty means the image `host`. A stopped sandbox needs the same image
+    #: again, even if the reference in its spec now stands for another one.
     image: str = ""
     #: Ids of the layers of a snapshot that lie between that image and its disk, the lowest first.
     layers: tuple[str, ...] = ()
@@ -34,7 +34,7 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     disk_number: int = 0
     #: Wall clock time at which the sandbox last mounted its image.
     mounted_s: float = 0.0
-    #: The `start_count` of an unfinished start that resumes saved memory; 0: there is none.
+    #: The `start_count` of an unfinished start that resumes saved memory; 0 if there is none.
     resuming_start: int = 0
     #: Full names of its devices, such as nvidia.com/gpu=0.
     devices: tuple[str, ...] = ()

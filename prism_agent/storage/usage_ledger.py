@@ -60,7 +60,7 @@ class CountedUsage(msgspec.Struct, omit_defaults=True):
         at_s: Up to when its time is counted, in seconds since the boot.
         runs: Whether it has processes. A stopped sandbox only uses disk space.
         cpu_s: CPU time since its start that is counted.
-        memory_mib: Memory at `at_s`; -1: not measured since its start.
+        memory_mib: Memory at `at_s`; -1 if not measured since its start.
         disk_mib: Disk space at `at_s`.
     """
 

@@ -178,7 +178,7 @@ Stale = Annotated[
 def make_network(
     mode: str, allow: Sequence[str] | None, allow_dns: Sequence[str] | None
 ) -> pb.Network | None:
-    """Return the network for the options; None: the sandbox gets no network.
+    """Return the network for the options; None if the sandbox gets no network.
 
     Args:
         mode: "none", "egress" or empty. Empty means egress if there are rules, else none.

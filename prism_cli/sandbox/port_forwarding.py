@@ -36,7 +36,7 @@ def forward_ports(
         settings: The global options of prismctl.
         name: The sandbox's exact name or id.
         ports: Pairs of a local port and a port of the sandbox. Local port 0: any free port.
-        address: The local address to listen on; empty: 127.0.0.1 and, if there is IPv6, ::1.
+        address: The local address to listen on; empty means 127.0.0.1 and, if there is IPv6, ::1.
 
     Raises:
         CliError: The sandbox is not READY and does not wake, or a local port is not available.

@@ -34,7 +34,7 @@ class FileCalls:
     Args:
         connection: The connection to the cluster.
         sandbox: The sandbox's id.
-        user: The user whose permissions apply, and who owns new files; empty: root.
+        user: The user whose permissions apply, and who owns new files; empty means root.
     """
 
     def __init__(self, connection: Connection, sandbox: str, user: str) -> None:

@@ -32,7 +32,7 @@ class FileWriter:
         self._calls = calls
         self.path = path
         self.mode = mode
-        #: Modification time in seconds since 1970; None: the time of `close`.
+        #: Modification time in seconds since 1970; None means the time of `close`.
         self.modified_s: int | None = None
         #: The user id and the group id of the owner. If None, the session's user owns the file.
         self.owner: tuple[int, int] | None = None

@@ -57,7 +57,7 @@ def exit_on_error(settings: Settings, failed: int | None = None) -> Iterator[Non
 
     Args:
         settings: The global options of prismctl.
-        failed: The exit status after any error; None: it depends on the error.
+        failed: The exit status after any error; None means that it depends on the error.
     """
     try:
         with raise_on_signals():

@@ -249,7 +249,7 @@ class Connection:
             # These errors come from the leader, so another control node would report the same
             # error.
             if error.reason not in (OverloadedError.reason, MEMBERS_NOT_READY):
-                self.leave(link)
+                self.discard_link(link)
             await asyncio.sleep(delay_s)
 
     async def pages(
@@ -301,7 +301,7 @@ class Connection:
             error = self.to_error(rpc_error, link)
             if error.status_code in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED):
                 # This includes CANCELLED, because a server that shuts down cancels its calls.
-                self.leave(link)
+                self.discard_link(link)
             raise error from None
         except asyncio.TimeoutError:
             raise ClientError(
@@ -459,7 +459,7 @@ class Connection:
         channel = open_channel(address, authorities, self.config.metadata)
         return Link(address, channel, Stubs(channel), authorities)
 
-    def leave(self, link: Link) -> None:
+    def discard_link(self, link: Link) -> None:
         """Use the next address for new calls, because this link has failed.
 
         Does nothing if another call has done this already.

@@ -442,7 +442,10 @@ def _with_slashes(path: str) -> str:
 
 
 def _name_of(path: str) -> str:
-    """Return the name that a copy gets in a directory; empty: only the contents are copied."""
+    """Return the name that a copy gets in a directory.
+
+    An empty value means that only the contents are copied.
+    """
     if path.endswith("/.") or path == ".":
         return ""
     name = path.rstrip("/").rpartition("/")[2]
@@ -476,7 +479,8 @@ class _LocalDestination:
 
     Args:
         path: The path that the user gave.
-        name: The name of the copy in a directory; empty: the contents go into the directory itself.
+        name: The name of the copy in a directory; empty means that the contents go into the
+            directory itself.
 
     Attributes:
         directory: The directory to write into.
@@ -545,7 +549,8 @@ class _Remote:
 
         Args:
             path: A directory to copy into, or the path of the copy.
-            name: The name in a directory; empty: the contents go into the directory itself.
+            name: The name in a directory; empty means that the contents go into the directory
+                itself.
             is_directory: Whether a directory is copied.
         """
         info = self.find(path)

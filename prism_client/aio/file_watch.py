@@ -65,7 +65,7 @@ class FileEventStream:
             self._call = self._reading = None
             error = self._connection.to_error(rpc_error, link)
             if error.status_code is grpc.StatusCode.UNAVAILABLE:
-                self._connection.leave(link)
+                self._connection.discard_link(link)
             raise error from None
         self._reading = None
         return response

@@ -135,7 +135,7 @@ class AsyncFiles(Hinted):
             finally:
                 call.cancel()
             if error.status_code is grpc.StatusCode.UNAVAILABLE:
-                self._connection.leave(link)
+                self._connection.discard_link(link)
             await reconnection.wait(error)
         raise error
 

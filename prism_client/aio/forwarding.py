@@ -224,7 +224,7 @@ class PortForwarder:
                     or attempts >= len(self._connection.config.addresses)
                 ):
                     raise error from None
-                self._connection.leave(link)
+                self._connection.discard_link(link)
             except BaseException:
                 call.cancel()
                 raise

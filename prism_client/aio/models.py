@@ -568,8 +568,8 @@ class SecretInfo:
         update_time: When the value was stored.
         hosts: The only hosts that receive the secret. If there are any, sandboxes see only a
             placeholder.
-        header: Header in which the secret is sent to the hosts; empty: the secret replaces the
-            placeholder that a program sends.
+        header: Header in which the secret is sent to the hosts; empty means that the secret
+            replaces the placeholder that a program sends.
     """
 
     name: str

@@ -276,7 +276,7 @@ async def list_sandboxes(
 ) -> tuple[list[pb.Sandbox], int]:
     """Return the sandboxes of all pages, and the revision from which a watch can continue.
 
-    `timeout_s` is the limit for each page; None: the connection's timeout.
+    `timeout_s` is the limit for each page; None means the connection's timeout.
     """
     listed = connection.pages(lambda stubs: stubs.sandboxes.ListSandboxes, request, timeout_s)
     pages = [page async for page in listed]

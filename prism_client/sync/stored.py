@@ -39,7 +39,7 @@ class Snapshots:
         return run(self._async.get(name))
 
     def open(self, name: str) -> Snapshot:
-        """Return a snapshot as `Sandbox.snapshot` does, to read and compare its files.
+        """Return a handle for reading and comparing the files of a snapshot.
 
         Raises:
             NotFoundError: This region has no snapshot with this name.
@@ -128,7 +128,7 @@ class Images:
         node_selector: Mapping[str, str] | None = None,
         on_result: Callable[[WarmedImage], None] | None = None,
     ) -> Sequence[WarmedImage]:
-        """Prepare the images of a whole suite, so that their sandboxes start within a second.
+        """Pull many images in advance, so that their sandboxes start within a second.
 
         Each image is pulled on one node. Other nodes then fetch from that node only the data that
         their sandboxes read. An image that fails or does not fit raises no error: see its `reason`.

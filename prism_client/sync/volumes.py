@@ -44,7 +44,7 @@ class Volumes:
                 loss of a node. All nodes must mount it (`prism-agent --network-volumes`).
 
         Raises:
-            AlreadyExistsError: There is a volume with this name that is different.
+            AlreadyExistsError: A volume with this name exists, but has other settings.
             WrongStateError: The nodes have no network storage in common.
         """
         return run(self._async.create(name, size=size, network_storage=network_storage))

@@ -159,7 +159,7 @@ async def pass_on(
     Args:
         call: The call.
         node_name: The agent's node, for errors.
-        end: Provides the final status of the call; None: the call has just been started.
+        end: Provides the final status of the call; None means that the call has just been started.
 
     Raises:
         RemoteError: The agent reported an error.
@@ -248,7 +248,7 @@ async def ask_nodes(
 
     Args:
         machine: The nodes.
-        node: Id or name of the node; empty: all.
+        node: Id or name of the node; empty means all.
         ask: Asks one agent.
         calls_max: Maximum number of concurrent calls.
 

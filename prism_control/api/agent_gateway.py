@@ -75,7 +75,7 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
         view: Tells which member is the leader.
         sessions: Serves the sessions.
         machine: Returns the replicated state.
-        authority: Signs certificates of agents; None: this node cannot.
+        authority: Signs certificates of agents; None means that this node cannot.
     """
 
     def __init__(

@@ -43,7 +43,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
 
     Args:
         api: The replicated state and the leader.
-        authority: Signs certificates of agents; None: this control node cannot.
+        authority: Signs certificates of agents; None means that this control node cannot.
         confirm: Returns when the state has all writes that were acknowledged before.
             Unauthenticated clients can trigger it, so concurrent callers must share one request to
             the leader.

@@ -57,7 +57,7 @@ async def leased(api: ApiContext, sandbox_id: str = "") -> AsyncIterator[str]:
 
     Args:
         api: The leader.
-        sandbox_id: The sandbox that is saved; empty: none.
+        sandbox_id: The sandbox that is saved; empty if there is none.
     """
     holder = generate_id("save")
     api.memory.holders.add(holder)

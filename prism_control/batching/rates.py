@@ -132,7 +132,7 @@ class WatchRates:
         """Wait until a project may use more CPU time.
 
         Args:
-            project: The project, which has no limit if it is the only one; None: an operator
+            project: The project, which has no limit if it is the only one; None if an operator
                 watches all projects, without a limit.
             messages: Messages that one of its watches has sent since it last waited.
         """

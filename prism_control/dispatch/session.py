@@ -108,7 +108,7 @@ class Session:
         self.total = total
         #: The resources that the machine's processes use; None before the first heartbeat.
         self.used: node_pb2.ResourceAmounts | None = None
-        #: Why the node takes no new sandboxes now; empty: it takes them.
+        #: Why the node takes no new sandboxes now; empty means that it takes them.
         self.shortage = ""
         #: The images and the inventory that the agent has reported last, and whether they have
         #: changes that are not proposed yet.
@@ -172,7 +172,10 @@ class NodePace:
         self._due_s: dict[str, float] = {}
 
     def wait_s(self, name: str) -> float:
-        """Return for how long a node must wait before its next message; 0: it need not."""
+        """Return for how long a node must wait before its next message.
+
+        0 means that it need not.
+        """
         now_s = asyncio.get_running_loop().time()
         return max(0.0, self._due_s.get(name, now_s) - now_s - _BURST_MAX_S)
 

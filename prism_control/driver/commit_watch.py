@@ -30,7 +30,7 @@ class CommitWatch:
         self._core = core
         self._wake = wake
         self._timer: asyncio.TimerHandle | None = None
-        #: The scheduled announcement; None: there is none.
+        #: The scheduled announcement; None if there is none.
         self._announcement: asyncio.TimerHandle | None = None
         #: Loop time before which there is no other announcement.
         self._next_announcement_s = 0.0

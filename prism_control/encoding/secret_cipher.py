@@ -176,14 +176,14 @@ class SecretCipher:
                 return key_id
         if not self._ciphers and not any(known):
             return ""
-        raise _error(self.disagreement())
+        raise _error(self.describe_key_mismatch())
 
     def common_key(self) -> str:
         """Return the first key that all members are known to have; empty if there is none."""
         reported = [self._reported.get(member.id, frozenset()) for member in self.members()]
         return next((key for key in self._ciphers if all(key in keys for keys in reported)), "")
 
-    def disagreement(self) -> str:
+    def describe_key_mismatch(self) -> str:
         """Return a message that names the members with different keys, or an empty string."""
         others = [
             member.name

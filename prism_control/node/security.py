@@ -44,7 +44,7 @@ class Security:
         confirm: Returns when the state has all writes that were acknowledged before.
 
     Attributes:
-        signer: Signs the certificates of agents; None: this node cannot.
+        signer: Signs the certificates of agents; None means that this node cannot.
 
     Raises:
         StartupError: The files of the authority cannot be read or written.

@@ -43,19 +43,20 @@ class NodeSettings:
         strict_join: Whether to exit if there is no cluster after a minute.
         batching: How requests are batched into log entries.
         snapshots: When to take snapshots.
-        audit: Records the calls of the API; None: they are not recorded.
-        login: The identity provider with which people log in; None: they need a token.
+        audit: Records the calls of the API; None means that they are not recorded.
+        login: The identity provider with which people log in; None means that they need a token.
         providers: Directory with the programs that start and stop nodes.
         region_api: The addresses at which other regions reach this cluster; if empty, they use the
             addresses of its control nodes.
         copies: How many nodes keep each new snapshot and saved image.
-        cost_max: Maximum hourly cost of the nodes of all node groups; 0: no limit.
-        authority_key: Key of the authority in --tls-ca; None: there is none.
+        cost_max: Maximum hourly cost of the nodes of all node groups; 0 means no limit.
+        authority_key: Key of the authority in --tls-ca; None if there is none.
         insecure: Whether to work without TLS, and without tokens until there is one.
-        join_token: Admits this node to a running cluster; empty: it has none.
-        join_secret: Admits the control nodes that have the same one; empty: there is none.
-        operator_token: A token that gets the operator role; empty: there is none.
-        agent_flags: Further flags for the agent beside this node; None: it starts no agent.
+        join_token: Admits this node to a running cluster; empty means that it has none.
+        join_secret: Admits the control nodes that have the same one; empty if there is none.
+        operator_token: A token that gets the operator role; empty if there is none.
+        agent_flags: Further flags for the agent beside this node; None means that it starts no
+            agent.
         secrets_keys: The keys that encrypt secrets; none: secrets are not encrypted.
     """
 

@@ -123,7 +123,7 @@ class NodeStatus:
                 f"unreachable: {names}; {max(spare, 0)} more control nodes can fail before writes "
                 "stop: check the log of each one, and start it again"
             )
-        if disagreement := self._cipher.disagreement():
+        if disagreement := self._cipher.describe_key_mismatch():
             warnings.append(disagreement)
         if self._driver.leads and (unreadable := self._cipher.explain_unreadable()):
             warnings.append(

@@ -59,7 +59,8 @@ class Progress:
         self.announce_up_to = 0
         #: Latest read round that the follower has confirmed (thesis 6.4).
         self.read_round = 0
-        #: Highest command version that the member can apply; 0: it has not replied in this term.
+        #: Highest command version that the member can apply; 0 means that it has not replied in
+        #: this term.
         self.command_version = 0
         #: REPLICATE only: (last index, size in bytes) of each unanswered message, ascending.
         self._inflight: deque[tuple[int, int]] = deque()

@@ -286,7 +286,10 @@ class Fleet:
         return f"waiting for a new node of the group {group.name}{duration}"
 
     def _describe_limit(self, shape: Shape) -> str:
-        """Return why no more machines start for a shape; empty: no group has such machines."""
+        """Return why no more machines start for a shape.
+
+        An empty value means that no group has such machines.
+        """
         for group in sorted(self._suitable(shape), key=lambda each: each.name in self._unavailable):
             why = self._limit(group) or self.limits.get(group.name, "its provider fails")
             return f"the node group {group.name} cannot grow: {why}"
@@ -405,7 +408,7 @@ class Fleet:
         return [group for *_, group in sorted(ranked, key=lambda item: item[:3])]
 
     def _limit(self, group: NodeGroupRow) -> str:
-        """Return why a group cannot have another machine; empty: it can."""
+        """Return why a group cannot have another machine; empty means that it can."""
         if self._running[group.name] >= group.nodes_max:
             most = group.nodes_max
             return f"it has all its {most} nodes" if most else "it must not have nodes"

@@ -43,7 +43,7 @@ class Scaler:
 
     Args:
         uniform: Source of random numbers, for the names of new machines.
-        cost_max: Maximum hourly cost of all machines, in the unit of `price`; 0: no limit.
+        cost_max: Maximum hourly cost of all machines, in the unit of `price`; 0 means no limit.
     """
 
     def __init__(self, uniform: Uniform, cost_max: int = 0) -> None:

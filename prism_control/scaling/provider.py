@@ -53,7 +53,7 @@ class ExistingMachines(NamedTuple):
         names: The names of the machines.
         ending: Names of the machines that will be reclaimed soon.
         ended: Names of machines that no longer run, but whose remains `stop` must remove.
-        problem: Why a machine cannot start; empty: all can.
+        problem: Why a machine cannot start; empty means that all can.
     """
 
     names: frozenset[str]
@@ -68,8 +68,8 @@ class Providers:
     Args:
         directory: The directory with the programs. Only the administrator of the machine can add
             programs: a client of the API names a provider, but cannot choose what runs.
-        authority: Signs the certificates of new nodes; None: they get none.
-        cost_max: Maximum hourly cost of the machines of all groups; 0: no limit.
+        authority: Signs the certificates of new nodes; None means that they get none.
+        cost_max: Maximum hourly cost of the machines of all groups; 0 means no limit.
     """
 
     def __init__(

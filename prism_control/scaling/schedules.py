@@ -29,7 +29,7 @@ class Schedule(NamedTuple):
     """A weekly time window, with the minimum number of nodes during it.
 
     Attributes:
-        days: Numbers of the days on which it begins; 0: Monday.
+        days: Numbers of the days on which it begins; 0 means Monday.
         begin: The minute of the day at which the window begins.
         end: The minute at which it ends. A value before `begin` means the next day.
         minimum: The smallest number of nodes in this time.

@@ -73,7 +73,8 @@ class _WatchedNode:
         #: Monotonic time from which silence is counted: the last heartbeat or the start of this
         #: leader, plus the time in which the leader itself was stalled.
         self.silent_since_ms = silent_since_ms
-        #: Monotonic time of the last heartbeat that this leader received; None: no heartbeat yet.
+        #: Monotonic time of the last heartbeat that this leader received; None means no heartbeat
+        #: yet.
         self.last_heartbeat_ms = last_heartbeat_ms
         #: No command is proposed again before this time.
         self.retry_ms = 0
@@ -89,7 +90,7 @@ class Liveness:
         nodes: All node rows at the applied index at which this member became leader.
         now_ms: Monotonic time. It counts as the last heartbeat of every node, so that no node is
             lost before this leader has waited for a whole lease.
-        config: Heartbeat intervals and timeouts; None: the defaults.
+        config: Heartbeat intervals and timeouts; None means the defaults.
     """
 
     def __init__(

@@ -291,7 +291,7 @@ class MovePlanner:
                 yield MoveRow(new_id(), source.id, target_id, *bundle.names)
 
     def _choose(self, bundle: Bundle, views: list[NodeView], now_ms: int) -> str:
-        """Return the id of the best node that has failed least often; empty: none is due."""
+        """Return the id of the best node that has failed least often; empty if none is due."""
         failures = {view.row.id: self._failure(bundle, view) for view in views}
         due = (key for key, failure in failures.items() if failure.retry_ms <= now_ms)
         return min(due, key=lambda key: failures[key].attempts, default="")
@@ -300,7 +300,10 @@ class MovePlanner:
         return self._failures.get((bundle.names, target.row.id), _Failure())
 
     def finish(self, move: MoveRow, now_ms: int, problem: str) -> None:
-        """Record that a move has ended. `problem` says why it has failed; empty: it succeeded."""
+        """Record that a move has ended. `problem` says why it has failed.
+
+        An empty value means that it succeeded.
+        """
         key = (move.sandbox_ids, move.volumes), move.target_id
         count = self._failures.pop(key, _Failure()).attempts
         if problem:
@@ -342,7 +345,7 @@ def _is_saved_and_queued(row: SandboxRow) -> bool:
 
 
 def _blocking_sandbox(bundle: Bundle, node: NodeRow) -> str:
-    """Return the name of a sandbox that keeps a bundle from moving now; empty: there is none."""
+    """Return the name of a sandbox that keeps a bundle from moving now; empty if there is none."""
     return next((row.name for row in bundle.sandboxes if not is_at_rest(row, node)), "")
 
 

@@ -79,7 +79,7 @@ class ShapeQueue:
         self.preempt_ms = 0
         self.preempt_failures = 0
         self.retry_ms = 0
-        #: Since when no node has had room for the shape; None: a node has room.
+        #: Since when no node has had room for the shape; None means that a node has room.
         self.waits_since_ms: int | None = None
         #: Whether the sandboxes wait only because room is kept for others.
         self.kept_out = False

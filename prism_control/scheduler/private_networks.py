@@ -85,12 +85,12 @@ class PrivateNetworks:
             self.remove(row.id, before)
 
     def _put(
-        self, sandbox_id: str, shape: Shape, node_id: str, name: str, more: ResourceAmounts
+        self, sandbox_id: str, shape: Shape, node_id: str, name: str, growth_max: ResourceAmounts
     ) -> None:
         network = self._networks.setdefault(name, _Network(node_id, shape.project))
         network.members[sandbox_id], network.nodes[sandbox_id] = shape, node_id
         self._network_of_sandbox[sandbox_id] = name
-        self._update_network(network, more)
+        self._update_network(network, growth_max)
 
     def remove(self, sandbox_id: str, freed: ResourceAmounts) -> None:
         """Record that a sandbox has left its node and freed resources. Ignore an unknown id."""
@@ -108,10 +108,10 @@ class PrivateNetworks:
         network = self._networks.get(self._network_of_sandbox.get(row.id, ""))
         return network.kept if network and network.node_id == view.row.id else NO_RESOURCES
 
-    def _update_network(self, network: _Network, more: ResourceAmounts) -> None:
-        """Update a network's node and reservation. The reservation may grow by up to `more`."""
+    def _update_network(self, network: _Network, growth_max: ResourceAmounts) -> None:
+        """Update a network's node and reservation. The reservation may grow by up to `growth_max`."""
         if network.node_id in network.nodes.values():
-            self._reserve(network, plus(network.kept, more))
+            self._reserve(network, plus(network.kept, growth_max))
         else:
             self._reserve(network, NO_RESOURCES)
             network.node_id = next(iter(network.nodes.values()), "")

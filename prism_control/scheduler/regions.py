@@ -42,7 +42,7 @@ class Offer(Struct, array_like=True):
     """The room on all nodes of one kind, or on those that a node group can still start.
 
     Attributes:
-        features: Their runtimes, "egress" and "images"; None: nothing is known about these nodes.
+        features: Their runtimes, "egress" and "images"; None if they are not known.
         price: The price of a GiB of memory for an hour; 0 for nodes that run anyway.
         capacity: The highest capacity of a single node, for each resource.
         largest: The highest free amount on a single node, for each resource.

@@ -252,7 +252,7 @@ class ReplicaPlanner:
     def _choose(
         self, machine: Machine, nodes: _Nodes, gap: _Gap, now_ms: int
     ) -> ReplicaTask | None:
-        """Return the task that fills a gap; None: no node can do that now."""
+        """Return the task that fills a gap; None means that no node can do that now."""
         catalogue, pauses = machine.catalogue, self._backoffs.get(gap, {})
         row = catalogue.rows[gap.reference]
         busy = self._tasks_by_node[lane := _lane_of(catalogue, gap)]

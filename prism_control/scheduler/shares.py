@@ -35,7 +35,7 @@ class ProjectShares:
         self._devices: dict[str, Counter[str]] = {}
         #: Weights by project. The default project is listed only if its weight was changed.
         self._weights: dict[str, int] = {}
-        #: Capacity of all nodes that are not LOST; None: it must be added up again.
+        #: Capacity of all nodes that are not LOST; None means that it must be added up again.
         self._capacity: ResourceAmounts | None = None
 
     def set_weight(self, project: str, weight: int) -> None:

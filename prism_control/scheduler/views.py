@@ -80,7 +80,7 @@ class Shape(NamedTuple):
     returns: bool = False
     #: The capabilities that the runtime must have.
     capabilities: tuple[Capability, ...] = ()
-    #: The kind of machine on which its memory was saved; empty: it has no saved memory.
+    #: The kind of machine on which its memory was saved; empty means that it has no saved memory.
     memory_format: str = ""
     #: The name of `image`, for messages.
     image_name: str = ""
@@ -184,7 +184,8 @@ class NodeView:
     def __init__(self, row: NodeRow, held: ResourceAmounts, leader_host: str) -> None:
         #: Latest load average, divided by the number of cores.
         self.load_per_core = 0.0
-        #: Why the node takes no new sandboxes now, from its latest heartbeat; empty: it takes them.
+        #: Why the node takes no new sandboxes now, from its latest heartbeat; empty means that it
+        #: takes them.
         self.shortage = ""
         #: The latest images that the node has, but perhaps has not reported yet.
         self.expected_images: deque[str] = deque(maxlen=_EXPECTED_IMAGES_MAX)

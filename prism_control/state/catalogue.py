@@ -104,7 +104,10 @@ class Catalogue:
         return self.named(name) or self.named(add_owner(SHARED, split_owner(name)[1]))
 
     def reference_of(self, name: str) -> str:
-        """Return the reference to which a name resolves, even of an UNKNOWN object; empty: none."""
+        """Return the reference to which a name resolves, even of an UNKNOWN object.
+
+        An empty value means that there is none.
+        """
         if self._names and (row := self.resolve(name)) is not None:
             return row.reference
         return self.unknown(name)
@@ -144,7 +147,10 @@ class Catalogue:
         return ""
 
     def name_of(self, reference: str) -> str:
-        """Return the name under which users see an object or a pulled image; empty: none."""
+        """Return the name under which users see an object or a pulled image.
+
+        An empty value means that there is none.
+        """
         if (row := self.rows.get(reference)) is not None:
             return row.name if row.is_named else ""
         if is_object(reference):
@@ -178,7 +184,10 @@ class Catalogue:
         return row.reference in self._pins
 
     def image_of(self, reference: str) -> str:
-        """Return the reference of the image of a snapshot, or of an image itself; empty: none."""
+        """Return the reference of the image of a snapshot, or of an image itself.
+
+        An empty value means that there is none.
+        """
         row = self.rows.get(reference)
         return "" if row is None else row.parent if row.is_snapshot else reference
 
@@ -251,7 +260,7 @@ class Catalogue:
         return [row for row in rows if row.kind is not Kind.BASE or self.is_pinned(row)]
 
     def store_of(self, row: SavedRow) -> str:
-        """Return the object store that has a replica; empty: none has."""
+        """Return the object store that has a replica; empty if none has."""
         copy = self.stored.copies.get(row.reference)
         return "" if copy is None else copy.folder.store
 

@@ -5,8 +5,9 @@ for each command, and events for all changes. Commands are stored on disk and se
 may run the previous or the next release, so:
 
 - Never reuse a tag. Add new fields at the end, with a default.
-- `project` is the project in which a command looks for its sandbox; empty: the default project.
-- For a new command, a new field, or a new meaning of one, raise `VERSION`. Use it only when
+- `project` is the project in which a command looks for its sandbox; empty means the default
+project. - For a new command, a new field, or a new meaning of one, raise `VERSION`. Use it only
+when
   `Machine.command_version` has reached this version: then all members know it (docs/adr/0023).
 """
 
@@ -57,7 +58,7 @@ class CreateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=1):
     """Creates a sandbox. Result: Ok, or Refused with ALREADY_EXISTS or REQUEST_ID_REUSED.
 
     Attributes:
-        request_id: Idempotency key; empty: none.
+        request_id: Idempotency key; empty if there is none.
         fingerprint: Digest of the request, at most 32 bytes.
         sandbox_id: Chosen by the API; never used before.
         name: Unique among the sandboxes of the project that are not DELETED.
@@ -324,12 +325,13 @@ class UpdateSandbox(Struct, frozen=True, array_like=True, gc=False, tag=13):
 
     Attributes:
         labels: Labels to set; an empty value removes the label.
-        ttl_ms: The time to live from now on; 0: unchanged.
-        cpu_millicores: The new CPU limit; 0: unchanged. The same applies to the following limits.
-        egress: The new network rules; None: unchanged.
-        reserved_cpu_millicores: The new CPU reservation; 0: unchanged.
+        ttl_ms: The time to live from now on; 0 means unchanged.
+        cpu_millicores: The new CPU limit; 0 means unchanged. The same applies to the following
+            limits.
+        egress: The new network rules; None means unchanged.
+        reserved_cpu_millicores: The new CPU reservation; 0 means unchanged.
         reserved_memory_bytes: The same for memory.
-        added_egress: Network rules to add to the existing ones; None: none.
+        added_egress: Network rules to add to the existing ones; None if there is none.
     """
 
     request_id: str
@@ -420,8 +422,8 @@ class SetNodeImages(Struct, frozen=True, array_like=True, gc=False, tag=18):
 
     Attributes:
         images: Short references of the images, except `host`.
-        gone: References of objects that the node no longer has; None: `inventory` is the complete
-            list, not a difference.
+        gone: References of objects that the node no longer has; None means that `inventory` is the
+            complete list, not a difference.
     """
 
     node_id: str

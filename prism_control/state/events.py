@@ -30,7 +30,7 @@ class SandboxChanged(Struct, frozen=True, gc=False):
     """A sandbox was created or changed.
 
     Attributes:
-        previous: The row before the change; None: the sandbox was created.
+        previous: The row before the change; None means that the sandbox was created.
     """
 
     row: SandboxRow
@@ -43,7 +43,7 @@ class SandboxChanged(Struct, frozen=True, gc=False):
 
     @property
     def previous_state(self) -> SandboxState | None:
-        """The state before the change; None: the sandbox was created."""
+        """The state before the change; None means that the sandbox was created."""
         return None if self.previous is None else self.previous.state
 
 
@@ -51,7 +51,7 @@ class NodeChanged(Struct, frozen=True, gc=False):
     """A node was added or changed.
 
     Attributes:
-        previous: The row before the change; None: the node registered for the first time.
+        previous: The row before the change; None means that the node registered for the first time.
     """
 
     row: NodeRow
@@ -78,7 +78,7 @@ class RegistryLoginsChanged(Struct, frozen=True, gc=False):
     """Credentials for an image registry were stored or removed.
 
     Attributes:
-        project: The project whose credentials they are; empty: the cluster's.
+        project: The project whose credentials they are; empty means the cluster's.
     """
 
     revision: int

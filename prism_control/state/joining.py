@@ -31,7 +31,7 @@ class JoinToken(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         digest: SHA-256 of the secret.
         is_for_control: It admits control nodes instead of agents.
-        expire_ms: When it expires; 0: never.
+        expire_ms: When it expires; 0 means never.
         member: Name of the control node that has created the token for its own machine. Such a
             token admits only one agent.
         address: If set, the token has no secret, and admits the control node at this Raft address.
@@ -61,7 +61,7 @@ class Admission(Struct, frozen=True, array_like=True, gc=False):
         id: The certificates must contain it. Empty: the node was removed, and none is valid.
         token: Digest of the token with which the agent has joined.
         authority: Fingerprint of the authority that has signed its certificate.
-        register_ms: Deadline for the agent's registration; 0: the agent has registered.
+        register_ms: Deadline for the agent's registration; 0 means that the agent has registered.
     """
 
     name: str

@@ -208,7 +208,7 @@ class Machine:
         return self._tables.image_owner(project)
 
     def creates_per_second(self, project: str) -> int:
-        """Return how many sandboxes a project may create per second; 0: no limit."""
+        """Return how many sandboxes a project may create per second; 0 means no limit."""
         index = self._tables.project_indexes.get(project)
         return 0 if index is None else index.quota.creates_per_second
 
@@ -451,7 +451,7 @@ class Machine:
         return next((p.id for p in access.projects if p.name == project), None) if access else None
 
     def isolation(self, project: str) -> str:
-        """Return the weakest runtime that the sandboxes of a project may have; empty: any."""
+        """Return the weakest runtime that the sandboxes of a project may have; empty means any."""
         row = self._tables.projects.get(project)
         return "" if row is None else row.isolation
 

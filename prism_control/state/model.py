@@ -150,7 +150,7 @@ class SavedMemory(Struct, frozen=True, array_like=True, gc=False):
     """The checkpoint of a sandbox that is paused to disk: its saved memory (docs/adr/0166).
 
     Attributes:
-        copy: Reference of a snapshot with the same disk and memory; empty: there is none yet.
+        copy: Reference of a snapshot with the same disk and memory; empty if there is none yet.
         may_have_run: Whether a node may have resumed the sandbox since the save. Then the copy must
             not be resumed, because the programs would run twice.
         name: The name under which users find the copy.
@@ -222,14 +222,14 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         end_ms: When it became STOPPED, FAILED, LOST or DELETED; 0 before that.
         acknowledged: Whether the node has reported this generation at least once.
         placement: Why it is PENDING; at most REFUSALS_MAX nodes.
-        project: Name of its project; empty: the default project.
+        project: Name of its project; empty means the default project.
         preemption: A message for users: which sandboxes it has preempted, or which sandbox has
             preempted it.
         displaced_by: Id of the sandbox that has preempted it; empty when it is placed again.
         claimed_node_id: With the reason PREEMPTING: the node on which a place is freed for it.
         interrupted_by: The reason for which it was last rescheduled.
-        memory_format: The format that a node must support to resume its saved memory; empty: the
-            memory cannot be saved.
+        memory_format: The format that a node must support to resume its saved memory; empty means
+            that the memory cannot be saved.
         saved: Set from the time its memory is saved until it runs again.
         state_before_loss: Set while it is LOST, for the case that its node returns with it.
         pin: The object that it protects from garbage collection: first `spec.image_object`. For a
@@ -237,7 +237,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         image_digest: The digest of its image, as its node has reported it.
         restore: Set from the restore request until the node reports that the restored sandbox has
             started.
-        restored_revision: The `Restore.revision` of the last restore that took effect; 0: none.
+        restored_revision: The `Restore.revision` of the last restore that took effect; 0 if there
+            is none.
         failed_restore: The last restore that has failed.
         recovery: Set if it has recovered from a step of its history.
         wait_reason: NO_SUITABLE_NODE or NODE_GROUP_CANNOT_GROW if `message` describes one of these
@@ -401,7 +402,10 @@ def keeps_files_in_drain(row: SandboxRow) -> bool:
 
 
 def gang_of(row: SandboxRow) -> str:
-    """Return the id of the gang with which the sandbox is started and preempted; empty: none."""
+    """Return the id of the gang with which the sandbox is started and preempted.
+
+    An empty value means that there is none.
+    """
     gang = row.spec.gang
     return gang.id if gang is not None and gang.together else ""
 

@@ -119,7 +119,7 @@ class InstanceRow(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         change_ms: When the state has last changed.
-        admission: The only admission that its certificates may contain; empty: not known yet.
+        admission: The only admission that its certificates may contain; empty if not known yet.
     """
 
     name: str
@@ -170,9 +170,11 @@ class ChangeInstances(Struct, frozen=True, array_like=True, gc=False, tag=54):
     Attributes:
         changes: The new states.
         gone: Names of machines that do not exist any more.
-        problems: By group: why its provider has failed; empty: it works.
-        limits: By group: why it cannot grow, although sandboxes wait for it; empty: it can.
-        waiting: The number of sandboxes that wait for room, for the group's notes; -1: unchanged.
+        problems: By group: why its provider has failed; empty means that it works.
+        limits: By group: why it cannot grow, although sandboxes wait for it; empty means that it
+            can.
+        waiting: The number of sandboxes that wait for room, for the group's notes; -1 means
+            unchanged.
         all_known: Names of the groups in which each machine of the provider has a row.
     """
 

@@ -135,5 +135,5 @@ def offers(node: NodeRow, capability: Capability) -> bool:
 
 
 def object_store_of(node: NodeRow) -> str:
-    """Return the object store that a node has; empty: none."""
+    """Return the object store that a node has; empty if there is none."""
     return next((value for key, value in node.labels if key == OBJECT_STORE_LABEL), "")

@@ -89,7 +89,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
         copies: How many replicas it should have.
         origin: The region in which the object was created, if that is another region. Then the
             object is only a cached copy here.
-        expire_ms: When its name is removed; 0: never.
+        expire_ms: When its name is removed; 0 means never.
         details: For a snapshot: its prism.snapshot.v1.Snapshot, encoded, without the replicas.
         request_id: For a snapshot: the request id of the call that has created it.
         sandbox_id: The sandbox of a snapshot.
@@ -169,7 +169,7 @@ class Lease(Struct, frozen=True, array_like=True, gc=False):
         id: See `prism_daemon_base.objects`.
         holder: Identifies the call on the leader that holds the lease. The collector ends leases
             whose calls are no longer running.
-        pin: The object from which the saved sandbox has started; empty: none.
+        pin: The object from which the saved sandbox has started; empty if there is none.
         mounted: The objects that this sandbox mounts.
     """
 
@@ -279,7 +279,8 @@ class PinMounts(Struct, frozen=True, array_like=True, gc=False, tag=136):
     Attributes:
         name: The short name of the tag that the sandboxes' node has pulled, or empty.
         digest: The digest to which that node has resolved the tag.
-        save: Adds that image as an object without a name; None: the image is an object already.
+        save: Adds that image as an object without a name; None means that the image is an object
+            already.
     """
 
     sandbox_ids: tuple[str, ...]

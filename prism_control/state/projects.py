@@ -22,7 +22,7 @@ UNCHANGED: Final = -1
 
 
 class Quota(Struct, frozen=True, array_like=True, gc=False):
-    """Limits for all sandboxes and volumes of a project together; 0: no limit.
+    """Limits for all sandboxes and volumes of a project together; 0 means no limit.
 
     A sandbox counts with its limits from its creation until it is DELETED, and a volume with its
     size. While it is SAVED, it counts no CPU and no devices, and its memory counts as disk space.
@@ -97,14 +97,14 @@ class ProjectRow(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         request_id: Request id of its creation, so that a repeated request succeeds.
         create_revision: Unique among all projects, also among deleted ones.
-        region: Id of the cluster in which it was created; empty: this one.
-        regions: Patterns of the regions in which its sandboxes and data may be; empty: all.
+        region: Id of the cluster in which it was created; empty means this one.
+        regions: Patterns of the regions in which its sandboxes and data may be; empty means all.
         placement: For sandboxes whose request leaves the choice of the region to the cluster.
         id: Random, and the same in all regions; empty for the default project. Rights belong to
             the id, because a later project of the same name may belong to other people.
         downloads: The default download mode for new sandboxes that have a network.
-        isolation: The weakest runtime that its sandboxes may have; empty: any.
-        history_ms: The default retention of the history of new sandboxes; 0: no history.
+        isolation: The weakest runtime that its sandboxes may have; empty means any.
+        history_ms: The default retention of the history of new sandboxes; 0 means no history.
     """
 
     name: str
@@ -145,7 +145,8 @@ class UpdateProject(Struct, frozen=True, array_like=True, gc=False, tag=31):
         name: Empty: the default project.
         quota: The new limits; a limit that is UNCHANGED keeps its value.
         weight: The new weight, or UNCHANGED.
-        regions, placement, downloads, isolation, history_ms: As in `ProjectRow`; None: unchanged.
+        regions, placement, downloads, isolation, history_ms: As in `ProjectRow`; None means
+            unchanged.
     """
 
     name: str

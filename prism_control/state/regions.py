@@ -32,7 +32,7 @@ class RegionRow(Struct, frozen=True, array_like=True, gc=False):
         change_ms: When the row was changed, by the clock of the region that has changed it.
         is_gone: The region has left. The row stays as a tombstone, so that no other region adds it
             again.
-        authority: The certificate of its authority in PEM; empty: it does not use TLS.
+        authority: The certificate of its authority in PEM; empty means that it does not use TLS.
     """
 
     name: str

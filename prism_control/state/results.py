@@ -108,7 +108,7 @@ class Leased(Struct, frozen=True, gc=False):
 
 
 class HistoriesSaved(Struct, frozen=True, gc=False):
-    """For each version of a history: why it was refused; empty: it was added."""
+    """For each version of a history: why it was refused; empty means that it was added."""
 
     #: A refusal after which the node may offer the same steps again.
     AGAIN: ClassVar[str] = "the leader has changed meanwhile"

@@ -28,9 +28,9 @@ class SandboxFilter(NamedTuple):
     """Which sandboxes a list or a watch shows. The default filter matches all.
 
     Attributes:
-        project: Name of their project; None: any project.
-        states: States in which they may be; empty: any state.
-        node: Id or name of their node; empty: any node.
+        project: Name of their project; None means any project.
+        states: States in which they may be; empty means any state.
+        node: Id or name of their node; empty means any node.
         labels: Labels that they must have.
         name_part: Text in their name, or at the beginning of their id.
     """

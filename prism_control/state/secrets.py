@@ -26,7 +26,7 @@ class SecretRow(Struct, frozen=True, array_like=True, gc=False):
         update_ms: When the value was stored.
         hosts: The hosts that receive the secret: agents add it to the requests of sandboxes to
             these hosts. Empty: sandboxes get the value itself.
-        header: Header for the hosts, with "{}" in place of the value; empty: agents replace the
+        header: Header for the hosts, with "{}" in place of the value; if empty, agents replace the
             placeholder.
     """
 
@@ -81,7 +81,7 @@ class RegistryLogin(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         registry: Its address, as HOST or HOST:PORT.
-        project: The project that has this login; empty: the cluster.
+        project: The project that has this login; empty means the cluster.
     """
 
     registry: str

@@ -76,7 +76,7 @@ class EgressRow(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         target: An address range a.b.c.d/n, or a DNS name.
         protocol: The number of prism.sandbox.v1.TransportProtocol.
-        ports: First and last port of each range, in order; empty: all ports.
+        ports: First and last port of each range, in order; empty means all ports.
     """
 
     target: str
@@ -152,7 +152,7 @@ class ImageMount(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         image: Its name, with the owner.
-        digest: The `SavedRow.id` that the object must have; empty: any.
+        digest: The `SavedRow.id` that the object must have; empty means any.
         pin: The reference of the object; empty: none yet. The state machine sets it only once.
     """
 
@@ -187,24 +187,25 @@ class Spec(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         for_agent: The other fields, as an encoded prism.sandbox.v1.SandboxSpec. The API has checked
             them; the state only stores and compares the bytes (docs/adr/0145).
-        ttl_ms: Time from creation to deletion; 0: no limit.
+        ttl_ms: Time from creation to deletion; 0 means no limit.
         runtime: Empty: the best runtime of the node.
         priority: A higher priority is placed first, and stopped last if the node is out of memory.
-        egress: The permitted network destinations; None: no network.
-        private: The network that it shares with other sandboxes; None: none.
+        egress: The permitted network destinations; None means no network.
+        private: The network that it shares with other sandboxes; None if there is none.
         volumes: The volumes, in the order of their paths.
         secrets: The secrets, in the order of the request.
         reserved_cpu_millicores: The CPU that the node reserves for it; None: as much as the limit.
         reserved_memory_bytes: The same for memory.
         devices: The devices that it gets exclusively.
-        gang: The sandboxes that were created together with it; None: none.
+        gang: The sandboxes that were created together with it; None if there is none.
         downloads: As in prism.sandbox.v1.SandboxSpec, with the owner; see `owned_downloads`.
         memory_format: The format that a node must support to resume the memory in its snapshot;
             empty: there is no saved memory.
         privileged: Whether its programs need all privileges in their kernel.
-        image_object: The reference of the object that `image` meant at the create; empty: none. In
-            a command it is only a hint for the scheduler: the state machine looks the name up.
-        history_ms: How long its history is kept; 0: it has none.
+        image_object: The reference of the object that `image` meant at the create; empty if there
+            is none. In a command it is only a hint for the scheduler: the state machine looks the
+            name up.
+        history_ms: How long its history is kept; 0 means that it has none.
         image_mounts: The images and snapshots that it mounts.
     """
 

@@ -34,11 +34,11 @@ class TokenRow(Struct, frozen=True, array_like=True, gc=False):
         name: Unique: NAME, or PROJECT/NAME outside the default project. A token that a login has
             created is called PERSON#NUMBER.
         role: The number of prism.access.v1.Role.
-        project: The project for which the token is valid; empty: the default project. A token with
-            the role of an operator is valid for all projects.
+        project: The project for which the token is valid; empty means the default project. A token
+            with the role of an operator is valid for all projects.
         digest: SHA-256 of the secret.
         create_ms: When the current secret was created.
-        expire_ms: When the token expires; 0: never.
+        expire_ms: When the token expires; 0 means never.
         project_id: Id of the project. A later project of the same name has another one.
     """
 

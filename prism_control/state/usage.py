@@ -52,7 +52,7 @@ class NodeTotals(Struct, frozen=True, array_like=True, gc=False):
     """The total usage of one project on one node, since the node has begun its ledger.
 
     Attributes:
-        project: Name of the project; empty: the default project.
+        project: Name of the project; empty means the default project.
         ledger_id: The ledger of the node. A node that has lost its data begins another one.
         day: Day of the last change, in days since 1970. Empty in a command.
     """

@@ -19,8 +19,8 @@ class VolumeRow(Struct, frozen=True, array_like=True, gc=False):
         node_id: The node that has the files. Empty until the first sandbox with it is placed.
             A network volume only has a node as long as a sandbox with it is placed there.
         node_name: The name of this node at that time.
-        directory: Id of the directory that several nodes have and that has the files; empty: the
-            volume is on a node's disk.
+        directory: Id of the directory that several nodes have and that has the files; empty means
+            that the volume is on a node's disk.
         epoch: Number of times that a network volume got a node.
         last_use: The node requirements of the volume's last sandbox. The volume only moves to
             a node on which such a sandbox can run. None for a network volume, or if it has no node

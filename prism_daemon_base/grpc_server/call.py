@@ -84,7 +84,7 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         connection: The client's connection.
         stream_id: The HTTP/2 stream id of the call.
         request: The parsed request headers.
-        deadline_s: When the call must have ended, by the clock of the event loop; None: never.
+        deadline_s: When the call must have ended, by the clock of the event loop; None means never.
         message_bytes_max: Maximum size of one message, in both directions.
     """
 
@@ -101,9 +101,10 @@ class ServerCall(grpc.aio.ServicerContext[Any, Any]):
         #: Whether the client has cancelled the call, or its connection was lost.
         self.is_closed = False
         self.task: asyncio.Task[None] | None = None
-        #: Transforms each encoded response before it is sent; None: responses are sent unchanged.
+        #: Transforms each encoded response before it is sent; None means that responses are sent
+        #: unchanged.
         self.edit_response: Callable[[bytes], bytes] | None = None
-        #: The call's handle in `Deadlines`; 0: the call has no deadline.
+        #: The call's handle in `Deadlines`; 0 means that the call has no deadline.
         self.deadline = 0
         self._connection = connection
         self._stream_id = stream_id

@@ -97,9 +97,9 @@ class CallGuard:
     Args:
         metrics: Counts the calls.
         limiter: Limits the calls in progress.
-        identify: Authenticates and authorizes each call; None: all callers are equal.
-        audit: Records the calls; None: they are not recorded.
-        route: Forwards calls that another server must serve; None: nothing is forwarded.
+        identify: Authenticates and authorizes each call; None means that all callers are equal.
+        audit: Records the calls; None means that they are not recorded.
+        route: Forwards calls that another server must serve; None means that nothing is forwarded.
     """
 
     def __init__(

@@ -41,7 +41,7 @@ class Listener:
     Args:
         bound: The socket. The listener closes it.
         clients: The connections of the server, to which new ones are added.
-        encryption: The TLS context; None: the connections are not encrypted.
+        encryption: The TLS context; None means that the connections are not encrypted.
     """
 
     def __init__(

@@ -45,9 +45,9 @@ class RpcServer:
         metrics: Counts the calls.
         message_bytes_max: Maximum size of one message, in both directions.
         limiter: Limits the calls in progress; by default a new `CallLimiter`.
-        identify: Authenticates and authorizes each call; None: all callers are equal.
-        audit: Records the calls; None: they are not recorded.
-        route: Forwards calls that another server must serve; None: nothing is forwarded.
+        identify: Authenticates and authorizes each call; None means that all callers are equal.
+        audit: Records the calls; None means that they are not recorded.
+        route: Forwards calls that another server must serve; None means that nothing is forwarded.
 
     Raises:
         StartupError: The HTTP/2 library is missing.

@@ -37,7 +37,7 @@ class Owners:
     """Determines the owners of unpacked files.
 
     Attributes:
-        owner_of: Returns the user and group id for an entry; None: leave the file as created. It
+        owner_of: Returns the user and group id for an entry; if None, leave the file as created. It
             may raise PrismError.
         are_kept: Whether files keep the owners of the originals. Otherwise they lose their
             set-user-id and set-group-id bits, ACLs and capabilities, which would grant privileges

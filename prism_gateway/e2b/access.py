@@ -29,7 +29,7 @@ class SignedUrl:
         operation: "read" or "write".
         user: The user, exactly as it appears in the URL.
         signature: The signature.
-        expiration: Seconds since 1970 until which the URL is valid; empty: always.
+        expiration: Seconds since 1970 until which the URL is valid; empty means always.
     """
 
     path: str

@@ -54,20 +54,22 @@ class Record:
 
     Attributes:
         metadata: Key-value pairs that the client has chosen.
-        template: Name of the template; empty: the default of the image.
-        user: User of commands and files if a request names none; empty: the default of the image.
+        template: Name of the template; empty means the default of the image.
+        user: User of commands and files if a request names none; empty means the default of the
+            image.
         directory: Where commands begin if a request names no directory; empty: at the user's home.
         is_open: Whether commands and files need no access token.
         has_open_interpreter: Whether the code interpreter needs no access token.
         is_private: Whether the ports need an access token.
         is_e2b: Whether the sandbox was created by this API.
         public_ports: Ports that everybody may reach.
-        pause_s: Time in seconds after which a running sandbox is paused; 0: it is deleted then.
+        pause_s: Time in seconds after which a running sandbox is paused; 0 means that it is deleted
+            then.
         end_s: When to pause it instead, in seconds since 1970. Applies only until the next pause.
         retention_s: Time in seconds after which a paused sandbox is deleted.
         keeps_memory: Whether its programs continue after the pause.
         wakes: Whether requests wake the sandbox.
-        host: The header `Host` that programs get, with ${PORT}; empty: the request's header.
+        host: The header `Host` that programs get, with ${PORT}; empty means the request's header.
     """
 
     metadata: Mapping[str, str] = field(default_factory=dict)

@@ -26,8 +26,9 @@ class Settings:
         image: Image of the template `base`, and of all other templates of E2B itself.
         domain: The domain that clients append to `PORT-SANDBOX.`, with the port unless it is 443.
         has_internet: Whether sandboxes can connect to the internet, unless the client forbids it.
-        image_key: Key of the metadata whose value is the image of a new sandbox; empty: none.
-        history_s: The option `history` of new sandboxes; None: its default.
+        image_key: Key of the metadata whose value is the image of a new sandbox; empty if there is
+            none.
+        history_s: The option `history` of new sandboxes; None means its default.
     """
 
     access: Access

@@ -40,8 +40,8 @@ class Access:
 
     Attributes:
         is_open: Whether it needs no token of the cluster.
-        new_host: The header `Host` for the program; empty: the request's header.
-        refusal: The response if the request needs a token and shows none; None: the usual one.
+        new_host: The header `Host` for the program; empty means the request's header.
+        refusal: The response if the request needs a token and shows none; None means the usual one.
     """
 
     is_open: bool
@@ -54,7 +54,7 @@ class Credentials:
     """The credentials that a request presents.
 
     Attributes:
-        secret: A token or a ticket; empty: nothing.
+        secret: A token or a ticket; empty means nothing.
         wants_cookie: Whether a browser opens a signed URL, and needs a cookie for later requests.
         is_link: Whether the secret comes from a signed URL or its cookie, and not from a program.
     """
@@ -104,7 +104,7 @@ def find_credentials(scope: Scope, target: SandboxPort, ticket: str) -> Credenti
     Args:
         scope: The request.
         target: The port that it is for.
-        ticket: The ticket in the path; empty: none.
+        ticket: The ticket in the path; empty if there is none.
 
     Raises:
         RefusedError: The ticket is for another port, or another site makes the request with the

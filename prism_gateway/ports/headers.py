@@ -66,7 +66,7 @@ def to_program(headers: Iterable[tuple[bytes, bytes]], scheme: str, new_host: st
     Args:
         headers: The headers of the client.
         scheme: The scheme of the URL.
-        new_host: The new value of `Host`; empty: keep the client's value.
+        new_host: The new value of `Host`; if empty, keep the client's value.
     """
     end_to_end = _without_hop_by_hop(headers)
     host = next((value for name, value in end_to_end if name == b"host"), b"")

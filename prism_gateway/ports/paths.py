@@ -46,7 +46,7 @@ class PortPath:
 
     Attributes:
         target: The port.
-        ticket: The ticket in the path; empty: none.
+        ticket: The ticket in the path; empty if there is none.
         prefix: The part of the path that the program does not see, without a slash at its end.
     """
 

@@ -31,9 +31,9 @@ class Tunnel:
         target: The port.
         secret: The client's token or ticket, whose permissions apply. Empty: the gateway's own
             permissions apply.
-        permissions: Allow direct connections; None: the data pass a control node.
-        idle_timeout_s: Time without data in either direction after which `read` fails; None: no
-            limit.
+        permissions: Allow direct connections; None means that the data pass a control node.
+        idle_timeout_s: Time without data in either direction after which `read` fails; None means
+            no limit.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Tunnel:
         self._permissions = permissions
         #: Equal for tunnels to the same port with the same permissions.
         self.key = (connection, target, secret)
-        #: The connection to the agent; None: the data pass a control node.
+        #: The connection to the agent; None means that the data pass a control node.
         self.direct: DirectStream | None = None
         self._stream: RequestStream | None = None
         self._idle_timeout_s = idle_timeout_s

@@ -60,7 +60,7 @@ class Route:
         template: Path with variables, such as "/v1/sandboxes/{sandbox}".
         body: Field of the request that the HTTP body holds; "*": all that are not in the path;
             empty: there is no body, and the fields are in the query.
-        response_body: Field of the response that is the HTTP body; empty: the whole response.
+        response_body: Field of the response that is the HTTP body; empty means the whole response.
     """
 
     service: str
@@ -153,7 +153,7 @@ class Router:
         """Return the route for a request, and the values of the variables in its path.
 
         Args:
-            http_method: Such as "GET"; empty: a WebSocket.
+            http_method: Such as "GET"; empty means a WebSocket.
             path: Path as the client has sent it, with percent-encoding.
 
         Raises:

@@ -267,7 +267,7 @@ async def test_warm_spreads_a_suite_over_the_nodes_and_downloads_nothing_twice(
     lazy.proxy.is_down = True
     cached, new = await lazy.prism.images.warm([images[1], f"{images[1]}-new"])
     assert (cached.reason, cached.digest) == ("", results[1].digest)
-    assert "earlier pull" in cached.message
+    assert "cached on the node" in cached.message
     assert new.reason == "REGISTRY_UNREACHABLE"
 
 

@@ -106,7 +106,7 @@ async def test_snapshot_names_are_unique_in_the_cluster(
             assert any(isinstance(each, AlreadyExistsError) for each in results)
             await prism.snapshots.delete("same")
             await one.snapshot("same")  # its name is free at once
-            with pytest.raises(AlreadyExistsError, match="there is a snapshot 'same' already"):
+            with pytest.raises(AlreadyExistsError, match="there is already a snapshot 'same'"):
                 await other.snapshot("same")
     # A sandbox that waits for a node still needs the snapshot.
     with cordoned(cluster, "one"), cordoned(cluster, "two"):

@@ -61,7 +61,7 @@ class _OpenBlob:
     stays_direct: bool
     #: How far the kernel reads ahead with direct I/O.
     ahead_bytes: int
-    #: Descriptors; -1: there is none.
+    #: Descriptors; -1 if there is none.
     device: int = -1
     mount: int = -1
     #: Whether `mount` reads the file itself, and not the device.
@@ -158,7 +158,7 @@ class BlobMounts:
         self._lock = threading.Lock()
         #: The open blobs by id, the most recently used last.
         self._mounted: dict[str, _OpenBlob] = {}
-        #: The FUSE mount, and a pipe that closes when the server exits; -1: there is no server.
+        #: The FUSE mount, and a pipe that closes when the server exits; -1 if there is no server.
         self._fuse_mount = self._liveness_pipe = -1
         #: Wall clock time at which the server was started.
         self._started_s = 0.0

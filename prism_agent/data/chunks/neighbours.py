@@ -84,7 +84,7 @@ class NodeSource:
         self._request = request
         self._timeout_s = _TIMEOUT_S if kind == "neighbour" else _LEADER_TIMEOUT_S
         self._failed_s = float("-inf")
-        #: The error of the last failed call; None: there was none.
+        #: The error of the last failed call; None if there was none.
         self.error: grpc.RpcError | None = None
 
     @property

@@ -105,7 +105,7 @@ class _OpenBlob:
         self.blob = Blob(f"blobs/{blob_id}")
         self._path = f"{self.blob.path}/{FIRST_READS}"
         self._content_chunks = self.blob.index.content_chunks
-        #: The chunks recorded so far; None: recording has ended.
+        #: The chunks recorded so far; None means that recording has ended.
         self._recorded: set[int] | None = set()
         self._end_s = 0.0
         self._allow = functools.partial(library.reads_allow, file)

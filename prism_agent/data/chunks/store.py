@@ -307,7 +307,7 @@ class IndexBuilder:
         self.size_bytes = 0
         #: Bytes stored on the disk. Duplicate chunks count once.
         self.disk_bytes = 0
-        #: Where the content ends and the metadata begins; None: there is only content so far.
+        #: Where the content ends and the metadata begins; None if there is only content so far.
         self.content_bytes: int | None = None
         self._ends = array("Q")
         self._digests = bytearray()

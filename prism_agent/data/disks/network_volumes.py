@@ -63,7 +63,7 @@ class _Claim(msgspec.Struct, omit_defaults=True):
     """The turn of a node with a volume.
 
     Attributes:
-        disk: Name of the file that it uses; empty: it has not decided yet.
+        disk: Name of the file that it uses; empty means that it has not decided yet.
         is_released: Whether it has unmounted the file.
     """
 
@@ -129,7 +129,10 @@ class NetworkVolumes:
 
     @staticmethod
     def of(data: DataDirectory) -> "NetworkVolumes | None":
-        """Return the network volumes of an agent, the same object each time; None: it has none."""
+        """Return the network volumes of an agent, the same object each time.
+
+        None means that it has none.
+        """
         if data.network_volumes is None:
             return None
         return _volumes_of(data.network_volumes, data.state.node_id)

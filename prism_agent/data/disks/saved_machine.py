@@ -96,7 +96,10 @@ def write_header(file: int, saved: SavedMachine | None) -> None:
 
 
 def find_saved(disk: Path) -> SavedMachine | None:
-    """Return the machine that a start with a disk would resume; None: the start is a boot."""
+    """Return the machine that a start with a disk would resume.
+
+    None means that the start is a boot.
+    """
     try:
         with disk.open("rb", buffering=0) as file:
             saved = read_header(file.fileno())

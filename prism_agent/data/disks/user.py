@@ -57,7 +57,7 @@ class GuestMemory(Protocol):
 
     @property
     def obstacle(self) -> str:
-        """Why this guest cannot be saved, such as "it has volumes"; empty: it can."""
+        """Why this guest cannot be saved, such as "it has volumes"; empty means that it can."""
 
     @property
     def is_resumed(self) -> bool:

@@ -69,7 +69,7 @@ class Volumes:
 
     Args:
         data: The agent's data directory.
-        network: The volumes on network storage; None: there are none.
+        network: The volumes on network storage; None if there are none.
     """
 
     #: One lock per volume, held during the mount call: two loop devices on one file would corrupt

@@ -68,7 +68,7 @@ def list_archive(file: IO[bytes], reference: str) -> list[ArchivedImage]:
 
     Args:
         file: The archive, not compressed.
-        reference: Reference for the image; empty: the references in the archive.
+        reference: Reference for the image; empty means the references in the archive.
 
     Raises:
         InvalidArgumentError: The reference is missing or invalid, or does not fit the archive.

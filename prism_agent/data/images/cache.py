@@ -68,7 +68,7 @@ class ImageCache:
         directory: Directory for the records of spare layers; created if necessary.
         chunks: The chunk store.
         table: The image records.
-        limit_bytes: The disk space for images; None: half of the disk.
+        limit_bytes: The disk space for images; None means half of the disk.
         in_use: Returns the digests of the images that must not be removed.
         release: Releases the node's other resources for a blob, such as mounts. Blocking.
         unpacks: Returns whether this node unpacks layers.
@@ -107,7 +107,8 @@ class ImageCache:
         self.uses: Callable[[], Iterable[tuple[str, str]]] = tuple
         #: Called with the digest of an image that was removed.
         self.on_remove: Callable[[str], None] = lambda _: None
-        #: Asks whether an image has a replica elsewhere; None: the leader has not responded.
+        #: Asks whether an image has a replica elsewhere; None means that the leader has not
+        #: responded.
         self.ask_for_replica: Callable[[ImageRecord], Awaitable[bool | None]] = _no_replica_answer
         #: By image digest: the time of the last request to the leader, and the response.
         self._has_replica: dict[str, tuple[float, bool]] = {}
@@ -233,7 +234,7 @@ class ImageCache:
 
         Args:
             layers: Its layers.
-            least_bytes: As in `ImageRecord`; 0: the whole image must stay.
+            least_bytes: As in `ImageRecord`; 0 means that the whole image must stay.
         """
         return {_PART_OF + layers[0].blob: least_bytes} if least_bytes else self.spaces(layers)
 

@@ -57,7 +57,8 @@ class LayerChecks:
         Args:
             name: The image of the layer. The work is charged to its owner.
             layer: The layer.
-            registry: The source of the archive; None: this node has all chunks of the layer.
+            registry: The source of the archive; None means that this node has all chunks of the
+                layer.
 
         Raises:
             PrismError, OSError: The check could not be completed.

@@ -57,8 +57,8 @@ class Credentials:
     last the cluster's credentials.
 
     Args:
-        file: The node's own file, in the format of Docker's config.json; None: it has none. It is
-            read again for each pull.
+        file: The node's own file, in the format of Docker's config.json; None means that it has
+            none. It is read again for each pull.
     """
 
     def __init__(self, file: Path | None) -> None:
@@ -71,7 +71,7 @@ class Credentials:
 
         Args:
             logins: Registry, user name and password of each.
-            owner: The project, as in `OwnedName`; empty: the cluster.
+            owner: The project, as in `OwnedName`; empty means the cluster.
         """
         self._logins[owner] = {
             registry: Login(username, password) for registry, username, password in logins

@@ -40,7 +40,7 @@ class Fetches:
         """Return the lock that serializes transfers, because one transfer can saturate the network.
 
         Args:
-            region: The source region; empty: this region. A slow link between regions does not
+            region: The source region; empty means this region. A slow link between regions does not
                 delay the transfers within this region.
         """
         return self._cross_region_lock if region else self._local_lock

@@ -66,12 +66,13 @@ class ImageConfig:
     """The settings of an OCI image configuration that apply to a sandbox.
 
     Attributes:
-        user: Default user: NAME, UID, NAME:GROUP or UID:GID; empty: root.
+        user: Default user: NAME, UID, NAME:GROUP or UID:GID; empty means root.
         environment: Environment variables for each exec. Variables of the exec override them.
-        working_directory: Default directory of an exec; empty: `/`.
+        working_directory: Default directory of an exec; empty means `/`.
         entrypoint: The first arguments of the image's start command.
         command: Default arguments for the entrypoint, or the whole command.
-        stop_signal: Signal that asks the start command to end, such as SIGTERM; empty: SIGTERM.
+        stop_signal: Signal that asks the start command to end, such as SIGTERM; empty means
+            SIGTERM.
         volumes: Directories that hold data. In a sandbox they are part of its disk.
     """
 
@@ -114,7 +115,8 @@ class Image:
         config: Its settings.
         directories: Directories of the node that are part of the image, by their paths inside. Only
             `host` has them.
-        disk: The disk of a snapshot, of which each new sandbox gets a copy; None: an empty disk.
+        disk: The disk of a snapshot, of which each new sandbox gets a copy; None means an empty
+            disk.
         content_digest: A digest of all its data; empty for `host`.
         size_bytes: Size of its layers.
         saved: The snapshot layers on top of the image, topmost first.
@@ -150,7 +152,7 @@ class StoredImage:
         content_digest: As in `ImageRecord`.
         size_bytes: Size of its files. Images can share layers.
         created_s: Wall clock time of its pull.
-        last_used_s: Wall clock time of its last use by a sandbox; 0: never.
+        last_used_s: Wall clock time of its last use by a sandbox; 0 means never.
         in_use: Whether a sandbox uses it.
     """
 

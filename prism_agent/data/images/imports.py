@@ -14,7 +14,7 @@ from prism_agent.data.images.errors import ImageUnusableError
 from prism_agent.data.images.image import Image, OwnedName, StoredImage
 from prism_agent.data.images.manifests import add_layer, config_of_rootfs, parse_config
 from prism_agent.data.images.records import Layer
-from prism_agent.data.images.remote import damaged
+from prism_agent.data.images.remote import damaged_image_error
 from prism_agent.data.images.store import ImageStore
 from prism_agent.data.images.storing import Transfer, storing
 from prism_agent.data.images.worker import process as worker
@@ -37,7 +37,7 @@ async def import_archive(
         path: The file, which can be compressed.
         reference: Reference for the image, with its owner; if it is empty except for the owner:
             the references in the archive.
-        size_bytes_max: The project's remaining quota for new images; 0: no limit.
+        size_bytes_max: The project's remaining quota for new images; 0 means no limit.
         lease: Store them as the objects of this lease, and not under their names.
 
     Returns:
@@ -88,7 +88,7 @@ async def _import_image(
     data = b"".join(read_part(file, position, min(size, CONFIG_BYTES_MAX + 1)))
     config = parse_config(str(name), data)
     if len(config.layers) != len(image.layers):
-        raise damaged(name, "its manifest and its configuration list different layers")
+        raise damaged_image_error(name, "its manifest and its configuration list different layers")
     wanted = zip(config.layers, image.layers, strict=True)
     async with store.begin(name, size_bytes_max, config) as transfer:
         layers = await store.transfers.store_all(

@@ -113,7 +113,7 @@ class LayerFiles:
         fetcher: Fetcher,
         is_data_set: Callable[[str], bool] | None = None,
     ) -> None:
-        #: Why layers must be unpacked; empty: they are mounted.
+        #: Why layers must be unpacked; empty means that they are mounted.
         self.problem = mounts.problem()
         self._mounts = mounts.BlobMounts(chunks, is_data_set)
         self._fetcher = fetcher

@@ -16,7 +16,7 @@ from prism_agent.data.images.image import OwnedName
 from prism_agent.data.images.manifests import Configuration, Descriptor
 from prism_agent.data.images.pull import OnProgress, PullProgress
 from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
-from prism_agent.data.images.remote import RegistrySource, Remote, damaged
+from prism_agent.data.images.remote import RegistryReader, RegistrySource, damaged_image_error
 from prism_agent.data.images.storing import Transfer
 from prism_contract.errors import PrismError
 from prism_daemon_base.fairness import SharedSlots
@@ -70,7 +70,7 @@ class Loader:
     """
 
     def __init__(
-        self, chunks: ChunkStore, table: ImageTable, cache: ImageCache, remote: Remote
+        self, chunks: ChunkStore, table: ImageTable, cache: ImageCache, remote: RegistryReader
     ) -> None:
         self._table = table
         self._cache = cache
@@ -178,7 +178,8 @@ class Loader:
             transfer: The transfer.
             config: The image.
             offer: Its layers.
-            packed: The descriptors of the compressed layers in the registry; empty: no registry.
+            packed: The descriptors of the compressed layers in the registry; empty means no
+                registry.
             on_demand: Whether the image is a data set that need not fit on the disk. If so,
                 `transfer.least_bytes` is set.
 
@@ -187,7 +188,7 @@ class Loader:
             DataUnavailableError: The sources do not send it.
         """
         if len(offer.blobs) != len(config.layers) or not all(map(ID.fullmatch, offer.blobs)):
-            raise damaged(transfer.name, "another node has described it wrongly")
+            raise damaged_image_error(transfer.name, "another node has described it wrongly")
         blobs = list(dict.fromkeys(offer.blobs))
         # Wait for a running removal, which would otherwise delete the new sources.
         async with self._cache.removing:

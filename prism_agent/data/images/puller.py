@@ -14,7 +14,7 @@ from prism_agent.data.images.loading import Offer
 from prism_agent.data.images.manifests import Configuration
 from prism_agent.data.images.pull import OnProgress, Pull
 from prism_agent.data.images.records import ImageRecord, Layer
-from prism_agent.data.images.remote import Remote, RemoteImage
+from prism_agent.data.images.remote import RegistryReader, RemoteImage
 from prism_agent.data.images.storing import Transfer, Transfers
 from prism_agent.data.images.worker.process import FairWorkerPool, on_stop
 from prism_agent.data.images.writer import ImageWriter
@@ -26,7 +26,8 @@ logger = logging.getLogger(__name__)
 _LOOKUPS_MAX: Final = 16
 
 #: Takes the reference and the digest of an image that is about to be pulled. Returns other nodes
-#: that have the image, perhaps after waiting for their pull; None: this node must pull it.
+#: that have the image, perhaps after waiting for their pull; None means that this node must pull
+#: it.
 AskCluster: TypeAlias = Callable[[OwnedName, str, OnProgress], Awaitable[Offer | None]]
 
 
@@ -45,7 +46,7 @@ class Puller:
 
     def __init__(
         self,
-        remote: Remote,
+        remote: RegistryReader,
         transfers: Transfers,
         writer: ImageWriter,
         fetcher: Fetcher,

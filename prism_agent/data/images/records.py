@@ -31,7 +31,7 @@ class Layer(msgspec.Struct, frozen=True, omit_defaults=True):
         blob: Id of the blob with the archive and its file system.
         size_bytes: Size of that blob with its index. Quotas count this.
         disk_bytes: Size with duplicate chunks counted once. The image disk limit counts this.
-        packed: The compressed archive in the registry from which it came; None: there is none.
+        packed: The compressed archive in the registry from which it came; None if there is none.
     """
 
     digest: str
@@ -58,7 +58,8 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         is_complete: Whether all chunks are here, and this node has indexed or checked each
             layer. Until then, the layer metadata comes from another node and is unverified.
         asked_as: The reference (with owner prefix) that authorizes fetching it from other nodes.
-        pulled_as: The reference, with its owner, under which it was pulled; empty: no registry.
+        pulled_as: The reference, with its owner, under which it was pulled; empty means no
+            registry.
         boot_id: If its files were not synced to the disk yet, the boot ID of this machine.
         least_bytes: For a data set that this node loads on demand: the space that it needs at
             least, for its index, its metadata and the chunks that are being read. Otherwise 0.
@@ -222,7 +223,10 @@ class ImageTable:
         return self._path(digest, "config").read_bytes()
 
     def last_use_s(self, digest: str) -> float:
-        """Return the wall clock time of the last use of an image; 0: it is gone. Thread-safe."""
+        """Return the wall clock time of the last use of an image.
+
+        0 means that it is gone. Thread-safe.
+        """
         return self._used_s.get(digest, (0.0, 0.0))[0]
 
     def touch(self, digest: str) -> None:

@@ -57,7 +57,7 @@ class Registries(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The settings of a `--registries` file.
 
     Attributes:
-        allow: Registries, or repository prefixes, from which sandboxes may use images; None:
+        allow: Registries, or repository prefixes, from which sandboxes may use images; None means
             all.
         networks: Private networks in which any registry may be.
         registry: Settings by the registry's HOST or HOST:PORT. These registries, and their mirrors,

@@ -48,7 +48,7 @@ class RemoteImage(NamedTuple):
     layers: list[Descriptor]
 
 
-class Remote:
+class RegistryReader:
     """Reads images from registries. Methods block, and can run in any thread.
 
     Args:
@@ -97,10 +97,10 @@ def _find(client: RegistryClient, name: OwnedName) -> RemoteImage:
             )
         manifest = _read_manifest(client, name, chosen.digest)
     if manifest.config is None:
-        raise damaged(name, "its manifest has no configuration")
+        raise damaged_image_error(name, "its manifest has no configuration")
     config = parse_config(str(name), client.read_blob(manifest.config.digest, CONFIG_BYTES_MAX))
     if len(config.layers) != len(manifest.layers):
-        raise damaged(name, "its manifest and its configuration list different layers")
+        raise damaged_image_error(name, "its manifest and its configuration list different layers")
     return RemoteImage(client, config, manifest.layers)
 
 
@@ -111,14 +111,14 @@ def _read_manifest(client: RegistryClient, name: OwnedName, tag: str) -> Manifes
             f"image {name}: the registry does not have it: check the name and the tag"
         )
     if tag.startswith("sha256:") and digest_of(data) != tag:
-        raise damaged(name, "its manifest has another digest")
+        raise damaged_image_error(name, "its manifest has another digest")
     try:
         return parse_manifest(data)
     except ValueError as error:
-        raise damaged(name, str(error)) from None
+        raise damaged_image_error(name, str(error)) from None
 
 
-def damaged(name: OwnedName, reason: str) -> ImageUnusableError:
+def damaged_image_error(name: OwnedName, reason: str) -> ImageUnusableError:
     """Return the error for an image whose data is wrong."""
     return ImageUnusableError(f"image {name}: its data is damaged or not an image: {reason}")
 

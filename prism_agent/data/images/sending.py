@@ -15,7 +15,7 @@ from prism_agent.data.images.image import Image, OwnedName
 from prism_agent.data.images.manifests import MEDIA, Descriptor, digest_of
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.records import ImageRecord, Layer
-from prism_agent.data.images.remote import damaged
+from prism_agent.data.images.remote import damaged_image_error
 from prism_agent.data.images.store import ImageStore, not_here
 from prism_agent.data.images.storing import storing
 from prism_agent.data.images.worker import process as worker
@@ -36,7 +36,7 @@ async def export(store: ImageStore, reference: str, tag: str = "") -> AsyncGener
     Args:
         store: The images of this node.
         reference: A reference or the digest of the image, with its owner.
-        tag: Its name in the archive; empty: its tag on this node, if it has one.
+        tag: Its name in the archive; empty means its tag on this node, if it has one.
 
     Raises:
         InvalidArgumentError: The reference is invalid.
@@ -89,7 +89,7 @@ def _read_layer(store: ImageStore, layer: Layer, image: Image) -> Iterator[bytes
         digest.update(data)
         yield data
     if f"sha256:{digest.hexdigest()}" != layer.digest:
-        raise damaged(OwnedName("", image.reference), "a layer has another digest")
+        raise damaged_image_error(OwnedName("", image.reference), "a layer has another digest")
 
 
 async def push(
@@ -100,7 +100,7 @@ async def push(
     Args:
         store: The images of this node.
         reference: A reference or the digest of the image, with its owner.
-        target: Reference in the registry; empty: the first argument.
+        target: Reference in the registry; empty means the first argument.
         project_logins_only: Use only the credentials of the project, not those of the cluster
             and of this node.
 

@@ -19,7 +19,7 @@ from prism_agent.data.images.manifests import Configuration, digest_of, parse_co
 from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.images.puller import Puller
 from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
-from prism_agent.data.images.remote import Remote
+from prism_agent.data.images.remote import RegistryReader
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.storing import Transfer, Transfers, storing
 from prism_agent.data.images.worker.process import FairWorkerPool
@@ -75,7 +75,7 @@ class ImageStore:
         self.scratch = directory / "tmp"
         #: The credentials for registries, to which the session adds those of the cluster.
         self.credentials = Credentials(settings.credentials)
-        self._remote = Remote(self.credentials, settings.registries)
+        self._remote = RegistryReader(self.credentials, settings.registries)
         self.chunks = ChunkStore(directory / "chunks")
         self._table = ImageTable(directory / "records")
         self.cache = ImageCache(
@@ -323,7 +323,7 @@ class ImageStore:
         Args:
             reference: A reference as Docker reads it, with its owner.
             on_progress: Called when the progress changes.
-            size_bytes_max: The project's remaining quota for a new image; 0: no limit.
+            size_bytes_max: The project's remaining quota for a new image; 0 means no limit.
 
         Raises:
             InvalidArgumentError: The reference is invalid.

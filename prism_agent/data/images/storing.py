@@ -22,7 +22,7 @@ from prism_agent.data.images.image import OwnedName
 from prism_agent.data.images.layers import CHECK_BYTES, index_layer
 from prism_agent.data.images.manifests import Descriptor
 from prism_agent.data.images.records import ImageRecord, ImageTable, Layer
-from prism_agent.data.images.remote import damaged
+from prism_agent.data.images.remote import damaged_image_error
 from prism_agent.data.images.worker.process import FairWorkerPool, WorkerError
 from prism_agent.errors import first_exception
 from prism_contract.errors import PrismError
@@ -50,7 +50,7 @@ class Transfer:
 
     Attributes:
         name: The reference that the image gets.
-        size_bytes_max: The project's remaining quota for it; 0: no limit.
+        size_bytes_max: The project's remaining quota for it; 0 means no limit.
         hold: Pins a blob until the transfer ends.
         spaces: The image space that the transfer uses; see `ImageCache.arriving`.
         sizes: The size so far of each layer.
@@ -209,7 +209,7 @@ class Transfers:
         Args:
             transfer: The transfer.
             archive: The layer.
-            digest: The digest that it must have; empty: any.
+            digest: The digest that it must have; empty means any.
             is_of_guest: Whether the kernel of a sandbox sends it.
 
         Raises:
@@ -247,13 +247,13 @@ class Transfers:
             try:
                 layer = await workers.run(name.owner, lambda: index_layer(draft, archive(), check))
             except WorkerError as error:
-                raise damaged(name, f"a layer: {error}") from None
+                raise damaged_image_error(name, f"a layer: {error}") from None
             except (asyncio.CancelledError, ImportBrokenError):
                 if transfer.on_break and draft.size_bytes:
                     await join_thread(loop.create_task(self._keep_partial_upload(transfer, draft)))
                 raise
             if digest not in ("", layer.digest):
-                raise damaged(name, "a layer has another digest")
+                raise damaged_image_error(name, "a layer has another digest")
             await self._cache.hold_chunks(transfer.hold, [layer.blob])
             transfer.spaces[layer.blob] = transfer.spaces.pop(draft.directory)
             await check_share()

@@ -23,7 +23,7 @@ from prism_agent.data.images.manifests import Configuration, Descriptor
 from prism_agent.data.images.network.client import RegistryClient
 from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.images.records import ImageRecord, ImageTable, Layer, size_of
-from prism_agent.data.images.remote import damaged
+from prism_agent.data.images.remote import damaged_image_error
 from prism_agent.data.images.storing import Transfer, storing
 from prism_agent.data.images.worker.process import working_for
 from prism_agent.storage.directory import sync_path
@@ -129,7 +129,7 @@ class ImageWriter:
         record = self._table.records.get(config.digest)
         is_disputed = record is not None and [each.blob for each in record.layers] != offer.blobs
         if record and is_disputed and record.is_complete:
-            raise damaged(transfer.name, "other nodes disagree about its files")
+            raise damaged_image_error(transfer.name, "other nodes disagree about its files")
         if record and record.is_complete and not packed:
             return record.layers
         claims = zip(config.layers, offer.blobs, strict=False)
@@ -196,7 +196,7 @@ class ImageWriter:
             record.least_bytes, record.is_data_set = transfer.least_bytes, config.is_data_set
             self._table.add(record)
         if not _has_same_blobs(record, layers):
-            raise damaged(name, "other nodes disagree about its files")
+            raise damaged_image_error(name, "other nodes disagree about its files")
         was_synced = record.is_complete and not record.boot_id
         record.is_complete |= transfer.is_complete
         record.asked_as = transfer.asked_as or record.asked_as

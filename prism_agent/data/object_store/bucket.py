@@ -33,7 +33,7 @@ class Location(NamedTuple):
 
     Attributes:
         name: BUCKET[/PREFIX]. Nodes with the same name have the same store.
-        endpoint: The URL of the server; empty: use AWS_ENDPOINT_URL, or else AWS.
+        endpoint: The URL of the server; if empty, use AWS_ENDPOINT_URL, or else AWS.
     """
 
     name: str

@@ -42,7 +42,7 @@ class Record(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         reference: The reference of the object.
-        disk: Id of the blob with the disk of a snapshot; empty: there is none.
+        disk: Id of the blob with the disk of a snapshot; empty if there is none.
         snapshot: The record that nodes have of a snapshot.
         config: The configuration of the image; empty for a snapshot.
         layers: The blob id and the size of each layer of this image or snapshot.

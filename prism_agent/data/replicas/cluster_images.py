@@ -64,8 +64,8 @@ class ClusterImages:
         images: The images of this node and of registries.
         store: Stores the images of other nodes.
         node_id: Id of this node.
-        control: Returns the address of the leader; empty: there is no session now.
-        bucket: The object store; None: this node has none.
+        control: Returns the address of the leader; empty if there is no session now.
+        bucket: The object store; None means that this node has none.
     """
 
     def __init__(
@@ -246,7 +246,7 @@ class ClusterImages:
     async def _ask_before_pull(
         self, name: OwnedName, digest: str, on_progress: Callable[[PullProgress], None]
     ) -> Offer | None:
-        """Return other nodes that have an image; None: pull it here. See `AskCluster`."""
+        """Return other nodes that have an image; if None, pull it here. See `AskCluster`."""
         request = image_pb2.FindImageRequest(
             image=name.reference, digest=digest, node_id=self._node_id, before_pull=True
         )

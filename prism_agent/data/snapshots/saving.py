@@ -116,7 +116,7 @@ class Saver:
         self._scanner = Scanner()
         #: Some layers and their tree, with which the caller will compare a later save.
         self.compared: tuple[Sequence[str], Tree] = tuple(self.blobs), self._base
-        #: Approximate memory of the cached scan; 0: nothing was saved yet.
+        #: Approximate memory of the cached scan; 0 means that nothing was saved yet.
         self.memory_bytes = 0
 
     @property

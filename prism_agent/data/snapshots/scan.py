@@ -102,7 +102,7 @@ class Scanner:
 
     def __init__(self, *, is_volume: bool = False) -> None:
         self._is_volume = is_volume
-        #: By their paths, each after its parent; empty: the next scan must list all.
+        #: By their paths, each after its parent; empty means that the next scan must list all.
         self._listings: dict[bytes, Listing] = {}
         #: The inode change times, read before `_listings` were made.
         self._tables: Tables = {}

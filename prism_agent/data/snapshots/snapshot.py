@@ -88,10 +88,10 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     why_no_memory: str = ""
     sandbox_id: str
     sandbox_name: str
-    #: The `name` of the snapshot from which the sandbox was started; empty: none.
+    #: The `name` of the snapshot from which the sandbox was started; empty if there is none.
     parent: str = ""
     create_time_s: float
-    #: Wall clock time of its removal; 0: it stays.
+    #: Wall clock time of its removal; 0 means that it stays.
     expire_time_s: float = 0.0
     #: Serialized prism.sandbox.v1.SandboxSpec of the sandbox.
     spec: bytes
@@ -152,7 +152,7 @@ class SourceDisk:
 
     Attributes:
         path: The disk.
-        guest: The guest that uses it; None: the sandbox is stopped.
+        guest: The guest that uses it; None means that the sandbox is stopped.
         stop: Set when the sandbox must stop or be deleted. A copy then ends early.
         is_of_guest: Whether only the sandbox's own kernel may mount it.
         layers: The ids of the snapshot layers below the disk, as in the sandbox's `Record`.

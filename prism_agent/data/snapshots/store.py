@@ -77,7 +77,8 @@ class SnapshotStore:
     ) -> None:
         self._directory, self._marker_directory = directory, marker_directory
         self.layers = layers
-        #: Returns the layers of each sandbox by its `SourceDisk.key`; None: they are not known yet.
+        #: Returns the layers of each sandbox by its `SourceDisk.key`; None means that they are not
+        #: known yet.
         self.users: Callable[[], Mapping[str, Sequence[str]]] | None = None
         #: Whether the layers of forks are still to be synced.
         self._is_unsynced = False
@@ -178,7 +179,7 @@ class SnapshotStore:
         Args:
             snapshot: The record, without the sizes.
             source: The disk.
-            data_bytes_max: The project's remaining quota for it; 0: no limit.
+            data_bytes_max: The project's remaining quota for it; 0 means no limit.
             with_memory: Also save the memory, if the guest supports that or the disk contains it.
 
         Returns:

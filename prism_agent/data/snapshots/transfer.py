@@ -124,7 +124,7 @@ def index_files(
 
     Args:
         disk: The disk, which this node has made.
-        base: The files of the layers below the disk; None: the disk is a volume.
+        base: The files of the layers below the disk; None means that the disk is a volume.
         stop: Ends the call when it is set.
         mount: Mounts the disk. Needed if other code may mount the disk at the same time.
 
@@ -230,7 +230,7 @@ def receive_files(
         stop: Ends the call when it is set.
         disk: The new disk, which must not exist. After an error it is incomplete.
         size_bytes: Its size.
-        disks: Creates the disk of a sandbox; None: it is a volume.
+        disks: Creates the disk of a sandbox; None means that it is a volume.
         on_progress: Called in any thread with the bytes that were written, and all bytes.
 
     Raises:

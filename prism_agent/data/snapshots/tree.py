@@ -47,7 +47,7 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
         mode: Its type and permissions.
         attributes: Its extended attributes, in the order of their names.
         target: The target of a symbolic link.
-        link: Equal for the hard links of one file; 0: it has none.
+        link: Equal for the hard links of one file; 0 means that it has none.
     """
 
     mode: int

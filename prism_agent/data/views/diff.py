@@ -14,7 +14,8 @@ class Difference(NamedTuple):
     """A path that was added, changed or removed.
 
     Attributes:
-        path: Relative to the directory that is compared; empty: it is the compared path itself.
+        path: Relative to the directory that is compared; empty means that it is the compared path
+            itself.
         old: None if it was added.
         new: None if it was removed.
     """

@@ -14,7 +14,7 @@ class FileAccess:
     """The user and directories of a file call. Users have the format of `Guest.find_user`.
 
     Attributes:
-        user: The user whose permissions count; empty: root.
+        user: The user whose permissions count; empty means root.
         directory: The base directory of relative paths.
         home_user: The user whose home directory `~` means.
     """

@@ -25,7 +25,7 @@ async def write_certificates(files: Files, proxy_ca: bytes, image_bundle: str, m
     Args:
         files: The files of the sandbox.
         proxy_ca: The certificate of the proxy's authority for this sandbox.
-        image_bundle: The image's SSL_CERT_FILE; empty: use the bundle of its distribution.
+        image_bundle: The image's SSL_CERT_FILE; if empty, use the bundle of its distribution.
         mode: How the downloads of the sandbox are served.
 
     Raises:

@@ -50,7 +50,8 @@ class SupervisorClient:
         self._stdin: dict[int, asyncio.Future[int]] = {}
         #: Ports on which programs listen, as the supervisor has last reported them.
         self._ports: list[int] = []
-        #: Set when the supervisor answers a PORTS request; None: no such request is pending.
+        #: Set when the supervisor answers a PORTS request; None means that no such request is
+        #: pending.
         self._ports_answered: asyncio.Event | None = None
         #: Packets that did not fit into the socket, oldest first, with their descriptors. At most
         #: SUPERVISOR_UNSENT_MAX.

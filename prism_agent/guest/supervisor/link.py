@@ -85,7 +85,7 @@ class SupervisorLink:
         that it ends before that, even if this agent is killed and not restarted.
 
         Args:
-            left_s: Seconds from now; 0: no lease.
+            left_s: Seconds from now; 0 means no lease.
         """
         self.send(Message(Request.LEASE, 0, int(min(left_s, protocol.LEASE_S_MAX) * 1e9)))
 

@@ -212,7 +212,7 @@ def _warn_once(message: str, device: str, why: str) -> None:
 
 
 def _problem(edits: Edits) -> str:
-    """Return why sandboxes cannot have a device; empty: they can."""
+    """Return why sandboxes cannot have a device; empty means that they can."""
     for node in edits.device_nodes:
         if not posixpath.normpath(node.path).startswith(_DEV):
             return f"{node.path} is not in /dev"

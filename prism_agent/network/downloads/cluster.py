@@ -30,7 +30,7 @@ class Cluster:
 
     Args:
         node_id: Id of this node.
-        control: Returns the address of the leader; empty: there is no session now.
+        control: Returns the address of the leader; empty if there is no session now.
     """
 
     def __init__(self, node_id: str, control: Callable[[], str]) -> None:

@@ -319,7 +319,7 @@ class DownloadManager:
             is_abandoned = user is None and self._find_recording_sandbox(recording) is None
             if is_abandoned and error.reason in (*_NO_SPACE_REASONS, PermissionDeniedError.reason):
                 logger.error("a recording loses %d answers", len(recording.unsaved))
-                recording.give_up(list(recording.unsaved))
+                recording.discard_unsaved(list(recording.unsaved))
                 return False
             await asyncio.sleep(_RETRY_S)
         except OSError as error:

@@ -56,7 +56,7 @@ class Recording:
         self._images = images
         self._answers = answers
         self._fetch = fetch
-        #: The images of the versions; None: the leader has not named them yet.
+        #: The images of the versions; None means that the leader has not named them yet.
         self.versions: list[Image] | None = None
         #: Whether some responses of the recording are only on lost nodes.
         self.is_incomplete = False
@@ -106,7 +106,7 @@ class Recording:
         unfilled = (it for it in gaps if it.key not in self.unsaved and not self.find(it.key))
         return set(sorted(unfilled, key=lambda it: (it.key, it.text))[:GAPS_MAX])
 
-    def give_up(self, keys: Sequence[str]) -> None:
+    def discard_unsaved(self, keys: Sequence[str]) -> None:
         """Remove some unsaved responses."""
         for answer in map(self.unsaved.pop, keys):
             self._answers.drop(answer)
@@ -155,7 +155,7 @@ class Recording:
             raise
         finally:
             self.listed_bytes = _size_of(self._listings)
-        self.give_up([key for key in self.unsaved if self.find(key)])
+        self.discard_unsaved([key for key in self.unsaved if self.find(key)])
         self.unsaved_gaps -= self._gaps
 
     async def _read_lists(
@@ -209,7 +209,7 @@ class Recording:
         """
         async with self._lock:
             await self._load(request.bases)
-            self.give_up([key for key, each in self.unsaved.items() if each.has_failed])
+            self.discard_unsaved([key for key, each in self.unsaved.items() if each.has_failed])
             gaps = self._unfilled_gaps(self._gaps | self.unsaved_gaps)
             self.unsaved_gaps &= gaps
             if len(request.bases) == 1 and not self.unsaved and not self.unsaved_gaps:

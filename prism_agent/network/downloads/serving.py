@@ -67,7 +67,7 @@ class DownloadingSandbox:
     downloads: Downloads
     spec: pb.SandboxSpec
     recording: Recording | None
-    #: When the replaying sandbox last checked for new versions of its recording; None: never.
+    #: When the replaying sandbox last checked for new versions of its recording; None means never.
     versions_checked_s: float | None = None
     slots: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_LINKS_MAX))
     #: The requests whose bodies the proxy is still downloading for the recording.

@@ -163,7 +163,7 @@ class AnswerStore:
 
     Args:
         directory: The directory; created if necessary.
-        limit_bytes: The disk space; None: a tenth of the disk.
+        limit_bytes: The disk space; None means a tenth of the disk.
     """
 
     def __init__(self, directory: Path, limit_bytes: int | None) -> None:

@@ -34,7 +34,7 @@ def open_authority(directory: Path, hosts: Sequence[str]) -> bytes:
 
     Args:
         directory: The directory of the sandbox on this node.
-        hosts: The hosts that the authority is valid for; empty: all.
+        hosts: The hosts that the authority is valid for; empty means all.
 
     Raises:
         OSError: The file cannot be read or written.
@@ -52,7 +52,7 @@ def open_authority(directory: Path, hosts: Sequence[str]) -> bytes:
 
 
 def read_authority(directory: Path) -> bytes:
-    """Return the result of `open_authority`, for another node; empty: there is none. Blocking."""
+    """Return the result of `open_authority`, for another node; empty if there is none. Blocking."""
     try:
         return (directory / _FILE).read_bytes()
     except FileNotFoundError:

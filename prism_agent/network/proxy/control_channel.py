@@ -93,7 +93,7 @@ class Note(Struct, frozen=True, array_like=True, tag=8):
     """To the agent: log that a recording lacks a request, or that a program distrusts the proxy.
 
     Attributes:
-        target: The path of the request; empty: there was none.
+        target: The path of the request; empty if there was none.
         is_refused: Whether the TLS handshake has failed. Otherwise the program may just not have
             needed the connection.
     """

@@ -37,7 +37,7 @@ class Site(NamedTuple):
     Attributes:
         connect: Opens a connection to the host.
         open_link: Opens a link to the agent's store.
-        note: Logs that a request is not recorded. Takes its target and the reason.
+        log_not_recorded: Logs that a request is not recorded. Takes its target and the reason.
     """
 
     host: str
@@ -45,7 +45,7 @@ class Site(NamedTuple):
     mode: Mode
     connect: Connect
     open_link: Callable[[], Awaitable[Link]]
-    note: Callable[[bytes, str], Awaitable[None]]
+    log_not_recorded: Callable[[bytes, str], Awaitable[None]]
 
 
 class _SourceFailedError(Exception):
@@ -87,7 +87,7 @@ class DownloadExchange(Exchange):
         )
         if why:
             if mode is not Mode.CACHE:
-                await self._site.note(request.target, why)
+                await self._site.log_not_recorded(request.target, why)
             if mode is Mode.REPLAY:
                 raise RefusedError(NOT_RECORDED, f"recordings do not have this request: {why}")
             return await super()._answer(request)
@@ -156,7 +156,9 @@ class DownloadExchange(Exchange):
                 await store.send(head)
             verdict = await _ask(store, start)
         elif self._site.mode is Mode.RECORD:
-            await self._site.note(lookup.target, "the host does not say how long its answer is")
+            await self._site.log_not_recorded(
+                lookup.target, "the host does not say how long its answer is"
+            )
         if not isinstance(verdict, store_link.Accepted):
             store.close()  # other requests that wait for this download continue
             if conditions and head.status == 304:

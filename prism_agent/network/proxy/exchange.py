@@ -118,7 +118,7 @@ class HttpStream:
         return self.protocol.our_state is h11.DONE and self.protocol.their_state is h11.DONE
 
     async def read(self, timeout_s: float | None = _IDLE_TIMEOUT_S) -> bytes:
-        """Return the next data; empty: the other side has closed the connection."""
+        """Return the next data; empty means that the other side has closed the connection."""
         await wait_for_turn()
         async with asyncio.timeout(timeout_s):
             return await self._reader.read(_BLOCK_BYTES)

@@ -67,7 +67,8 @@ class HeaderSecret:
 
     Attributes:
         placeholder: The text that programs see instead of the value.
-        header: Header to set, such as "Authorization: Bearer {}"; empty: replace the placeholder.
+        header: Header to set, such as "Authorization: Bearer {}"; if empty, replace the
+            placeholder.
     """
 
     placeholder: str

@@ -71,7 +71,7 @@ class ProxiedSandbox:
     """A sandbox that has secrets for hosts, or shares downloads.
 
     Attributes:
-        project: Its project; empty: the default one.
+        project: Its project; empty means the default one.
         memory_bytes: Its memory limit.
         listener: A listening socket for HTTPS in its network. It belongs to the proxy.
         certificate: Key and certificate for all hosts with secrets.

@@ -32,7 +32,7 @@ class Head(Struct, frozen=True, tag=1):
 
     Attributes:
         headers: The headers, with names in lower case, and without hop-by-hop headers.
-        size: The size of the body; -1: not known yet.
+        size: The size of the body; -1 if not known yet.
         address: The IP address of the host. The store keeps the address only if a sandbox needs an
             address rule to reach it.
     """

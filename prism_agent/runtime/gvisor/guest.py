@@ -12,7 +12,7 @@ class GvisorGuest(ProcessGuest):
     """A sandbox whose first process is gVisor's kernel.
 
     Args:
-        place: The user id, disk and cgroup of the sandbox.
+        location: The user id, disk and cgroup of the sandbox.
         shared: The directory that its supervisor shares with the agent.
         kernel: The process of its kernel.
         file_server: gVisor's file server.
@@ -21,14 +21,14 @@ class GvisorGuest(ProcessGuest):
 
     def __init__(
         self,
-        place: SandboxLocation,
+        location: SandboxLocation,
         shared: SharedDirectory,
         kernel: Process,
         file_server: Process,
         *,
         has_network: bool,
     ) -> None:
-        super().__init__(place, SharedChannel(shared), kernel, file_server)
+        super().__init__(location, SharedChannel(shared), kernel, file_server)
         self._shared = shared
         self._has_network = has_network
 

@@ -24,7 +24,7 @@ def start_reading(
     Args:
         tree: The files of the sandbox.
         path: The file or directory to read.
-        name: Its name in the archive; empty: the archive has the contents of a directory.
+        name: Its name in the archive; empty means that the archive has the contents of a directory.
         ids: The ids of the sandbox.
 
     Raises:
@@ -71,7 +71,8 @@ def start_writing(tree: SandboxFiles, path: bytes, name: bytes, owners: Owners) 
     Args:
         tree: The files of the sandbox.
         path: The directory.
-        name: The name that the archive's top-level entry gets; empty: all entries keep theirs.
+        name: The name that the archive's top-level entry gets; empty means that all entries keep
+            theirs.
         owners: Decides the owners of the new files.
 
     Raises:

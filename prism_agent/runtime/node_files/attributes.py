@@ -41,7 +41,7 @@ def read_attributes(directory: int, name: str, status: os.stat_result) -> dict[s
 
     Args:
         directory: Descriptor of its directory, or of the file itself.
-        name: The file's name in `directory`; empty: `directory` is the file itself.
+        name: The file's name in `directory`; empty means that `directory` is the file itself.
         status: Its status.
     """
     attributes: dict[str, str] = {}

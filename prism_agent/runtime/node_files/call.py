@@ -52,7 +52,7 @@ class FileCall:
         self._executor = ThreadPoolExecutor(1, "prism-files")
         self._has_become_user = False
         self._closing: asyncio.Future[None] | None = None
-        #: The descriptor and the future of a `wait_readable` in progress; None: there is none.
+        #: The descriptor and the future of a `wait_readable` in progress; None if there is none.
         self._awaited: tuple[int, asyncio.Future[None]] | None = None
         self.at_end = contextlib.ExitStack()
 

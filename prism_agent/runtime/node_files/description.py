@@ -63,14 +63,14 @@ def refuse_kernel_files(descriptor: int, top: str, path: str) -> None:
         descriptor: The file.
         top: The result of `path_in_namespace` for the sandbox's root directory. With gVisor, it is
             not empty.
-        path: The path that the error names; empty: none.
+        path: The path that the error names; empty if there is none.
     """
     # Check the path first. The sandbox's supervisor serves some files in these directories, so even
     # the query of the file system would block while the sandbox is paused.
     location = path_in_namespace(descriptor).removeprefix(top)
     if (
         f"{location}/".startswith(_KERNEL_DIRECTORIES)
-        or current.kernel.file_system(descriptor) in _KERNEL_FILE_SYSTEMS
+        or current.kernel.file_system_type(descriptor) in _KERNEL_FILE_SYSTEMS
     ):
         raise WrongStateError(
             (f"{shorten(path)}: " if path else "")
@@ -86,7 +86,7 @@ def refuse_memory(descriptor: int, path: str = "") -> None:
     Call it before anything is created or written there. The kernel charges such memory to the
     process that writes, so it would count for the agent, and not for the sandbox's limit.
     """
-    if current.kernel.file_system(descriptor) == _TMPFS:
+    if current.kernel.file_system_type(descriptor) == _TMPFS:
         raise WrongStateError(
             (f"{shorten(path)}: " if path else "")
             + "files there are in memory, and only programs in the sandbox can write them: copy "
@@ -105,7 +105,7 @@ def file_info(
         path: Its path in the sandbox.
         status: Its status.
         name: For a link: its name in `directory`, to read its target.
-        directory: Descriptor of the directory; None: don't read the target.
+        directory: Descriptor of the directory; if None, don't read the target.
     """
     kind = sandbox_pb2.FILE_TYPE_OTHER
     if stat.S_ISREG(status.st_mode):

@@ -15,7 +15,7 @@ class SandboxIds:
     """The user and group ids of a sandbox.
 
     Args:
-        first: Host id of the sandbox's root; 0: the ids need no translation.
+        first: Host id of the sandbox's root; 0 means that the ids need no translation.
     """
 
     def __init__(self, first: int) -> None:

@@ -56,7 +56,9 @@ class FilePermissions:
         """Return whether this thread has more privileges over a file than the sandbox has."""
         return not self._ids.owns(status) and has_capabilities()
 
-    def over(self, status: os.stat_result) -> contextlib.AbstractContextManager[None]:
+    def with_sandbox_privileges(
+        self, status: os.stat_result
+    ) -> contextlib.AbstractContextManager[None]:
         """Return a context in which the thread has only the sandbox's privileges over a file."""
         return without_capabilities() if self._is_foreign(status) else contextlib.nullcontext()
 

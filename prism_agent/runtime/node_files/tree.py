@@ -246,7 +246,7 @@ class SandboxFiles:
             status = system.fstat(path_fd)
             info = self.info(absolute_path, status, "", path_fd)
             if with_attributes:
-                with self.rights.over(status):
+                with self.rights.with_sandbox_privileges(status):
                     info.attributes.update(read_attributes(path_fd, "", status))
             return info
 
@@ -271,7 +271,7 @@ class SandboxFiles:
                         continue
                     info = self.info(_join([*parts, entry.name]), status, entry.name, directory)
                     if with_attributes:
-                        with self.rights.over(status):
+                        with self.rights.with_sandbox_privileges(status):
                             info.attributes.update(read_attributes(directory, entry.name, status))
                     size += info.ByteSize() + 8
                     if size > limits.LIST_BYTES_MAX:
@@ -286,7 +286,7 @@ class SandboxFiles:
             path: Its path.
             parents: Create missing parent directories too, with the default mode. Then it is not an
                 error if the directory exists.
-            mode: Its mode; 0: the default.
+            mode: Its mode; 0 means the default.
         """
         parts = self.split(path, "path")
         with translate_os_errors(path):
@@ -412,7 +412,7 @@ class SandboxFiles:
         return directory, name
 
     def find_entry(self, directory: int, name: str) -> int | None:
-        """Return an O_PATH descriptor of a file or a link in a directory; None: there is none."""
+        """Return an O_PATH descriptor of a file or a link in a directory; None if there is none."""
         try:
             return self._track(
                 system.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)

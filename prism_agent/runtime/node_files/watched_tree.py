@@ -47,8 +47,9 @@ class Directory:
     """A directory in the tree.
 
     Attributes:
-        parent: Its parent; None: it is the top directory, or no longer in the tree.
-        watch: The number of its watch; None: it is not watched yet, or the user may not read it.
+        parent: Its parent; None means that it is the top directory, or no longer in the tree.
+        watch: The number of its watch; None means that it is not watched yet, or the user may not
+            read it.
         children: The directories in it, by name. Empty while it is not watched.
     """
 
@@ -357,7 +358,7 @@ class WatchedTree:
         Args:
             directory: The directory.
             descriptor: Its descriptor.
-            batch: Gets the events; None: report nothing.
+            batch: Gets the events; if None, report nothing.
         """
         if not self._is_recursive or directory.watch is None:
             return

@@ -48,8 +48,8 @@ class PendingFile:
         is copied into it. Attributes that describe the old content are removed.
 
         Args:
-            mode: Permissions; 0: those of the existing file, or 0644.
-            modified_ns: Modification time in nanoseconds since 1970; None: keep the current one.
+            mode: Permissions; 0 means those of the existing file, or 0644.
+            modified_ns: Modification time in nanoseconds since 1970; if None, keep the current one.
             attributes: Extended attributes, by their names without "user.".
         """
         with translate_os_errors(self._path):

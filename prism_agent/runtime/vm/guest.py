@@ -69,7 +69,7 @@ class Status(NamedTuple):
 
 
 def read_status(directory: Path) -> Status | None:
-    """Return the status of the machine in a sandbox's directory; None if it has not booted."""
+    """Return the status of the VM in a sandbox's directory; None if it has not booted."""
     try:
         with (directory / STATUS).open("rb", buffering=0) as file:
             oom_kills, processes, disk_bytes = _STATUS.unpack(file.read(_STATUS.size))
@@ -86,7 +86,7 @@ def stored_bytes(disk: Path) -> int:
 
 
 def restore_header(disk: Path) -> None:
-    """Write the header of a machine's disk if QEMU has changed it. QEMU must not run meanwhile."""
+    """Write the header of a VM's disk if QEMU has changed it. QEMU must not run meanwhile."""
     with disk.open("r+b", buffering=0) as file:
         if file.read(len(GUEST_HEADER)) != GUEST_HEADER and read_header(file.fileno()) is None:
             os.pwrite(file.fileno(), GUEST_HEADER, 0)
@@ -94,10 +94,10 @@ def restore_header(disk: Path) -> None:
 
 
 def open_stream(directory: Path) -> socket.socket:
-    """Return a new stream to the machine in a sandbox's directory. It does not block.
+    """Return a new stream to the VM in a sandbox's directory. It does not block.
 
     Raises:
-        SandboxGoneError: The machine has ended.
+        SandboxGoneError: The VM has ended.
         QueueFullError: The bridge's backlog of new streams is full.
     """
     with contextlib.ExitStack() as undo:
@@ -143,24 +143,24 @@ def sync_guest(directory: Path) -> None:
 
 
 class VmGuest(ProcessGuest):
-    """A sandbox whose first process on the node is the bridge to its machine.
+    """A sandbox whose first process on the node is the bridge to its VM.
 
     Args:
-        place: The user id, disk and cgroup of the sandbox.
+        location: The user id, disk and cgroup of the sandbox.
         runtime_state: The runtime-specific part of the sandbox's record.
         bridge: The bridge. The guest closes it.
-        memory: Saves the machine with its memory.
+        memory: Saves the VM with its memory.
     """
 
     def __init__(
         self,
-        place: SandboxLocation,
+        location: SandboxLocation,
         runtime_state: RuntimeState,
         bridge: Process,
         memory: GuestMemory | None,
     ) -> None:
-        self._directory = place.disk.parent
-        super().__init__(place, DescriptorChannel(self._directory / CONTROL_SOCKET), bridge)
+        self._directory = location.disk.parent
+        super().__init__(location, DescriptorChannel(self._directory / CONTROL_SOCKET), bridge)
         self._runtime_state = runtime_state
         self._memory = memory
         #: Serializes user lookups, because each lookup needs a thread.
@@ -170,7 +170,7 @@ class VmGuest(ProcessGuest):
 
     @property
     def memory(self) -> GuestMemory | None:
-        """The object that saves the machine with its memory."""
+        """The object that saves the VM with its memory."""
         return self._memory
 
     def files_bytes(self) -> int:

@@ -17,7 +17,7 @@ from prism_agent.runtime.vm.modules import write_modules_disk
 #: Directories to search for kernels, in order. `deploy/fetch_vm_kernel.sh` fills the first one.
 _KERNEL_DIRECTORIES: Final = (Path("/usr/local/lib/prism/vm/boot"), Path("/boot"))
 _PREFIX: Final = "vmlinuz-"
-#: The drivers that machines can need.
+#: The drivers that VMs can need.
 _DRIVERS: Final = (
     "virtio_pci", "virtio_console", "virtio_blk", "virtio_balloon", "virtio_net", "virtiofs",
     "ext4", "overlay", "erofs", "tcp_diag",
@@ -48,7 +48,7 @@ class Kernel:
         version: Such as 6.1.0-30-cloud-amd64.
         image: Its file.
         modules: The modules that a boot can need, by name. Built-in drivers are not included.
-        modules_disk: The file with the modules that machines load later.
+        modules_disk: The file with the modules that VMs load later.
     """
 
     version: str

@@ -39,7 +39,7 @@ _PART_BYTES, _PARTS_MAX = 2 * MIB, 16_384
 
 
 class SavedMemory(NamedTuple):
-    """The saved memory from which a machine resumes.
+    """The saved memory from which a VM resumes.
 
     Attributes:
         open: Returns a read-only descriptor of the file or device with the memory.
@@ -56,11 +56,11 @@ class Launch:
     """The settings for one start. Add the parts of the sandbox, and then call `finish`.
 
     Args:
-        hardware: The machine, without any files yet.
+        hardware: The VM, without any files yet.
         descriptors: The launcher's descriptors.
 
     Attributes:
-        inside: Settings for the guest (`guest/supervisor/src/vm/boot.h`).
+        guest_settings: Settings for the guest (`guest/supervisor/src/vm/boot.h`).
     """
 
     def __init__(self, hardware: qemu.Hardware, descriptors: LaunchDescriptors) -> None:
@@ -68,7 +68,7 @@ class Launch:
         self._descriptors = descriptors
         #: Settings for the jail (`guest/supervisor/src/launcher/jail.h`).
         self._jail_settings: list[str] = []
-        self.inside: list[str] = []
+        self.guest_settings: list[str] = []
         self._drivers = ["virtio_pci", "virtio_console", "virtio_blk", "virtio_balloon"]
         self._drivers += ["ext4", "overlay", "erofs"]
         #: How many directories of each kind the node serves.
@@ -102,19 +102,19 @@ class Launch:
             size_bytes = os.lseek(device, 0, os.SEEK_END)
             saved = decode_header(os.pread(device, len(GUEST_HEADER), 0), size_bytes)
             hardware.base_bytes = saved.disk_bytes if saved else size_bytes
-        self.inside.append(f"disk={qemu.disk_device(0)}")
+        self.guest_settings.append(f"disk={qemu.disk_device(0)}")
 
     def add_image(self, image: Image) -> None:
         """Add the layers of an image: blobs as disks, and directories through a file server."""
-        self.inside.append("tree=/")
+        self.guest_settings.append("tree=/")
         for layer in image.layers:
             if isinstance(layer, Path):
-                self.inside.append(f"layer={self._share(_IMAGE, f'layer={layer}')}")
+                self.guest_settings.append(f"layer={self._share(_IMAGE, f'layer={layer}')}")
             else:
-                self.inside.append(f"layer={self.add_layer(layer)}")
-        self.inside.append("layer=/base")
+                self.guest_settings.append(f"layer={self.add_layer(layer)}")
+        self.guest_settings.append("layer=/base")
         for name, path in image.directories.items():
-            self.inside += (f"tree={name}", f"layer={self._share(_IMAGE, f'layer={path}')}")
+            self.guest_settings += (f"tree={name}", f"layer={self._share(_IMAGE, f'layer={path}')}")
 
     def add_layer(self, layer: MountedLayer) -> str:
         """Add a read-only disk with a layer, and return its device in the guest."""
@@ -133,7 +133,9 @@ class Launch:
             ):  # a guest cannot lock a volume on the node; see `VolumeWriters`
                 continue
             is_volume = kind in ("volume", "read-only-volume")
-            self.inside.append(f"{kind}={self._share(_VOLUMES, setting)}" if is_volume else setting)
+            self.guest_settings.append(
+                f"{kind}={self._share(_VOLUMES, setting)}" if is_volume else setting
+            )
 
     def add_secrets(self, secrets: Sequence[tuple[str, str]]) -> None:
         """Add files that stay in the guest's memory."""
@@ -142,7 +144,7 @@ class Launch:
             self._files.add_file(f"secrets/{name}", data)
             self._secrets += b"secret=%d %s\0%s" % (len(data), name.encode(), data)
         if secrets:
-            self.inside += ("read-only-volume=/secrets", f"volume-at={SECRETS_DIRECTORY}")
+            self.guest_settings += ("read-only-volume=/secrets", f"volume-at={SECRETS_DIRECTORY}")
 
     def add_network(self, resolv: str) -> None:
         """Give the guest the same network access as a program in the sandbox's network namespace.
@@ -152,13 +154,16 @@ class Launch:
         """
         self._hardware.has_network, self._hardware.has_ipv6 = True, namespace.has_ipv6()
         self._drivers += ("virtio_net", "tcp_diag")
-        self.inside += (f"address={qemu.ADDRESS}", f"gateway={qemu.GATEWAY}")
-        self.inside += (f"outside={PROXY_ADDRESS}", f"resolv=nameserver {qemu.NAME_SERVER}\n")
+        self.guest_settings += (f"address={qemu.ADDRESS}", f"gateway={qemu.GATEWAY}")
+        self.guest_settings += (
+            f"outside={PROXY_ADDRESS}",
+            f"resolv=nameserver {qemu.NAME_SERVER}\n",
+        )
         self._jail_settings.append(f"resolv={resolv}")
 
     def add_private_network(self, namespace_path: Path, address: str) -> None:
         """Give the guest its address, and let other sandboxes connect to it through the bridge."""
-        self.inside.append(f"member={address}")
+        self.guest_settings.append(f"member={address}")
         self._private_listener_fds = [self._descriptors.add(listen_on_all_ports(namespace_path))]
 
     @property
@@ -169,7 +174,7 @@ class Launch:
     def digest_mounts(self, image: Image, mounted: Iterable[Image]) -> str:
         """Return a digest of the guest's mounts. Call this before other settings are added."""
         others = ((it.content_digest, [layer.blob for layer in it.saved]) for it in mounted)
-        described = repr((image.content_digest, self.inside, *others))
+        described = repr((image.content_digest, self.guest_settings, *others))
         return hashlib.sha256(described.encode()).hexdigest()[:32]
 
     def enable_saving(self, library: Path, directory: Path, saved: SavedMemory | None) -> None:
@@ -190,7 +195,7 @@ class Launch:
     def resume_settings(self) -> bytes:
         """Return the settings for a resumed guest (`guest/supervisor/src/vm/resuming.h`)."""
         keys = ("sandbox=", "hostname=", "resolv=", "processes=", "address=", "member=")
-        settings = [each for each in self.inside if each.startswith(keys)]
+        settings = [each for each in self.guest_settings if each.startswith(keys)]
         settings.append(f"network6={qemu.NETWORK6}")
         return b"".join(os.fsencode(each) + b"\0" for each in settings) + self._secrets
 
@@ -246,7 +251,7 @@ class Launch:
             *("usr", "usr/lib", "usr/lib/modules", f"usr/lib/modules/{kernel.version}"),
         ):
             self._files.add_directory(f"base/{path}")
-        settings += [*(f"share={kind}" for kind in self._shared), *self.inside]
+        settings += [*(f"share={kind}" for kind in self._shared), *self.guest_settings]
         self._files.add_file("settings", b"".join(os.fsencode(each) + b"\0" for each in settings))
         self._files.add_file("init", supervisor, 0o500)
         return self._files.finish()

@@ -1,4 +1,4 @@
-"""Reads the memory of a machine from a process with a copy of it (`preload/memory.c`)."""
+"""Reads the memory of a VM from a process with a copy of it (`preload/memory.c`)."""
 
 import contextlib
 import errno
@@ -28,7 +28,7 @@ _ADDRESSES_END: Final = 1 << 56
 
 
 class MemoryCopy:
-    """A copy-on-write copy of a machine's memory. It costs only the pages that change afterwards.
+    """A copy-on-write copy of a VM's memory. It costs only the pages that change afterwards.
 
     The copy ends with `close`, or with this process. All methods block, and raise OSError.
 

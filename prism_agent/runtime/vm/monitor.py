@@ -1,4 +1,4 @@
-"""Talks to the processes in the jail of a machine.
+"""Talks to the processes in the jail of a VM.
 
 They are untrusted, so each wait has a timeout.
 """
@@ -100,7 +100,7 @@ class Monitor:
         """Resume the VM, no matter at which step a save was interrupted."""
         self.call("migrate_cancel")
         # Until the migration has ended, QEMU refuses these commands, and may still stop the
-        # machine.
+        # VM.
         while time.monotonic() < self._deadline_s:
             try:
                 self.call("migrate-set-capabilities", capabilities=[])

@@ -1,4 +1,4 @@
-"""Reads the files on the disk of a machine, which only its own kernel may mount (docs/adr/0161)."""
+"""Reads the files on the disk of a VM, which only its own kernel may mount (docs/adr/0161)."""
 
 import contextlib
 import os

@@ -91,7 +91,7 @@ def file_server_arguments(directory: str, listener: int, *, can_change: bool) ->
 
 @dataclass(slots=True)
 class Hardware:
-    """The virtual hardware of a machine. Files and sockets are descriptor numbers in QEMU.
+    """The virtual hardware of a VM. Files and sockets are descriptor numbers in QEMU.
 
     Attributes:
         accelerator: KVM or EMULATION.
@@ -101,16 +101,16 @@ class Hardware:
         initramfs: The initramfs.
         channel: The socket to the bridge.
         own_disk: Its first disk, with the header.
-        base: The device of the base snapshot that backs the first disk; -1: there is none.
+        base: The device of the base snapshot that backs the first disk; -1 if there is none.
         base_bytes: Where the disk ends on that device.
         block_map: The map of the blocks that are stored in `own_disk` instead of `base`.
         modules: Its second disk, with modules of the kernel.
         layers: Its further disks, which are read-only.
         shares: The sockets of the file servers, by their tags.
-        has_network: Whether the machine has a network card. It can reach whatever QEMU can.
+        has_network: Whether the VM has a network card. It can reach whatever QEMU can.
         has_ipv6: Whether the network has IPv6.
         disk_bytes: Where its first disk ends in its file.
-        monitor: The listening socket for QMP; -1: the machine cannot be saved.
+        monitor: The listening socket for QMP; -1 means that the VM cannot be saved.
         is_resumed: Whether it waits for a saved state, and does not boot.
         preloaded: The descriptors for `preload/memory.c`.
     """
@@ -214,7 +214,7 @@ def _disk_options(index: int, descriptor: int, machine: Hardware) -> list[tuple[
     return [
         *(("-add-fd", f"fd={each},set={number}") for number, each in files.items()),
         ("-blockdev", drive),
-        # With `stop`, the default for a full disk of the node, the machine would hang.
+        # With `stop`, the default for a full disk of the node, the VM would hang.
         ("-device", f"virtio-blk-pci,drive=disk{index},num-queues=1,werror=report,{pci_address}"),
     ]
 

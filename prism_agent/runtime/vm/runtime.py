@@ -142,13 +142,13 @@ class VmRuntime(CgroupRuntime):
 
     @property
     def machine(self) -> str:
-        """The format of saved machines: the processor, and the versions of QEMU and the kernel."""
+        """The format of saved VMs: the processor, and the versions of QEMU and the kernel."""
         return self._machine
 
     # ── probe ──
 
     async def probe(self, image: Image) -> Probe:
-        """Boot a machine with each accelerator, until one works: /dev/kvm alone proves nothing."""
+        """Boot a VM with each accelerator, until one works: /dev/kvm alone proves nothing."""
         problems: list[str] = []
         for accelerator in self._settings.accelerators:
             self._accelerator = accelerator
@@ -165,7 +165,7 @@ class VmRuntime(CgroupRuntime):
         return Probe(ready=False, message="; ".join(problems))
 
     async def _test(self, image: Image) -> None:
-        """Boot a test machine.
+        """Boot a test VM.
 
         If sandboxes are running, reuse the last result of this boot, because their leases could
         expire during the test.
@@ -218,7 +218,7 @@ class VmRuntime(CgroupRuntime):
     async def start(
         self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks, devices: Edits
     ) -> Guest:
-        """Boot a machine or resume a saved one, and wait until its supervisor runs."""
+        """Boot a VM or resume a saved one, and wait until its supervisor runs."""
         del devices
         limits = limits_with_defaults(spec)
         sizes.check_memory(limits)
@@ -313,7 +313,7 @@ class VmRuntime(CgroupRuntime):
                 pipe, write_end = os.pipe2(os.O_CLOEXEC)
                 stack.callback(os.close, pipe)
                 settings = ["jail", f"pid={descriptors.add(write_end)}"]
-                # The limit must also cover the machine's memory, which is a file too.
+                # The limit must also cover the VM's memory, which is a file too.
                 settings.append(f"file-bytes={max(disk_bytes, limits.memory_bytes)}")
                 settings += self._process_settings(record, descriptors)
                 supervisor, tag = self._program.read_bytes(), self._tag(record)
@@ -386,7 +386,7 @@ class VmRuntime(CgroupRuntime):
         if record.address:
             directory = self._journal.directory(record.sandbox_id)
             launch.add_private_network(namespace_path(directory), record.address)
-        launch.inside += (
+        launch.guest_settings += (
             f"sandbox={record.sandbox_id}",
             f"hostname={record.wanted.name or record.sandbox_id}",
             f"shm={shared_memory_bytes(limits)}",
@@ -413,7 +413,7 @@ class VmRuntime(CgroupRuntime):
     # ── adopt and resize ──
 
     async def adopt(self, record: Record) -> Guest | None:
-        """Find a running machine by the pid and start time of its bridge."""
+        """Find a running VM by the pid and start time of its bridge."""
         runtime_state = RuntimeState(record)
         if (bridge := runtime_state.find_process()) is None:
             return None
@@ -447,7 +447,7 @@ class VmRuntime(CgroupRuntime):
         await asyncio.to_thread(resize_files, self._journal.directory(record.sandbox_id), limits)
 
     def final_usage(self, record: Record) -> Usage:
-        """Return the usage of the machine's cgroup, with the figures that the guest reports."""
+        """Return the usage of the VM's cgroup, with the figures that the guest reports."""
         runtime_state = RuntimeState(record)
         if self._cgroups is None or not runtime_state.cgroup:
             return Usage()
@@ -470,9 +470,9 @@ class VmRuntime(CgroupRuntime):
     # ── kill and delete ──
 
     async def kill(self, record: Record) -> None:
-        """Let the guest kill its programs and write its disk, then kill the machine."""
+        """Let the guest kill its programs and write its disk, then kill the VM."""
         runtime_state, directory = RuntimeState(record), self._journal.directory(record.sandbox_id)
-        # A saved machine is stopped, and cannot respond. It still exists if the agent died during
+        # A saved VM is stopped, and cannot respond. It still exists if the agent died during
         # the save.
         can_answer = read_status(directory) is not None and not find_saved(directory / DISK)
         if can_answer and not runtime_state.is_frozen and (bridge := runtime_state.find_process()):

@@ -26,7 +26,7 @@ _RECORD_BYTES_MAX: Final = 32 * limits.ARGV_KEPT_MAX
 
 
 class HeldExec(NamedTuple):
-    """An exec at the moment in which its machine is saved."""
+    """An exec at the moment in which its VM is saved."""
 
     entry: bytes
     record: bytes

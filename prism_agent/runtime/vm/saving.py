@@ -1,4 +1,4 @@
-"""Saves a running machine, and resumes a saved one (docs/adr/0164, 0165). All functions block."""
+"""Saves a running VM, and resumes a saved one (docs/adr/0164, 0165). All functions block."""
 
 import contextlib
 import errno
@@ -58,7 +58,7 @@ _QEMU_USER: Final = 1
 
 
 def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -> str:
-    """Return the format of saved machines. Only nodes with the same format can resume them."""
+    """Return the format of saved VMs. Only nodes with the same format can resume them."""
     processor = "emulation"
     if accelerator == qemu.KVM:  # the guest has seen the model and the features of this processor
         first_cpu = Path("/proc/cpuinfo").read_text("ascii", "replace").partition("\n\n")[0]
@@ -70,7 +70,7 @@ def describe_machine(accelerator: str, qemu_version: str, kernel_version: str) -
 
 
 def cannot_resume(why: str) -> StartError:
-    """Return the error for a saved machine that does not fit its sandbox or its node."""
+    """Return the error for a saved VM that does not fit its sandbox or its node."""
     return StartError(
         f"the saved machine cannot resume, because {why}. With --without-memory, a copy gets only "
         "the files, and has no such demands"
@@ -114,11 +114,11 @@ def _translate_timeout() -> Iterator[None]:
 
 
 def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> None:
-    """Load a saved machine into a waiting QEMU, mark the saved state as used, and resume it.
+    """Load a saved VM into a waiting QEMU, mark the saved state as used, and resume it.
 
     Args:
         directory: The sandbox's directory.
-        file: The open file with the machine.
+        file: The open file with the VM.
         saved: Its header.
         settings: The new settings for the guest (`guest/supervisor/src/vm/resuming.h`).
     """
@@ -144,7 +144,7 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
 
 @dataclass(slots=True)
 class _Checkpoint:
-    """The state of a machine at one moment. Its disk stays frozen while `bridge` is open."""
+    """The state of a VM at one moment. Its disk stays frozen while `bridge` is open."""
 
     bridge: socket.socket
     memory: MemoryCopy
@@ -154,7 +154,7 @@ class _Checkpoint:
 
 @dataclass(frozen=True, slots=True)
 class VmMemory:
-    """The `GuestMemory` of a machine.
+    """The `GuestMemory` of a VM.
 
     Attributes:
         directory: The sandbox's directory.
@@ -174,7 +174,7 @@ class VmMemory:
 
     @property
     def obstacle(self) -> str:
-        """Why the machine cannot be saved; empty if it can.
+        """Why the VM cannot be saved; empty if it can.
 
         A VM with a file server cannot be saved, because the server has state outside QEMU.
         """
@@ -211,7 +211,7 @@ class VmMemory:
         return machine
 
     def save_and_end(self, on_part: Callable[[], None]) -> None:
-        """Save the machine in its own disk, and end it.
+        """Save the VM in its own disk, and end it.
 
         If it was resumed from that disk, only changed pages are written.
         """
@@ -221,7 +221,7 @@ class VmMemory:
             self._capture(on_part, resumes_at_once=False) as checkpoint,
         ):
             file, machine = disk.fileno(), self._description()
-            # The size that the file must keep if the save fails and the machine continues.
+            # The size that the file must keep if the save fails and the VM continues.
             kept_bytes = (
                 machine.state_offset if self.runtime_state.base == DISK else machine.disk_bytes
             )
@@ -244,7 +244,7 @@ class VmMemory:
                 raise
 
     def _saved_blocks(self) -> list[int]:
-        """Return the blocks that have data in the saved memory from which the machine resumed."""
+        """Return the blocks that have data in the saved memory from which the VM resumed."""
         base, machine = self.runtime_state.base, self._description()
         return saved_machine.saved_blocks(self.directory / base, machine, is_ticket=base != DISK)
 
@@ -261,7 +261,7 @@ class VmMemory:
     def _capture(
         self, on_part: Callable[[], None], *, resumes_at_once: bool
     ) -> Iterator[_Checkpoint]:
-        """Stop the machine, and yield its state.
+        """Stop the VM, and yield its state.
 
         With `resumes_at_once` the VM continues immediately, otherwise after the `with` block.
         """
@@ -295,9 +295,9 @@ class VmMemory:
             yield _Checkpoint(bridge, memory, content, execs)
 
     def finish_save(self) -> None:
-        """Clean up after a save, also one of an earlier agent process, and resume the machine.
+        """Clean up after a save, also one of an earlier agent process, and resume the VM.
 
-        If the machine is saved in its own disk, kill it.
+        If the VM is saved in its own disk, kill it.
         """
         if not (self.directory / _UNFINISHED).exists():
             return

@@ -1,4 +1,4 @@
-"""The size of a machine: its memory and processors, and the limits of its cgroup on the node."""
+"""The size of a VM: its memory and processors, and the limits of its cgroup on the node."""
 
 import errno
 import logging
@@ -30,7 +30,7 @@ _PROCESSORS_MAX: Final = 255
 
 
 def check_memory(limits: sandbox_pb2.Limits) -> None:
-    """Raise a StartError if the memory limit is too small to boot a machine."""
+    """Raise a StartError if the memory limit is too small to boot a VM."""
     if limits.memory_bytes < _MEMORY_BYTES_MIN:
         raise StartError(
             f"limits.memory_bytes: vm needs {_MEMORY_BYTES_MIN // MIB} MiB or more, because the "
@@ -46,18 +46,18 @@ def check_saved(saved: SavedMachine, limits: sandbox_pb2.Limits, *, is_copy: boo
 
 
 def processors(limits: sandbox_pb2.Limits) -> int:
-    """Return the number of processors with which a machine boots."""
+    """Return the number of processors with which a VM boots."""
     wanted = math.ceil(limits.cpu_millicores / 1000)
     return min(wanted, len(os.sched_getaffinity(0)), _PROCESSORS_MAX)
 
 
 def shape(limits: sandbox_pb2.Limits) -> str:
-    """Return the limits other than memory that are fixed while a machine runs, as a text."""
+    """Return the limits other than memory that are fixed while a VM runs, as a text."""
     return f"{processors(limits)} {limits.processes_max} {limits.open_files_max}"
 
 
 def cgroup_limits(hardware: qemu.Hardware, millicores: int) -> CgroupLimits:
-    """Return the cgroup limits for a machine, including the overhead of QEMU and its helpers."""
+    """Return the cgroup limits for a VM, including the overhead of QEMU and its helpers."""
     memory_bytes = hardware.memory_bytes + qemu.OVERHEAD_BYTES[hardware.accelerator]
     return CgroupLimits(memory_bytes, _THREADS + hardware.processors, millicores)
 
@@ -71,7 +71,7 @@ def set_save_limits(cgroups: Cgroups, accelerator: str, record: Record, during_s
     runtime_state = RuntimeState(record)
     machine = msgspec.json.decode(runtime_state.machine, type=SavedMachine)
     if during_save and machine.memory_bytes > limits.memory_bytes:
-        # The saved machine could not be resumed, and the quota would count too little.
+        # The saved VM could not be resumed, and the quota would count too little.
         raise OSError(errno.EINVAL, "its memory limit was lowered: raise it, or restart it")
     hardware = qemu.Hardware(
         accelerator, runtime_state.memory_bytes * (1 + during_save), machine.processors

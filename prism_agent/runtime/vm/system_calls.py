@@ -385,7 +385,7 @@ class GuestSystem(Kernel):
         how = OPEN_HOW.pack(flags, 0, resolve)
         return self._call_for_descriptor("openat2", _fd(directory), _path(path), how, len(how))
 
-    def file_system(self, descriptor: int) -> int:
+    def file_system_type(self, descriptor: int) -> int:
         data = self._exchange("fstatfs", _fd(descriptor), _Out(120, False))[1]
         return int.from_bytes(data[:4], "little")
 

@@ -83,9 +83,9 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     helper: bool = False
     #: The exec was started in the background: no client has waited for its end.
     detached: bool = False
-    #: Seconds after which the supervisor ends the exec; 0: no time limit.
+    #: Seconds after which the supervisor ends the exec; 0 means no time limit.
     timeout_s: float = 0.0
-    #: The number of its step in the history of the sandbox; 0: it has none.
+    #: The number of its step in the history of the sandbox; 0 means that it has none.
     step: int = 0
     #: The resource usage. None if the exec still runs, or was not measured.
     usage: ExecUsage | None = None
@@ -113,9 +113,9 @@ class Exec:
         self._ring_store = ring_store
         self.ring_path = ring_store.ring(record.number)
         self.record_path = ring_store.records / f"{record.number}.json"
-        #: Capacity of the ring; 0: not known yet, read it from the file's size.
+        #: Capacity of the ring; 0 until it has been read from the file's size.
         self._ring_bytes = 0
-        #: The ring's header when it was last read; None: not read yet, or the ring was deleted.
+        #: The ring's header when it was last read; None if not read yet, or the ring was deleted.
         self.header: RingHeader | None = None
         #: Set at each change, and then replaced by a new event.
         self.changed = asyncio.Event()
@@ -160,7 +160,7 @@ class Exec:
 
     @property
     def pid(self) -> int:
-        """Id of the first process inside the sandbox; 0: it has not started."""
+        """Id of the first process inside the sandbox; 0 means that it has not started."""
         return self.header.pid if self.header else 0
 
     def save(self) -> None:
@@ -299,7 +299,7 @@ class Exec:
         """Return the exec as an API message.
 
         Args:
-            argv_length_max: Truncate the command to this many characters; None: don't truncate.
+            argv_length_max: Truncate the command to this many characters; if None, don't truncate.
         """
         if self.running:
             self.refresh()

@@ -40,7 +40,7 @@ def launch(
         context: User, default directory and environment.
         client: The connection to the supervisor.
         channel: Passes the exec's files to the supervisor.
-        prepared_ring: The ring that was prepared at the start of the sandbox; None: create one.
+        prepared_ring: The ring that was prepared at the start of the sandbox; if None, create one.
 
     Raises:
         SandboxGoneError: The connection to the supervisor is closed.

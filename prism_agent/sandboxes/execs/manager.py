@@ -53,9 +53,10 @@ class ExecManager(ExecControl):
     Args:
         directory: The sandbox's directory on the host. Files of execs are below it.
         spec: The sandbox's spec. Each exec gets its environment variables.
-        lease_left_s: Returns the seconds until the sandbox's lease ends; None: it has no lease.
+        lease_left_s: Returns the seconds until the sandbox's lease ends; None means that it has no
+            lease.
         metrics: The agent's metrics.
-        secrets: The secrets of all sandboxes; None: this one uses none.
+        secrets: The secrets of all sandboxes; None means that this one uses none.
         failed_read: Returns why a read of the image has failed after the given wall clock time, or
             an empty string if no read has failed.
         disconnect_grace_s: See `ExecControl`.
@@ -390,7 +391,7 @@ class ExecManager(ExecControl):
 
         Args:
             start: The request.
-            exec_id: The id of the exec; empty: a new one.
+            exec_id: The id of the exec; empty means a new one.
 
         Raises:
             QueueFullError: The sandbox cannot run another exec now.
@@ -431,7 +432,7 @@ class ExecManager(ExecControl):
         """Record that the sandbox is being stopped, and that this ends its execs.
 
         Args:
-            reason: An explanation for users; empty: the stop was requested.
+            reason: An explanation for users; empty means that the stop was requested.
         """
         self.stop_reason = reason or "it was stopped or deleted"
         self._stop_s = time.time()

@@ -31,7 +31,7 @@ class Meter:
     """Measures the execs of one sandbox. All counters cover the whole sandbox."""
 
     def __init__(self) -> None:
-        #: The counters of the running sandbox; None: it is not measured.
+        #: The counters of the running sandbox; None means that it is not measured.
         self.footprint: Footprint | None = None
         self._running: dict[Exec, _Measurement] = {}
         self._timer: asyncio.TimerHandle | None = None

@@ -89,7 +89,7 @@ def record_file_call(directory: Path, number: int) -> None:
 
 
 def last_file_call(directory: Path) -> int:
-    """Return the step number that `record_file_call` has stored; 0: none."""
+    """Return the step number that `record_file_call` has stored; 0 if there is none."""
     with contextlib.suppress(OSError, ValueError):
         return int((directory / _FILE_CALL).read_bytes())
     return 0

@@ -92,7 +92,7 @@ class Recorder:
     def __init__(self, node: RecorderHost, handle: SandboxHandle) -> None:
         self._node, self.handle = node, handle
         self._directory = node.state.journal.directory(handle.record.sandbox_id)
-        #: The summary of the stored steps; None: no step has begun.
+        #: The summary of the stored steps; None means that no step has begun.
         self.head = read_head(self._directory)
         #: A version number, which rises with each change that the catalogue should get.
         self.serial = int(self.head is not None and bool(self.head.packs))
@@ -507,7 +507,7 @@ class Recorder:
         self._record_change()
 
     def _set_snapshot_fields(
-        self, step: pb.Step, head: Head, files: Files, places: tuple[list[str], list[str]]
+        self, step: pb.Step, head: Head, files: Files, shown_roots: tuple[list[str], list[str]]
     ) -> None:
         """Set the snapshot names and the changed paths of a step that has files. Blocking."""
         record = self.handle.record
@@ -517,7 +517,7 @@ class Recorder:
             changed = self._node.layers.changed_paths(
                 record.disk_key, head.packed.blobs, files.blobs
             )
-            paths = sorted(texts.shown_paths(changed, *places))
+            paths = sorted(texts.shown_paths(changed, *shown_roots))
             step.changed_paths[:], step.changed_count = paths[: texts.PATHS_MAX], len(paths)
         head.packed, head.packed_step = files, step.number
 

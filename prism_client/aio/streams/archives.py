@@ -143,7 +143,7 @@ async def send(
         ) from None
     except RemoteError as error:
         if error.status_code is grpc.StatusCode.UNAVAILABLE:
-            connection.leave(link)
+            connection.discard_link(link)
         raise
     finally:
         call.cancel()

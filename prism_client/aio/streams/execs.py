@@ -348,7 +348,7 @@ class ExecStream:
             await asyncio.sleep(_SAVED_PAUSE_S)
             return
         if self._link is not None:
-            self._connection.leave(self._link)
+            self._connection.discard_link(self._link)
         try:
             await self._reconnection.wait(error)
         except PrismError:

@@ -379,7 +379,7 @@ def _duration_ms(ttl: duration_pb2.Duration) -> int:
 
 
 def to_proto(row: TokenRow, used_s: float) -> pb.Token:
-    """Return a token without its secret, with the time of its last use; 0: unknown."""
+    """Return a token without its secret, with the time of its last use; 0 if unknown."""
     return pb.Token(
         id=row.id,
         name=plain_name(row.name),

@@ -30,7 +30,7 @@ class _Pulled:
 
     Attributes:
         reference: The short reference under which the node needs the image.
-        content_digest: The content digest that the node has reported; empty: not known yet.
+        content_digest: The content digest that the node has reported; empty if not known yet.
         others: Ids of the nodes that were told to fetch the image from peers, oldest first.
     """
 

@@ -59,9 +59,9 @@ class Search:
     """The result of a search in the other regions.
 
     Attributes:
-        found: The latest image or snapshot, and its region; None: no region has sent one.
-        note: A message for users that names a region which failed to respond; empty: all have
-            responded.
+        found: The latest image or snapshot, and its region; None means that no region has sent one.
+        note: A message for users that names a region which failed to respond; empty means that all
+            have responded.
     """
 
     found: tuple[Any, Sender] | None = None

@@ -226,7 +226,7 @@ class ChunkRelay:
 
         Args:
             owner: The owner of the data.
-            row: The object; None: it is a pulled image, with the digest in the request.
+            row: The object; None means that it is a pulled image, with the digest in the request.
             request: The request of the reader, whose permission the caller has checked.
             context: The call.
 

@@ -75,7 +75,7 @@ class ImportHandler:
         Args:
             machine: The latest state.
             image: The new reference, with its owner.
-            named_node: The node that the client has chosen; empty: none.
+            named_node: The node that the client has chosen; empty if there is none.
         """
         name = short_name(image)
         last = _last_version(machine, name)

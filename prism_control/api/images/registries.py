@@ -87,7 +87,7 @@ class RegistryServicer(image_pb2_grpc.RegistryServiceServicer):
 
 
 def _project_to_change() -> str:
-    """Return the project whose credentials the caller may change; empty: those of the cluster.
+    """Return the project whose credentials the caller may change; empty means those of the cluster.
 
     Raises:
         PermissionDeniedError: The credentials belong to the cluster, and the caller is not an

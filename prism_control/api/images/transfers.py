@@ -148,7 +148,7 @@ class ImageTransferServicer(
     def _authorize_read(
         self, machine: Machine, reader: NodeRow, request: pb.ReadChunksRequest
     ) -> tuple[str, SavedRow | None]:
-        """Return the owner of the data in a request, and its object; None: a pulled image.
+        """Return the owner of the data in a request, and its object; None means a pulled image.
 
         A node stores equal images only once. So its request may name another object or tag than the
         one to which its sandbox refers.

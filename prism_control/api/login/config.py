@@ -41,10 +41,10 @@ class LoginConfig(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True,
         client_id: The id under which Prism is registered at the provider.
         client_secret_file: File with the secret of the client; None if it has none.
         audience: The audience that ID tokens must have; usually the client id.
-        ca_file: PEM file with the authorities that sign the provider's certificate; None: the
+        ca_file: PEM file with the authorities that sign the provider's certificate; None means the
             system's CA certificates.
         scopes: The OAuth scopes that Prism requests.
-        prompt: The `prompt` parameter of OpenID Connect; empty: the provider decides.
+        prompt: The `prompt` parameter of OpenID Connect; empty means that the provider decides.
         roles_claim: The claim that decides about roles, such as `groups`.
         name_claim: The claim that names a person in the audit log.
         loopback_uri: The redirect URI at which `prismctl` listens for the browser.

@@ -35,7 +35,7 @@ class Person:
         """Return the role and the project of a new token.
 
         Args:
-            project: The project that the person has asked for; empty: any.
+            project: The project that the person has asked for; empty means any.
 
         Raises:
             PermissionDeniedError: They have no role there.

@@ -55,7 +55,7 @@ class RemainingQuota:
     """The remaining quota of a project for a new image or snapshot.
 
     Attributes:
-        bytes_max: The maximum size of the new image or snapshot; 0: there is no limit.
+        bytes_max: The maximum size of the new image or snapshot; 0 if there is no limit.
         pulled: The digests of the images that nodes have pulled. The caller adds them.
     """
 
@@ -210,8 +210,8 @@ class StoredQuota:
         Args:
             machine: The replicated state.
             project: The project.
-            reference: The reference that the image gets; empty: that is not known. If the project
-                has an image with this reference, the new image replaces it.
+            reference: The reference that the image gets; empty if it is not known. If the
+                project has an image with this reference, the new image replaces it.
 
         Raises:
             QuotaExceededError: The quota has no room, or other calls have used it meanwhile.

@@ -24,7 +24,7 @@ def list_usage(
     Args:
         machine: The replicated state.
         request: The range of days, and the page.
-        project: Only this project; None: all.
+        project: Only this project; None means all.
 
     Raises:
         InvalidArgumentError: A field of the request is invalid.

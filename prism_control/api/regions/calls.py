@@ -110,7 +110,7 @@ class RegionCalls:
             machine: The replicated state.
             path: The method.
             batch: Its request.
-            regions: The region of each item; None: this one.
+            regions: The region of each item; None means this one.
             left_s: The time until the client's deadline.
             serve_here: Returns the encoded response to the part of this region.
         """

@@ -48,8 +48,8 @@ class RegionPlacer:
     Args:
         api: The replicated state and the leader.
         own: Describes this region.
-        exchange: Returns the leader's state about the other regions; None: this control node is not
-            the leader.
+        exchange: Returns the leader's state about the other regions; None means that this control
+            node is not the leader.
         calls: Forwards calls to other regions.
     """
 
@@ -102,7 +102,9 @@ class RegionPlacer:
     async def _decide(
         self, requests: Sequence[pb.CreateSandboxRequest], *, is_gang: bool = False
     ) -> list[str | None]:
-        """Return the region for each request; None: this one. A gang follows its first request.
+        """Return the region for each request.
+
+        None means this one. A gang follows its first request.
 
         Raises:
             NotFoundError: No region matches the region pattern in the call's metadata.
@@ -161,14 +163,14 @@ class RegionPlacer:
 
     def _candidates(self, patterns: str) -> list[Candidate]:
         """Return the regions that fit some patterns, and that the project may use."""
-        machine, leader, project = self._api.machine(), self._exchange(), current_project()
+        machine, exchange, project = self._api.machine(), self._exchange(), current_project()
         matching = [row for row in machine.regions() if matches(row.name, patterns)]
         if not matching:
             text = f"no region is called {patterns}: see `prismctl region ls`"
             raise NotFoundError(text, field="region")
         candidates = []
         for row in matching:
-            contact = None if leader is None else leader.contacts.get(row.cluster_id)
+            contact = None if exchange is None else exchange.contacts.get(row.cluster_id)
             if not machine.may_be_in(project, row.name) or machine.has_other_project(row, project):
                 continue
             if row.name == self._api.region():

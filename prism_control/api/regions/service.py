@@ -52,8 +52,8 @@ from prism_daemon_base import tokens
 logger = logging.getLogger(__name__)
 
 _ADDRESSES_MAX: Final = 7
-#: Advice for the user if the other cluster refuses a join, by error reason; empty: use the error's
-#: own message.
+#: Advice for the user if the other cluster refuses a join, by error reason; if empty, use the
+#: error's own message.
 _ADVICE_BY_REASON: Final = {
     "UNAUTHENTICATED": "add `--token` with a valid token of that cluster",
     "PERMISSION_DENIED": "the token in `--token` needs the role operator",
@@ -86,8 +86,8 @@ class RegionServicer(
         api: The replicated state and the leader.
         own: Describes this region.
         cluster_id: Returns the id of this cluster.
-        exchange: Returns the component that polls the other regions; None: this control node is not
-            the leader.
+        exchange: Returns the component that polls the other regions; None means that this control
+            node is not the leader.
         peers: Channels to control nodes.
     """
 
@@ -218,7 +218,8 @@ class RegionServicer(
             request: The request.
             metadata: The credentials of the caller.
             authority: The certificate authority of a cluster that is not a region yet, and would
-                refuse this node's certificate; None: the cluster is a region, or does not use TLS.
+                refuse this node's certificate; None means that the cluster is a region, or does not
+                use TLS.
         """
 
         async def call(address: str) -> pb.ExchangeRegionResponse:

@@ -58,7 +58,7 @@ def create_command(
 
     Args:
         request: The request.
-        machine: The state of the leader; None: the command will not be proposed.
+        machine: The state of the leader; None means that the command will not be proposed.
         region: Name of this region, which becomes a part of the id; empty if this cluster is not a
             region.
 

@@ -92,7 +92,7 @@ class SandboxServicer(DataPath):
     Args:
         api: The replicated state and the leader.
         quota: Checks the limits for images and snapshots.
-        placer: Passes creates on to other regions; None: all are served here.
+        placer: Passes creates on to other regions; None means that all are served here.
     """
 
     def __init__(

@@ -53,8 +53,8 @@ async def save_disk(
         lease: The lease, which was taken for the sandbox.
         sandbox: The sandbox.
         request: The request, with a name that has no owner.
-        timeout_s: Timeout for the call to the node; None: no limit.
-        snapshot_id: The id that clients see; empty: a new one.
+        timeout_s: Timeout for the call to the node; None means no limit.
+        snapshot_id: The id that clients see; empty means a new one.
     """
     machine = api.machine()
     node, owner = machine.find_node(sandbox.node_id), machine.image_owner(sandbox.project)

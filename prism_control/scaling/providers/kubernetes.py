@@ -61,7 +61,7 @@ class _Namespace:
         print(*(pod.metadata.name for pod in pods), *(f"! {each}" for each in problems), sep="\n")
 
     def _problem(self, pod: Any) -> str:
-        """Return why a pod cannot start; empty: it runs, or needs more time."""
+        """Return why a pod cannot start; empty means that it runs, or needs more time."""
         name = pod.metadata.name
         for each in pod.status.conditions or ():
             waits = each.type == "PodScheduled" and each.reason == "Unschedulable"
@@ -120,7 +120,7 @@ class _Namespace:
         Args:
             template: The PodTemplate.
             name: Name of the node.
-            secret: Name of the secret with its certificate; empty: the template has one.
+            secret: Name of the secret with its certificate; empty means that the template has one.
         """
         api, base = self._api, template.template
         labels = {**((base.metadata and base.metadata.labels) or {}), **self._labels}

@@ -30,7 +30,7 @@ class Query:
     Attributes:
         metadata: Only sandboxes with all these metadata.
         states: Only sandboxes in one of these states.
-        template: Only sandboxes of this template; empty: all templates.
+        template: Only sandboxes of this template; empty means all templates.
         started_after: Only sandboxes that were created at this time or later.
         is_ascending: Whether the oldest sandbox comes first.
         limit: Size of a page.

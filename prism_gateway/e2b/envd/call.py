@@ -24,9 +24,9 @@ class SandboxCall:
     Attributes:
         connection: The connection to the cluster.
         sandbox: Id of the sandbox.
-        user: Name of the user; empty: the image's user.
-        timeout_s: Limit for the call that the client has set; None: no limit.
-        directory: The directory that an empty path refers to; empty: the home directory of the
+        user: Name of the user; empty means the image's user.
+        timeout_s: Limit for the call that the client has set; None means no limit.
+        directory: The directory that an empty path refers to; empty means the home directory of the
             user.
     """
 

@@ -63,7 +63,7 @@ async def upload(
 
     Args:
         call: The call.
-        path: Path of the file; empty: the names in a multipart body are the paths.
+        path: Path of the file; empty means that the names in a multipart body are the paths.
         headers: The headers of the request.
         receive: Returns the body of the request.
 

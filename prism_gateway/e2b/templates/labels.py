@@ -18,14 +18,16 @@ class Details(msgspec.Struct, frozen=True, omit_defaults=True):
     """The properties of an E2B template that images have no fields for.
 
     Attributes:
-        cpu: Cores of its sandboxes; None: the default.
-        memory: Their memory in MiB; None: the default.
+        cpu: Cores of its sandboxes; None means the default.
+        memory: Their memory in MiB; None means the default.
         build: Id of the build that has made the image.
         start: Command that starts its program.
         ready: Command that succeeds when the program is ready.
-        cpu_max: Maximum number of cores that a client can ask for; None: only quotas limit them.
-        memory_max: Maximum memory that a client can ask for, in MiB; None: only quotas limit it.
-        disk: Minimum free disk space of its sandboxes in MiB; None: the default.
+        cpu_max: Maximum number of cores that a client can ask for; None means that only quotas
+            limit them.
+        memory_max: Maximum memory that a client can ask for, in MiB; None means that only quotas
+            limit it.
+        disk: Minimum free disk space of its sandboxes in MiB; None means the default.
         has_directory: Whether the template has set the working directory of the image.
     """
 
@@ -44,8 +46,8 @@ class TemplateImage(msgspec.Struct, frozen=True):
     """The settings of an image that matter for templates.
 
     Attributes:
-        details: The contents of its label; None: the image is not a template.
-        user: Its user; empty: root.
+        details: The contents of its label; None means that the image is not a template.
+        user: Its user; empty means root.
         directory: Where its commands begin; empty: in the root directory.
     """
 

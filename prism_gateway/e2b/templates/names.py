@@ -19,7 +19,7 @@ def to_image(template: str, tag: str = "") -> str:
 
     Args:
         template: Its name, which can have a tag.
-        tag: Another tag; empty: the tag in the name.
+        tag: Another tag; empty means the tag in the name.
 
     Raises:
         InvalidArgumentError: This cannot be the name of an image.

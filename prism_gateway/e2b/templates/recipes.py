@@ -95,7 +95,8 @@ def make_recipe(
         image: The image to start from.
         fields: The request of E2B's SDK, with the steps.
         details: The properties for the label of the new image.
-        directory: The working directory of the template to start from; empty: it has none.
+        directory: The working directory of the template to start from; empty means that it has
+            none.
 
     Raises:
         InvalidArgumentError: A step is invalid, or not supported.

@@ -81,7 +81,7 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         line: A line of output.
         failure: Why the build has failed.
-        step: The step that has failed; 0: the base image.
+        step: The step that has failed; 0 means the base image.
         is_ready: Whether the image is stored. This is the last message.
     """
 

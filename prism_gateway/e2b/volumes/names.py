@@ -13,7 +13,7 @@ def public_id(project: str, name: str) -> str:
 
 
 def project_of(volume_id: str) -> str:
-    """Return the project of a volume; empty: the default project."""
+    """Return the project of a volume; empty means the default project."""
     return volume_id.rpartition(".")[0]
 
 

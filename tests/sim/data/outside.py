@@ -98,7 +98,7 @@ class FolderSource:
 
 
 class Registry:
-    """Has one image. Replaces `Remote`, its clients, and `RegistrySource`."""
+    """Has one image. Replaces `RegistryReader`, its clients, and `RegistrySource`."""
 
     name, kind, is_sequential, has_failed = "the registry", "registry", False, False
     _LAYER = PULLED_FILE.encode()

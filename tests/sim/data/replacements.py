@@ -70,7 +70,7 @@ def _replacements(
                 compress=lambda data, _: data, ZstdCompressor=lambda _: Fake(compress=bytes)
             ),
             "decompress": lambda data, _: data,
-            "Remote": lambda *_: registry,
+            "RegistryReader": lambda *_: registry,
             "RegistrySource": lambda *_: registry,
             "StoreSource": outside.FolderSource,
             "read_record": outside.Bucket.read,

@@ -67,7 +67,7 @@ class RegistryClient:
         registries: The node's registry settings.
         owner: The project whose credentials to use first, as in `OwnedName`.
         project_only: Whether to use only the project's credentials.
-        subject: Prefix of error messages; empty: the name of the repository.
+        subject: Prefix of error messages; empty means the name of the repository.
         timeout_s: Time without a response after which the registry counts as unreachable.
     """
 
@@ -100,7 +100,7 @@ class RegistryClient:
             settings.ca, self._may_use_http, variables, time.monotonic() // _CA_RELOAD_S
         )
         self._connector = Connector(registries)
-        #: `http` or `https`; empty: not known yet.
+        #: `http` or `https`; empty if not known yet.
         self._scheme = ""
         #: The last Authorization header that the registry accepted.
         self._authorization = ""

@@ -11,7 +11,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 def find_proxy(
     host: str, port: int, environment: Mapping[str, str], *, plain_http: bool = False
 ) -> SplitResult | None:
-    """Return the address of the proxy for a server; None: connect without one.
+    """Return the address of the proxy for a server; if None, connect without one.
 
     Args:
         host: Name or address of the server.

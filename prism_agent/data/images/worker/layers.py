@@ -53,7 +53,7 @@ class _PrefixedStream(io.RawIOBase):
 
 
 def _decompressor(start: bytes) -> Any:
-    """Return the decompressor for a file that begins with `start`; None: not compressed."""
+    """Return the decompressor for a file that begins with `start`; None if not compressed."""
     if start.startswith(b"\x1f\x8b"):
         return igzip.open
     # The second magic number marks a skippable zstd frame.

@@ -96,7 +96,7 @@ def configure(base: str, changes: Sequence[str], settings: str) -> dict[str, Any
     Args:
         base: The configuration, as JSON.
         changes: Instructions of a Dockerfile that change the settings.
-        settings: Take these settings instead of those in `base`, as JSON; empty: do not.
+        settings: If not empty, settings as JSON that replace the settings in `base`.
 
     Raises:
         InvalidArgumentError: An instruction or the settings are invalid.

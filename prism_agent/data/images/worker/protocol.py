@@ -45,7 +45,7 @@ class ArchivedImage(msgspec.Struct):
     Attributes:
         name: Its complete reference; empty if it has none.
         config: Position and size of its configuration in the archive.
-        layers: The same for each layer, the lowest first; None: the archive lacks it.
+        layers: The same for each layer, the lowest first; None if the archive lacks it.
     """
 
     name: str

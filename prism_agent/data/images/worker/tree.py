@@ -38,7 +38,7 @@ class Node:
         position: Where the data of a file begins in the archive.
         areas: As in `Entry`.
         has_zeros: Whether the archive has zeros in place of the holes between the areas.
-        children: The entries of a directory by name; None: it is not a directory.
+        children: The entries of a directory by name; None means that it is not a directory.
     """
 
     __slots__ = (

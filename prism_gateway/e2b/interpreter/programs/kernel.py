@@ -127,7 +127,7 @@ class KernelRunner:
         return self.receive() is not None
 
     def receive(self):
-        """Return the next message of the kernel; None: there is none yet."""
+        """Return the next message of the kernel; None if there is none yet."""
         try:
             return self.client.get_iopub_msg(timeout=POLL_INTERVAL_S)
         except queue.Empty:

@@ -186,7 +186,7 @@ def test_large_run_is_read_in_pages_and_searched_with_few_requests_at_once(page:
     page.get_by_text("Searched 4, found in 3 sandboxes").wait_for()
     page.get_by_text("could not be read. rollout-2499: its node is away").wait_for()
     page.get_by_label("Last command failed").uncheck()
-    page.get_by_text("That is all that the page shows").wait_for()
+    page.get_by_text("The page cannot show more results").wait_for()
 
 
 def test_long_timeline_shows_gaps_overlaps_recoveries_and_missing_steps(page: Page) -> None:

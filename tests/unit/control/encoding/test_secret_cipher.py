@@ -66,14 +66,14 @@ def test_no_secret_is_stored_that_another_member_could_not_read(own: tuple[bytes
     cipher = cluster(own, own, (NEW,))
     with pytest.raises(WrongStateError, match="node3 and this control node have different keys"):
         cipher.encrypt("KEY", "hunter2")
-    assert "node3 and this" in cipher.disagreement()
+    assert "node3 and this" in cipher.describe_key_mismatch()
     assert cipher.common_key() == ""
 
 
 def test_secrets_can_be_stored_while_a_member_is_down() -> None:
     cipher = cluster((OLD,), (OLD,), None)
     assert cipher.decrypt("KEY", cipher.encrypt("KEY", "hunter2")) == "hunter2"
-    assert cipher.disagreement() == ""
+    assert cipher.describe_key_mismatch() == ""
     assert cipher.common_key() == ""  # so stored secrets are not encrypted again
 
 
