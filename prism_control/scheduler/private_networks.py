@@ -109,7 +109,7 @@ class PrivateNetworks:
         return network.kept if network and network.node_id == view.row.id else NO_RESOURCES
 
     def _update_network(self, network: _Network, growth_max: ResourceAmounts) -> None:
-        """Update a network's node and reservation. The reservation may grow by up to `growth_max`."""
+        """Update a network's node and reservation, which grows by at most `growth_max`."""
         if network.node_id in network.nodes.values():
             self._reserve(network, plus(network.kept, growth_max))
         else:

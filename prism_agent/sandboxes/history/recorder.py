@@ -507,7 +507,11 @@ class Recorder:
         self._record_change()
 
     def _set_snapshot_fields(
-        self, step: pb.Step, head: Head, files: Files, shown_roots: tuple[list[str], list[str]]
+        self,
+        step: pb.Step,
+        head: Head,
+        files: Files,
+        directories_and_mounts: tuple[list[str], list[str]],
     ) -> None:
         """Set the snapshot names and the changed paths of a step that has files. Blocking."""
         record = self.handle.record
@@ -517,7 +521,7 @@ class Recorder:
             changed = self._node.layers.changed_paths(
                 record.disk_key, head.packed.blobs, files.blobs
             )
-            paths = sorted(texts.shown_paths(changed, *shown_roots))
+            paths = sorted(texts.shown_paths(changed, *directories_and_mounts))
             step.changed_paths[:], step.changed_count = paths[: texts.PATHS_MAX], len(paths)
         head.packed, head.packed_step = files, step.number
 

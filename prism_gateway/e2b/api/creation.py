@@ -212,18 +212,22 @@ async def _resolve_template(
 
 
 async def _connect_to_template_region(
-    connect: Callable[[str], Connection], wanted: str, template: str, place: str
+    connect: Callable[[str], Connection], wanted: str, template: str, source_region: str
 ) -> Connection:
     """Return the connection to the region of a template, if the client's choice allows it."""
-    if wanted not in ("", place):
+    if wanted not in ("", source_region):
         regions = await list_regions(connect(""))
-        name = next(each.name for each in regions if each.is_here) if place == HERE else place
+        name = (
+            next(each.name for each in regions if each.is_here)
+            if source_region == HERE
+            else source_region
+        )
         if not matches(name, wanted):
             raise InvalidArgumentError(
                 f"metadata.{_REGION}: the template {template} is only in the region {name}",
                 field="metadata",
             )
-    return connect(place)
+    return connect(source_region)
 
 
 async def _find_volumes(connection: Connection, fields: Mapping[str, Any]) -> dict[str, str]:

@@ -103,7 +103,7 @@ async def test_a_removed_node_is_locked_out_until_it_is_invited_again(
         assert "NODE_LOCKED_OUT" not in reasons(control, stolen, rules.AGENTS)
         # Whoever has the invitation cannot take the name of a node that is there.
         other = tmp_path / "other"
-        assert "has a node worker already" in refusal_of_agent(
+        assert "already has a node worker" in refusal_of_agent(
             control, other, "--name=worker", invitation
         )
 

@@ -30,7 +30,7 @@ def test_only_the_same_name_and_key_decrypt_a_value() -> None:
     assert first != second
     assert "hunter2" not in first
     assert cipher.decrypt("evals/KEY", first) == "hunter2"
-    with pytest.raises(WrongStateError, match="damaged"):
+    with pytest.raises(WrongStateError, match="corrupt"):
         cipher.decrypt("KEY", first)
     for other in (SecretCipher([NEW]), SecretCipher()):
         with pytest.raises(WrongStateError, match="does not have the key"):

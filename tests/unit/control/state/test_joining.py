@@ -83,7 +83,7 @@ def test_an_invitation_does_not_give_the_name_of_another_node() -> None:
     join(driver, "first", b"t1")
     driver.run(certified("first"))
     refused = driver.run_one(AdmitAgent(Admission("w", "second", b"t1")))
-    assert "has a node w already" in refused.message
+    assert "already has a node w" in refused.message
 
 
 @pytest.mark.parametrize("member", ["", "other", "w"])

@@ -146,11 +146,7 @@ def test_network_and_other_volumes_cannot_be_combined_or_confused() -> None:
         "not on network storage, but others are"
         in refusal(driver.run_one(create("s1", volumes=mounts("data", "own"))))[1]
     )
-    assert (
-        "already, which is on network storage" in refusal(driver.run_one(create_volume("data")))[1]
-    )
-    assert (
-        "already, which is not on network storage" in refusal(driver.run_one(on_network("own")))[1]
-    )
+    assert ", which is on network storage" in refusal(driver.run_one(create_volume("data")))[1]
+    assert ", which is not on network storage" in refusal(driver.run_one(on_network("own")))[1]
     moving = create("s1", volumes=mounts("own"), on_node_loss=OnNodeLoss.RESCHEDULE)
     assert "their files are on its node" in refusal(driver.run_one(moving))[1]
