@@ -209,10 +209,7 @@ def may_have_had_effect(error: PrismError) -> bool:
 
 
 def retry_delay_s(error: RemoteError, backoff: Backoff) -> float | None:
-    """Return how long to wait before the same call is retried.
-
-    None means that a retry cannot help.
-    """
+    """Return how long to wait before the same call is retried, or None if a retry cannot help."""
     is_temporary = error.status_code is grpc.StatusCode.UNAVAILABLE or error.reason in (
         _CREATE_RATE_EXCEEDED,
         _LEADER_DISK_FULL,
@@ -228,10 +225,7 @@ def retry_delay_s(error: RemoteError, backoff: Backoff) -> float | None:
 
 
 def resume_delay_s(error: PrismError, backoff: Backoff) -> float | None:
-    """Return how long to wait before a broken stream is resumed.
-
-    None means that it cannot be resumed.
-    """
+    """Return how long to wait before a broken stream is resumed, or None if it cannot be."""
     if not isinstance(error, RemoteError):
         return backoff.next_s()
     # A server that shuts down cancels its calls. The client's own cancellations never reach this

@@ -84,10 +84,7 @@ class AgentCertificate:
             await self._join(token)
 
     def _token(self) -> str | None:
-        """Return the join token.
-
-        An empty value means that the cluster does not use TLS; None if there is none.
-        """
+        """Return the join token: empty if the cluster uses no TLS, None if the node has none."""
         if self._settings.join_token or self._settings.join_token_file is None:
             return self._settings.join_token or None
         try:

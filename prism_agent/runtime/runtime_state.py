@@ -55,10 +55,7 @@ class RuntimeState:
         self.record = record
 
     def find_process(self) -> Process | None:
-        """Return the first process of the sandbox, which the caller closes.
-
-        None means that it has ended.
-        """
+        """Return the sandbox's first process, or None if it has ended. The caller closes it."""
         if not self.pid or self.record.boot_id not in ("", boot_id()):
             return None
         try:

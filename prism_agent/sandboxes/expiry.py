@@ -36,10 +36,7 @@ class ExpiryTimer:
         self._is_open = True
 
     def set_time(self, time_ms: int) -> None:
-        """Set the time of the cluster in ms since 1970.
-
-        0 means that the leader does not send it.
-        """
+        """Set the time of the cluster in ms since 1970, or 0 if the leader does not send it."""
         if time_ms:
             self._offset_s = time_ms / 1000 - time.monotonic()
 
@@ -104,10 +101,7 @@ def _time_left_s(handle: SandboxHandle, now_s: float) -> float | None:
 
 
 def _expiry_reason(handle: SandboxHandle, now_s: float) -> tuple[str, str] | None:
-    """Return why a sandbox has expired, as a reason code and a message.
-
-    None means that it has not.
-    """
+    """Return a reason code and a message if the sandbox has expired, otherwise None."""
     if handle.record.wanted.expire_time_s and now_s >= handle.record.wanted.expire_time_s:
         return "TTL_EXPIRED", "its time to live has passed"
     timeout_s = _idle_timeout_s(handle)

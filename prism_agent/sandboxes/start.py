@@ -161,10 +161,7 @@ class StartHandler:
         )
 
     def _choose_image(self, handle: SandboxHandle, is_copy: bool) -> Image | None:
-        """Return the image of a sandbox, and note it in the record.
-
-        None means that it must be pulled.
-        """
+        """Return the image of a sandbox and record it, or return None if it must be pulled."""
         record, reference, images = handle.record, handle.spec.image, self._dependencies.images
         if record.image and not is_copy:  # it has run before, and needs the same image again
             image = images.load(record.image, split_owner(reference)[0])

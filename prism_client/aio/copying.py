@@ -442,10 +442,7 @@ def _with_slashes(path: str) -> str:
 
 
 def _name_of(path: str) -> str:
-    """Return the name that a copy gets in a directory.
-
-    An empty value means that only the contents are copied.
-    """
+    """Return the name that a copy gets in a directory; empty if only the contents are copied."""
     if path.endswith("/.") or path == ".":
         return ""
     name = path.rstrip("/").rpartition("/")[2]

@@ -172,10 +172,7 @@ class NodePace:
         self._due_s: dict[str, float] = {}
 
     def wait_s(self, name: str) -> float:
-        """Return for how long a node must wait before its next message.
-
-        0 means that it need not.
-        """
+        """Return how long a node must wait before its next message; 0 if it may send now."""
         now_s = asyncio.get_running_loop().time()
         return max(0.0, self._due_s.get(name, now_s) - now_s - _BURST_MAX_S)
 

@@ -286,10 +286,7 @@ class Fleet:
         return f"waiting for a new node of the group {group.name}{duration}"
 
     def _describe_limit(self, shape: Shape) -> str:
-        """Return why no more machines start for a shape.
-
-        An empty value means that no group has such machines.
-        """
+        """Return why no more machines start for a shape; empty if no group has such machines."""
         for group in sorted(self._suitable(shape), key=lambda each: each.name in self._unavailable):
             why = self._limit(group) or self.limits.get(group.name, "its provider fails")
             return f"the node group {group.name} cannot grow: {why}"

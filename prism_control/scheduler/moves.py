@@ -300,10 +300,7 @@ class MovePlanner:
         return self._failures.get((bundle.names, target.row.id), _Failure())
 
     def finish(self, move: MoveRow, now_ms: int, problem: str) -> None:
-        """Record that a move has ended. `problem` says why it has failed.
-
-        An empty value means that it succeeded.
-        """
+        """Record that a move has ended. `problem` says why it failed, and is empty otherwise."""
         key = (move.sandbox_ids, move.volumes), move.target_id
         count = self._failures.pop(key, _Failure()).attempts
         if problem:

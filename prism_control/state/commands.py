@@ -6,8 +6,8 @@ may run the previous or the next release, so:
 
 - Never reuse a tag. Add new fields at the end, with a default.
 - `project` is the project in which a command looks for its sandbox; empty means the default
-project. - For a new command, a new field, or a new meaning of one, raise `VERSION`. Use it only
-when
+  project.
+- For a new command, a new field, or a new meaning of one, raise `VERSION`. Use it only when
   `Machine.command_version` has reached this version: then all members know it (docs/adr/0023).
 """
 

@@ -402,10 +402,7 @@ def keeps_files_in_drain(row: SandboxRow) -> bool:
 
 
 def gang_of(row: SandboxRow) -> str:
-    """Return the id of the gang with which the sandbox is started and preempted.
-
-    An empty value means that there is none.
-    """
+    """Return the id of the sandbox's gang, which starts and is preempted as one; or empty."""
     gang = row.spec.gang
     return gang.id if gang is not None and gang.together else ""
 

@@ -129,10 +129,7 @@ class NetworkVolumes:
 
     @staticmethod
     def of(data: DataDirectory) -> "NetworkVolumes | None":
-        """Return the network volumes of an agent, the same object each time.
-
-        None means that it has none.
-        """
+        """Return the network volumes of an agent (always the same object), or None without any."""
         if data.network_volumes is None:
             return None
         return _volumes_of(data.network_volumes, data.state.node_id)

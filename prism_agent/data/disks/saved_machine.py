@@ -96,10 +96,7 @@ def write_header(file: int, saved: SavedMachine | None) -> None:
 
 
 def find_saved(disk: Path) -> SavedMachine | None:
-    """Return the machine that a start with a disk would resume.
-
-    None means that the start is a boot.
-    """
+    """Return the machine that a start with this disk would resume, or None if it would boot."""
     try:
         with disk.open("rb", buffering=0) as file:
             saved = read_header(file.fileno())

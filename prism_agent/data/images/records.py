@@ -223,10 +223,7 @@ class ImageTable:
         return self._path(digest, "config").read_bytes()
 
     def last_use_s(self, digest: str) -> float:
-        """Return the wall clock time of the last use of an image.
-
-        0 means that it is gone. Thread-safe.
-        """
+        """Return the wall clock time of an image's last use, or 0 if it is gone. Thread-safe."""
         return self._used_s.get(digest, (0.0, 0.0))[0]
 
     def touch(self, digest: str) -> None:

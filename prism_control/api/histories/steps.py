@@ -95,7 +95,7 @@ def remaining_parts(machine: Machine, sandbox_id: str) -> list[list[SavedRow]]:
 def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
     """Return the name of the step with a sandbox's initial files.
 
-    An empty value means that its node knows them.
+    The name is empty if the sandbox's node still has these files.
 
     After a recovery, the node would mistake the step of the recovery for the start of the sandbox.
 

@@ -31,10 +31,7 @@ _SOURCE_TTL_S: Final = 600
 
 
 def prepared_name(program: TemplateSettings, spec: pb.SandboxSpec) -> str:
-    """Return the name of the snapshot for the sandboxes with a spec.
-
-    An empty value means that they get none.
-    """
+    """Return the name of the snapshot for the sandboxes with a spec; empty if they get none."""
     if not program.has_start or spec.volumes:
         return ""
     machine = pb.SandboxSpec(limits=spec.limits, network=spec.network)
