@@ -26,7 +26,7 @@ from prism_agent.data.views.archives import write_layer
 from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
-from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.names import HOST_IMAGE
 from prism_daemon_base.capabilities import Capability
@@ -46,7 +46,7 @@ class Committer:
         self,
         store: ImageStore,
         snapshots: SnapshotStore,
-        sandboxes: SandboxManager,
+        sandboxes: SandboxAccess,
         directory: Path,
     ) -> None:
         self._store = store

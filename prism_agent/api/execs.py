@@ -15,10 +15,10 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.api.ports import BackgroundTask, PortService
 from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.network.connection_log import ConnectionLogs
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.execs import streams
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.manager import ExecManager
-from prism_agent.sandboxes.manager import SandboxManager
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError, SandboxGoneError
 from prism_contract.names import shorten, validate_env, validate_request_id, validate_user
@@ -135,7 +135,7 @@ class AgentService(PortService):
     """Serves the sandboxes of this node to control nodes. Requests name a sandbox by its ID."""
 
     def __init__(
-        self, sandboxes: SandboxManager, direct: DirectPorts, connections: ConnectionLogs
+        self, sandboxes: SandboxAccess, direct: DirectPorts, connections: ConnectionLogs
     ) -> None:
         super().__init__(sandboxes, direct)
         self._connections = connections

@@ -14,7 +14,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.guest.files.base import Files, NewFile
 from prism_agent.guest.files.checks import check_attributes, split_path
 from prism_agent.guest.ports.open_limits import DirectoryCounts
-from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, PrismError
 from prism_contract.rpc.status import failure_metadata
@@ -30,7 +30,7 @@ _DRAIN_S: Final = 3.0
 class FileService(agent_pb2_grpc.AgentServiceServicer):
     """Serves the file calls. Requests name a sandbox by its ID."""
 
-    def __init__(self, sandboxes: SandboxManager) -> None:
+    def __init__(self, sandboxes: SandboxAccess) -> None:
         self._sandboxes = sandboxes
         self._watched_directories = DirectoryCounts()
 

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2
 from prism_agent.api.archives import ArchiveService
 from prism_agent.guest.ports.direct import DirectPorts
 from prism_agent.guest.ports.forward import PortForward
-from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_contract import limits
 from prism_contract.errors import InvalidArgumentError, NotServedError, PrismError
 from prism_daemon_base.direct_ports import agent_name
@@ -27,7 +27,7 @@ class PortService(ArchiveService):
         direct: Accepts connections from gateways that bypass the control nodes.
     """
 
-    def __init__(self, sandboxes: SandboxManager, direct: DirectPorts) -> None:
+    def __init__(self, sandboxes: SandboxAccess, direct: DirectPorts) -> None:
         super().__init__(sandboxes)
         self._direct = direct
 

@@ -9,7 +9,7 @@ from prism_agent.data.images.store import ImageStore
 from prism_agent.linux.capacity import cores, measure_total, shortage
 from prism_agent.linux.cgroups import Cgroups
 from prism_agent.reconciler.model import Phase
-from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.storage.disk_speed import DiskSpeed
 from prism_contract import limits
 from prism_daemon_base.isolation import overhead_bytes
@@ -37,7 +37,7 @@ class Resources:
         data_dir: Path,
         offered: node_pb2.ResourceAmounts,
         runtimes: list[node_pb2.RuntimeStatus],
-        sandboxes: SandboxManager,
+        sandboxes: SandboxAccess,
         disk: DiskSpeed,
         cgroups: Cgroups | None,
         images: ImageStore,

@@ -20,8 +20,8 @@ from prism_agent.data.snapshots.snapshot import (
     plain_name,
 )
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.handle import parse_spec
-from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.journal import boot_id
 from prism_agent.storage.record import Record
 from prism_contract.errors import CopyInProgressError, WrongStateError
@@ -37,9 +37,9 @@ _INDEX_WAIT_S: Final = 1.0
 
 @contextlib.asynccontextmanager
 async def hold_files(
-    sandboxes: SandboxManager, store: SnapshotStore, sandbox_id: str, *, for_files: bool = False
+    sandboxes: SandboxAccess, store: SnapshotStore, sandbox_id: str, *, for_files: bool = False
 ) -> AsyncIterator[tuple[Record, SourceDisk]]:
-    """Fetch all layers below a sandbox's disk, then hold it with `SandboxManager.hold_disk`.
+    """Fetch all layers below a sandbox's disk, then hold it with `SandboxAccess.hold_disk`.
 
     A new snapshot is therefore complete on its node, and does not depend on the snapshot from which
     the sandbox was created.
@@ -102,7 +102,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
     def __init__(
         self,
         store: SnapshotStore,
-        sandboxes: SandboxManager,
+        sandboxes: SandboxAccess,
         images: ImageSource,
         node: tuple[str, str],
     ) -> None:

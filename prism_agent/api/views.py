@@ -28,8 +28,8 @@ from prism_agent.data.views.image import ImageFiles
 from prism_agent.data.views.view import Layout, View
 from prism_agent.network.proxy.trust import TRUST_DIRECTORY
 from prism_agent.runtime.base import MOUNT_POINTS as OF_RUNTIMES
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.handle import parse_spec
-from prism_agent.sandboxes.manager import SandboxManager
 from prism_agent.storage.record import Record
 from prism_contract.errors import (
     NotLeaderError,
@@ -82,7 +82,7 @@ class Views:
     def __init__(
         self,
         snapshots: SnapshotStore,
-        sandboxes: SandboxManager,
+        sandboxes: SandboxAccess,
         images: ImagesAndSnapshots,
         store: ImageStore,
     ) -> None:

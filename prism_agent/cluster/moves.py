@@ -173,7 +173,7 @@ class Moves:
             for key in request.sandbox_ids:
                 # The lock blocks file calls, which would mount the disks and so change them.
                 record, disks[key] = await stack.enter_async_context(
-                    self._sandboxes.hold_stopped(key)
+                    self._sandboxes.access.hold_stopped(key)
                 )
                 offer.disks[key].image = record.image
                 offer.disks[key].layers.extend(bases.setdefault(key, record.layers))
@@ -211,7 +211,7 @@ class Moves:
     async def _complete_layers(self, sandbox_ids: Iterable[str]) -> None:
         """Fetch the layers of sandboxes, outside their locks, because sources can be slow."""
         for key in sandbox_ids:
-            async with self._sandboxes.hold_stopped(key) as (record, _):
+            async with self._sandboxes.access.hold_stopped(key) as (record, _):
                 blobs, project = record.layers, record.wanted.project
             await self._layers.complete(blobs, project)
 

@@ -1,35 +1,25 @@
-"""All sandboxes of this node, as the control session and the node's API use them.
+"""Brings the sandboxes of this node into the state that the leader has assigned.
 
 How a sandbox is started: `Session` receives the assignment and calls `SandboxManager.assign`. The
 reconciler returns a `Start` action. `perform` passes it to `StartHandler`, which writes the journal
 record, calls `Runtime.start`, and reports the outcome to the reconciler.
+
+The node's API reaches running sandboxes through `access.py`.
 """
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final, assert_never, cast
 
 from prism.agent.v1 import agent_pb2
-from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.images.errors import ImageForgedError
 from prism_agent.data.images.source import HostImage, ImageSource
 from prism_agent.data.snapshots.layers import SnapshotLayers
-from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.guest.files.base import FileAccess, Files
-from prism_agent.guest.ports.forward import PortForward
-from prism_agent.guest.ports.open_limits import (
-    CONNECTIONS,
-    FILE_CALLS,
-    FILE_WATCHES,
-    OpenCount,
-    OpenLimit,
-    check_room,
-)
 from prism_agent.linux.devices.pool import DevicePool
 from prism_agent.metrics import AgentMetrics
 from prism_agent.reconciler.actions import (
@@ -51,13 +41,12 @@ from prism_agent.reconciler.actions import (
     Update,
 )
 from prism_agent.reconciler.core import Reconciler
-from prism_agent.reconciler.model import UP, Phase, Sandbox, WantedSandbox
+from prism_agent.reconciler.model import Phase, Sandbox, WantedSandbox
 from prism_agent.runtime.base import Runtime
 from prism_agent.sandboxes import usage
+from prism_agent.sandboxes.access import SandboxAccess
 from prism_agent.sandboxes.adopt import AdoptHandler, note_memory
-from prism_agent.sandboxes.connections import track
 from prism_agent.sandboxes.disk_guard import DiskGuard
-from prism_agent.sandboxes.execs.context import RunningSandbox
 from prism_agent.sandboxes.execs.manager import ExecManager
 from prism_agent.sandboxes.failed_reads import FailedReads
 from prism_agent.sandboxes.handle import SandboxHandle
@@ -81,22 +70,7 @@ from prism_agent.sandboxes.stopped_files import StoppedFiles
 from prism_agent.secret_store import SecretStore
 from prism_agent.storage.journal import Journal
 from prism_agent.storage.record import Record
-from prism_contract.errors import (
-    DiskFullError,
-    NotFoundError,
-    NotServedError,
-    SandboxGoneError,
-    SandboxSavedError,
-    WrongStateError,
-)
 from prism_contract.image_names import split_owner
-from prism_daemon_base.capabilities import Capability, explain_unsupported
-
-#: Phases in which a sandbox has a disk that can be copied.
-_WITH_DISK: Final = frozenset({Phase.READY, Phase.PAUSED, Phase.STOPPED})
-_ENDING: Final = frozenset({Phase.STOPPING, Phase.STOPPED, Phase.FAILED})
-#: Metadata that tells the control node to look up why the sandbox has ended.
-_ENDED_METADATA: Final = {"ended": "true"}
 
 #: Polling interval for the sandboxes whose reads may have failed.
 _READS_POLL_INTERVAL_S = 1.0
@@ -109,10 +83,10 @@ class _ClosedError(Exception):
 
 
 class SandboxManager:
-    """Performs the reconciler's actions and gives access to the sandboxes of this node.
+    """Performs the reconciler's actions on the sandboxes of this node.
 
-    Call `adopt` first, then keep `run` running. All methods except `measure` must be called on the
-    event loop.
+    Call `adopt` first, then keep `run` running. Call its methods on the event loop, unless their
+    docstrings say otherwise.
 
     Args:
         journal: Stores the sandbox records.
@@ -175,7 +149,11 @@ class SandboxManager:
         self._pause_handler = PauseHandler(state, self._leases)
         self._save_handler = SaveHandler(state, self._monitor)
         self._resize_handler = ResizeHandler(state)
-        self._stopped = StoppedFiles(state, dependencies)
+        #: The sandboxes as the node's API uses them.
+        self.access = SandboxAccess(
+            state, self._reporter, self.histories, self.failed_reads,
+            StoppedFiles(state, dependencies),
+        )  # fmt: skip
         self._stop_handler = StopHandler(state, self._pause_handler, self._reporter, self.histories)
         self._guards = (
             (MemoryGuard(state, shared_memory, metrics), DiskGuard(state, metrics))
@@ -311,243 +289,7 @@ class SandboxManager:
         """Return a report about each sandbox, for a registration."""
         return [self._reporter.build(each) for each in self.reconciler.sandboxes.values()]
 
-    # ── for the node's API ──
-
-    def execs(self, sandbox_id: str, running: bool = True) -> ExecManager:
-        """Return the execs of a sandbox.
-
-        Args:
-            sandbox_id: The sandbox.
-            running: Whether the sandbox must be able to run something now.
-
-        Raises:
-            NotFoundError: The sandbox is not on this node.
-            WrongStateError: The sandbox is not READY, or its runtime runs nothing.
-        """
-        if running:
-            self._refuse_saved(sandbox_id)
-        return self._find(sandbox_id, frozenset({Phase.READY}) if running else None).execs
-
-    async def ready(self, sandbox_id: str) -> None:
-        """Wait until a sandbox is running, also if it is not assigned to this node yet.
-
-        The assignment may still be on its way, on another connection. A caller that learns that it
-        will never arrive cancels this call.
-        """
-        await self._reporter.wait_until_up(sandbox_id)
-
-    @contextlib.asynccontextmanager
-    async def open_files(
-        self, sandbox_id: str, user: str = "", *, accepts_stopped: bool = False
-    ) -> AsyncIterator[Files]:
-        """Run a new file call on a sandbox.
-
-        Args:
-            sandbox_id: Id of the sandbox.
-            user: The user whose permissions apply, in the format of `find_user`. Empty means root.
-            accepts_stopped: Whether the sandbox may be stopped. The call must only read.
-
-        Raises:
-            NotFoundError: The sandbox is not on this node.
-            WrongStateError: The sandbox is not running.
-            NotServedError: The agent has no permission to open the sandbox's root directory.
-            SandboxGoneError: The sandbox has ended.
-            QueueFullError: Too many file calls are in progress.
-        """
-        phases = UP | {Phase.STOPPED} if accepts_stopped else UP
-        handle = self._find_for_files(sandbox_id, phases)
-        if (history := self.histories.find(sandbox_id)) is not None:
-            history.raise_if_recovered()
-        self._check_room(
-            FILE_CALLS,
-            sandbox_id,
-            lambda each: max(
-                len(each.connections.file_calls), self._stopped.calls(each.record.sandbox_id)
-            ),
-        )
-        calls, in_use = handle.connections.file_calls, handle.execs.activity.in_use()
-        if self.reconciler.sandboxes[sandbox_id].phase is not Phase.STOPPED:
-            call = track(_open_files(handle.running, user), calls, in_use)
-            try:
-                with self.failed_reads.explaining(handle):
-                    yield call
-            except DiskFullError:
-                # Wait for the end, so that the space of the unfinished file is freed.
-                await call.end()
-                raise
-            finally:
-                call.end()
-            return
-        async with self._stopped.open(handle) as (running, release):
-            self._find(sandbox_id, phases)  # it may have changed during the wait
-            call = track(_open_files(running, user), calls, in_use)
-            call.at_end.callback(lambda: call.end().add_done_callback(lambda _: release()))
-            try:
-                with self.failed_reads.explaining(handle):
-                    yield call
-            finally:
-                # Wait for the end, because the call has open files on the disk.
-                await call.end()
-
-    @contextlib.asynccontextmanager
-    async def open_file_watch(self, sandbox_id: str) -> AsyncIterator[Files]:
-        """Run a new file call that waits for changes. It does not count as use of the sandbox.
-
-        Raises the same errors as `open_files`.
-        """
-        handle = self._find_for_files(sandbox_id, UP)
-        self._check_room(FILE_WATCHES, sandbox_id, lambda each: len(each.connections.file_watches))
-        watches = handle.connections.file_watches
-        call = track(_open_files(handle.running), watches, contextlib.nullcontext())
-        try:
-            yield call
-        finally:
-            call.end()
-
-    def _find_for_files(self, sandbox_id: str, phases: frozenset[Phase]) -> SandboxHandle:
-        self._refuse_saved(sandbox_id)
-        handle = self._find(sandbox_id, phases)
-        if self.reconciler.sandboxes[sandbox_id].phase in (Phase.PAUSING, Phase.PAUSED):
-            self.require(sandbox_id, Capability.PAUSED_FILES)
-        return handle
-
-    def _refuse_saved(self, sandbox_id: str) -> None:
-        """Raise SandboxSavedError if the sandbox is saved. The client's retry wakes it."""
-        sandbox = self.reconciler.sandboxes.get(sandbox_id)
-        if sandbox is not None and (sandbox.has_memory or sandbox.phase is Phase.SAVING):
-            raise SandboxSavedError(f"sandbox {sandbox_id} was saved a moment ago")
-
-    def _check_room(
-        self, share: OpenLimit, sandbox_id: str, count: Callable[[SandboxHandle], int]
-    ) -> None:
-        """Raise QueueFullError if a sandbox may not open another file call, watch or connection."""
-        handles, sandboxes = self._state.handles, self.reconciler.sandboxes
-        uses = (
-            OpenCount(each, sandboxes[each].wanted.project, count(handles[each]))
-            for each in handles.keys() & sandboxes.keys()
-        )
-        check_room(share, sandbox_id, sandboxes[sandbox_id].wanted.project, uses)
-
-    def open_forward(self, sandbox_id: str) -> PortForward:
-        """Return a new forward to a port of a sandbox. The caller must connect and close it.
-
-        Raises:
-            NotFoundError: The sandbox is not on this node.
-            WrongStateError: The sandbox is not READY.
-            NotServedError: The agent has no permission to enter the sandbox's network.
-            SandboxGoneError: The sandbox has ended.
-            QueueFullError: Too many connections are open.
-        """
-        self._refuse_saved(sandbox_id)
-        handle = self._find(sandbox_id, frozenset({Phase.READY}))
-        self._check_room(CONNECTIONS, sandbox_id, lambda each: len(each.connections.forwards))
-        forward = _require_running(handle.running).guest.connect(handle.execs.link)
-        return track(forward, handle.connections.forwards, handle.execs.activity.in_use())
-
-    @contextlib.asynccontextmanager
-    async def hold_disk(
-        self,
-        sandbox_id: str,
-        *,
-        for_files: bool = False,
-    ) -> AsyncIterator[tuple[Record, SourceDisk]]:
-        """Lock a sandbox's disk, and yield its record and disk. It cannot start or pause meanwhile.
-
-        If the agent does not run as root, a directory takes the place of the disk.
-
-        Args:
-            sandbox_id: The sandbox.
-            for_files: Whether the caller reads the disk's files. If only the sandbox's own kernel
-                may mount the disk, a stopped sandbox is started for that.
-
-        Raises:
-            NotFoundError: The sandbox is not on this node.
-            WrongStateError: It is neither READY nor PAUSED nor STOPPED.
-            NotServedError: It has no disk of its own.
-            SandboxRestoredError: This is the first call since the sandbox was restored to a step.
-        """
-        handle = self._find(sandbox_id, _WITH_DISK)
-        if (history := self.histories.find(sandbox_id)) is not None:
-            history.raise_if_recovered()
-        async with handle.disk:
-            handle = self._find(sandbox_id, _WITH_DISK)  # it may have changed during the wait
-            path = self._state.journal.directory(sandbox_id) / DISK
-            if not path.exists():
-                raise NotServedError("a copy of the disk of a sandbox without one")
-            running, is_guest_disk = handle.running, await self._mark_disk(handle)
-            async with contextlib.AsyncExitStack() as stack:
-                stop = stack.enter_context(handle.disk.copying())
-                if for_files and is_guest_disk and running is None:
-                    running = await stack.enter_async_context(self._stopped.started(handle))
-                elif for_files and is_guest_disk:
-                    self._find_for_files(sandbox_id, _WITH_DISK)
-                guest = None if running is None else running.guest
-                record = handle.record
-                yield (
-                    record,
-                    SourceDisk(path, guest, stop, is_guest_disk, record.layers, record.disk_key),
-                )
-
-    async def _mark_disk(self, handle: SandboxHandle) -> bool:
-        """Return whether a disk belongs to a guest kernel.
-
-        If it does, mark the disk, so that its copies carry the mark too.
-        """
-        runtime = self._state.runtimes.get(handle.record.runtime)
-        try:
-            return runtime is not None and await runtime.mark_disk(handle.record)
-        except OSError as error:
-            raise WrongStateError(f"the sandbox's disk cannot be copied: {error}") from None
-
-    def require(self, sandbox_id: str, capability: Capability) -> None:
-        """Raise WrongStateError if the runtime of a sandbox lacks a capability."""
-        runtime = self._state.runtimes.get(self._find(sandbox_id, None).record.runtime)
-        if runtime is not None and capability not in runtime.capabilities:
-            note = runtime.notes.get(capability, "")
-            raise WrongStateError(explain_unsupported(runtime.name, capability, note))
-
-    def _find(self, sandbox_id: str, phases: frozenset[Phase] | None) -> SandboxHandle:
-        """Return the handle of a sandbox in one of the phases; None: in any phase but DELETED."""
-        sandbox = self.reconciler.sandboxes.get(sandbox_id)
-        handle = self._state.handles.get(sandbox_id)
-        if sandbox is None or sandbox.phase is Phase.DELETED:
-            text = f"sandbox {sandbox_id} is not on this node"
-            raise NotFoundError(text, field="sandbox", metadata=_ENDED_METADATA)
-        if phases is not None and sandbox.phase is Phase.DELETING:
-            raise SandboxGoneError(f"sandbox {sandbox_id} was deleted")
-        if handle is None or (phases is not None and sandbox.phase not in phases):
-            raise WrongStateError(
-                f"sandbox {sandbox_id} is {sandbox.phase.value}, not ready"
-                + (f": {sandbox.message}" if sandbox.message else ""),
-                metadata=_ENDED_METADATA if sandbox.phase in _ENDING else None,
-            )
-        runtime = self._state.runtimes.get(sandbox.runtime)
-        if runtime is not None and Capability.PROGRAMS not in runtime.capabilities:
-            raise WrongStateError(
-                f"sandbox {sandbox_id} has the runtime {runtime.name}, which runs nothing",
-                reason="RUNTIME_FAKE",
-            )
-        return handle
-
-    def measure(
-        self, sandbox_ids: Collection[str], *, with_history: bool = False
-    ) -> list[sandbox_pb2.SandboxUsage]:
-        """Return the usage of these sandboxes, or of all if the collection is empty.
-
-        Blocks: call it in a thread. Sandboxes that have no processes are left out.
-        """
-        up = filter(self._reporter.is_up, list(sandbox_ids or self._state.handles))
-        return usage.measure(self._state, up, with_history=with_history)
-
-    async def find_ports(self, sandbox_id: str) -> list[int]:
-        """Return the ports on which programs of a sandbox listen; empty if it does not run."""
-        handle = self._state.handles.get(sandbox_id)
-        return [] if handle is None else await handle.execs.link.find_ports()
-
-    def network_in_force(self, sandbox_id: str) -> sandbox_pb2.Network | None:
-        """Return the network of a running sandbox; None while it may be changing."""
-        handle = self._state.handles.get(sandbox_id)
-        return None if handle is None or handle.is_resizing else handle.spec.network
+    # ── for the stores of images and snapshots ──
 
     def layers_in_use(self) -> dict[str, tuple[str, ...]]:
         """Return the `Record.layers` of each sandbox, by its `Record.disk_key`.
@@ -616,44 +358,11 @@ class SandboxManager:
             # second.
             await asyncio.sleep(_READS_POLL_INTERVAL_S if is_new else 0)
 
-    def layers_of(self, owner: str) -> list[str]:
-        """Return the layers below the disks of the sandboxes that use an owner's snapshots."""
-        return [
-            blob_id
-            for handle in self._state.handles.values()
-            if split_owner(handle.spec.image)[0] == owner
-            for blob_id in handle.record.layers
-        ]
-
     def has_processes(self) -> bool:
         """Return whether a sandbox has processes now."""
         return any(handle.running is not None for handle in self._state.handles.values())
 
-    def live(self) -> list[tuple[Sandbox, sandbox_pb2.SandboxSpec]]:
-        """Return the sandboxes that hold resources of this node, with their specs."""
-        return [
-            (sandbox, self._state.handles[sandbox_id].spec)
-            for sandbox_id, sandbox in self.reconciler.sandboxes.items()
-            if sandbox_id in self._state.handles
-            and sandbox.phase not in (Phase.DELETED, Phase.FAILED, Phase.QUEUED)
-        ]
-
     # ── for moves ──
-
-    @contextlib.asynccontextmanager
-    async def hold_stopped(self, sandbox_id: str) -> AsyncIterator[tuple[Record, Path]]:
-        """Yield the record and the disk of a stopped sandbox, and keep the disk unmounted.
-
-        The disk is missing if the sandbox has never run.
-
-        Raises:
-            PrismError: The sandbox is not on this node, or not stopped.
-        """
-        stopped = frozenset({Phase.STOPPED})
-        async with self._find(sandbox_id, stopped).disk:
-            handle = self._find(sandbox_id, stopped)  # it may have changed during the wait
-            await self._mark_disk(handle)
-            yield handle.record, self._state.journal.directory(sandbox_id) / DISK
 
     def add_stopped(self, record: Record, disk: Path) -> Path:
         """Take over a stopped sandbox of another node, and return the new path of its disk.
@@ -731,15 +440,3 @@ class SandboxManager:
         handle = self._state.update_record(sandbox_id)
         if handle is not None:
             self._state.expiry.update(handle)
-
-
-def _require_running(running: RunningSandbox | None) -> RunningSandbox:
-    if running is None:
-        raise SandboxGoneError("the sandbox ended")
-    return running
-
-
-def _open_files(running: RunningSandbox | None, user: str = "") -> Files:
-    running = _require_running(running)
-    access = FileAccess(user, running.working_directory, user or running.config.user)
-    return running.guest.open_files(access)

@@ -236,10 +236,10 @@ async def test_the_files_of_a_snapshot_are_read_without_a_sandbox(tmp_path: Path
 
 #: The agent saves the disk of each sandbox, as it does for a virtual machine.
 _AS_MACHINES = """
-from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.sandboxes.access import SandboxAccess
 async def mark(*_):
     return True
-SandboxManager._mark_disk = mark
+SandboxAccess._mark_disk = mark
 """
 
 

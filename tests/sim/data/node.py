@@ -130,7 +130,7 @@ class _ImageService(ImageService):
 
 
 class Agent(Process):
-    """One process of a node's agent. For the services, it is also the `SandboxManager`."""
+    """One process of a node's agent. For the services, it is also the `SandboxAccess`."""
 
     def __init__(self, node: Node) -> None:
         super().__init__(node.name)

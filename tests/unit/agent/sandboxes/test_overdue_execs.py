@@ -49,7 +49,7 @@ async def test_programs_are_killed_if_the_supervisor_does_not_answer(
 ) -> None:
     node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
     async with node.running():
-        execs = node.sandboxes.execs(SANDBOX)
+        execs = node.sandboxes.access.execs(SANDBOX)
         await execs.connect(supervisor.running, None)
         await end(execs)
         # While it answers, it may only need more time.
@@ -69,11 +69,11 @@ async def test_supervisor_need_not_answer_while_its_disk_is_copied(
 ) -> None:
     node = Node(tmp_path, ProcessRuntime(supervisor.path)).add_record(child)
     async with node.running():
-        execs = node.sandboxes.execs(SANDBOX)
+        execs = node.sandboxes.access.execs(SANDBOX)
         await execs.connect(supervisor.running, None)
         exec_ = await execs.start(sandbox_pb2.ExecStart(argv=["bomb"], detach=True))
         (tmp_path / "sandboxes" / SANDBOX / "disk").touch()
-        async with node.sandboxes.hold_disk(SANDBOX):
+        async with node.sandboxes.access.hold_disk(SANDBOX):
             with monkeypatch.context() as short:
                 short.setattr(limits, "SUPERVISOR_TIMEOUT_S", 0.01)
                 supervisor.answers = False

@@ -40,7 +40,7 @@ async def test_saved_programs_survive_a_reboot(
     async with Node(tmp_path).running() as node:
         await start_and_save(node)
         with pytest.raises(SandboxSavedError):
-            node.sandboxes.execs(SANDBOX)
+            node.sandboxes.access.execs(SANDBOX)
     monkeypatch.setattr("prism_agent.sandboxes.adopt.boot_id", lambda: "another")
     async with Node(tmp_path).running() as node:
         assert node.registered_states() == {SANDBOX: SAVED}

@@ -104,7 +104,7 @@ async def test_a_new_generation_inherits_nothing_from_an_unacknowledged_deletion
         again = WantedSandbox("sb-1", 2, Desired.RUNNING, spec=spec.SerializeToString())
         node.sandboxes.assign(1, [again], complete=False)
         await node.wait_for_reports(1, READY)
-        assert [each for _, each in node.sandboxes.live()] == [spec]
+        assert [each for _, each in node.sandboxes.access.live()] == [spec]
     assert read_journal(node.path)[0]["sb-1"].generation == 2
 
 

@@ -55,7 +55,7 @@ async def test_agent_retries_until_the_supervisor_answers(
         supervisor.refusals = 2
         supervisor.drop()
         await supervisor.until_accepted(4)
-        execs = node.sandboxes.execs(SANDBOX)
+        execs = node.sandboxes.access.execs(SANDBOX)
         await execs.connect(supervisor.running, None)
         start = sandbox_pb2.ExecStart(argv=["true"], detach=True)
         assert (await execs.start(start)).running
@@ -104,7 +104,7 @@ async def test_a_silent_supervisor_does_not_hold_up_the_start_of_the_agent(
         supervisor.is_silent = False
         supervisor.drop()
         start = sandbox_pb2.ExecStart(argv=["true"], detach=True)
-        assert (await node.sandboxes.execs(SANDBOX).start(start)).running
+        assert (await node.sandboxes.access.execs(SANDBOX).start(start)).running
 
 
 async def test_a_silent_supervisor_gets_its_lease(tmp_path: Path, supervisor: Supervisor) -> None:

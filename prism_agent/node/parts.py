@@ -1,0 +1,433 @@
+"""Creates the parts of an agent, and connects them with each other."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeAlias, cast
+
+from prism.agent.v1 import agent_pb2, downloads_pb2
+from prism.node.v1 import node_pb2
+from prometheus_client import CollectorRegistry
+
+from prism_agent.api.commits import Committer
+from prism_agent.api.copies import ImageTransferService
+from prism_agent.api.downloads import DownloadService
+from prism_agent.api.execs import AgentService
+from prism_agent.api.health import Health
+from prism_agent.api.images import ImageService
+from prism_agent.api.moves import MoveService
+from prism_agent.api.node import NodeService, VolumeService
+from prism_agent.api.object_store import ObjectStoreService
+from prism_agent.api.resources import Resources
+from prism_agent.api.services import add_services
+from prism_agent.api.snapshot_files import SnapshotFileService
+from prism_agent.api.snapshots import SnapshotService
+from prism_agent.api.steps import StepService
+from prism_agent.api.views import Views
+from prism_agent.cluster.moves import Moves
+from prism_agent.cluster.registration import NodeData
+from prism_agent.cluster.session import Session
+from prism_agent.data.disks.freeze import thaw_disks
+from prism_agent.data.disks.network_volumes import NetworkVolumes
+from prism_agent.data.disks.rescue import describe_rescued
+from prism_agent.data.disks.volumes import Volumes, keep_releasing, release_last
+from prism_agent.data.images.host import remove_old_copies
+from prism_agent.data.images.image import Image
+from prism_agent.data.images.manifests import ARCHITECTURE
+from prism_agent.data.images.source import NodeImages, names_to_report
+from prism_agent.data.images.store import ImageStore
+from prism_agent.data.object_store.bucket import Bucket
+from prism_agent.data.replicas.cluster_images import ClusterImages
+from prism_agent.data.replicas.inventory import build_inventory
+from prism_agent.data.snapshots.fetch import SnapshotFetcher
+from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.snapshots.source import ImagesAndSnapshots
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.guest.ports.direct import DirectPorts
+from prism_agent.linux import cgroup_discovery, user_namespace, zram
+from prism_agent.linux.capacity import capacity, measure_total, protect_system, usable_memory_bytes
+from prism_agent.linux.cgroups import Cgroups
+from prism_agent.metrics import AgentMetrics, DataMetrics
+from prism_agent.network.downloads.cluster import Cluster
+from prism_agent.network.downloads.manager import DownloadManager
+from prism_agent.network.downloads.store import AnswerStore
+from prism_agent.node.certificate import AgentCertificate
+from prism_agent.node.machine import Machine, prepare_machine
+from prism_agent.node.settings import Settings
+from prism_agent.reconciler.core import Reconciler
+from prism_agent.runtime.registry import runs_programs
+from prism_agent.sandboxes.access import SandboxAccess
+from prism_agent.sandboxes.manager import SandboxManager
+from prism_agent.sandboxes.reports import ReportQueue
+from prism_agent.storage.directory import DataDirectory
+from prism_agent.storage.record import Record
+from prism_contract.addresses import Address, parse_address
+from prism_daemon_base.grpc_server.server import RpcServer
+
+logger = logging.getLogger(__name__)
+
+#: A background task that runs until the agent stops.
+Background: TypeAlias = Callable[[], Coroutine[None, None, None]]
+
+
+@dataclass(frozen=True, slots=True)
+class BuiltParts:
+    """The parts that the agent runs while it serves.
+
+    Attributes:
+        machine: The journal, the networks and the runtimes.
+        sandboxes: Has adopted the sandboxes of an earlier agent process.
+        volumes: The volumes of this node.
+        node: The description of this node for its registration.
+        background: The tasks to run until the agent stops.
+    """
+
+    machine: Machine
+    sandboxes: SandboxManager
+    volumes: Volumes
+    node: agent_pb2.Register
+    background: list[Background]
+
+    async def close(self, *, releases_volumes: bool) -> None:
+        """Close the runtimes and the journal, after an orderly shutdown."""
+        await self.machine.close()
+        if self.volumes.network is not None and releases_volumes:
+            await release_last(self.volumes.network)
+        self.machine.journal.close()
+
+
+@dataclass(frozen=True, slots=True)
+class _LocalParts:
+    """The parts that run sandboxes on this machine."""
+
+    machine: Machine
+    metrics: AgentMetrics
+    snapshots: SnapshotStore
+    images: ImagesAndSnapshots
+    fetcher: SnapshotFetcher
+    reports: ReportQueue
+    sandboxes: SandboxManager
+    downloads: DownloadManager
+
+
+class AgentParts:
+    """Creates the parts of one agent. Open `store`, call `build`, and always call `close`.
+
+    Args:
+        settings: The agent's settings, with its final name and address.
+        data: The data directory.
+        bucket: The object store; None: there is none.
+        wait_for_session: Blocks a read of missing data while the agent has just started.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        data: DataDirectory,
+        bucket: Bucket | None,
+        wait_for_session: Callable[[], None],
+    ) -> None:
+        self._settings = settings
+        self._data = data
+        self._node_id = data.state.node_id
+        self._bucket = bucket
+        self._wait_for_session = wait_for_session
+        # These parts are None until `build` has created them. Callbacks of earlier parts use them,
+        # and so does `close` after a failed start.
+        self.session: Session | None = None
+        self._cgroups: Cgroups | None = None
+        self._sandboxes: SandboxManager | None = None
+        self._snapshots: SnapshotStore | None = None
+        self._cluster_images: ClusterImages | None = None
+        self._downloads: DownloadManager | None = None
+        self.store = ImageStore(data.path / "images", settings.images, self._images_in_use)
+        self.store.fetcher.wait_for_sources = wait_for_session
+
+    async def build(self, registry: CollectorRegistry, server: RpcServer) -> BuiltParts:
+        """Create all parts, and add the services of the node's API to a server."""
+        settings, data, node_id = self._settings, self._data, self._node_id
+        self.store.cache.uses = self._image_uses
+        cgroup_status = self._open_cgroups()
+        local = await self._build_local_parts(registry)
+        machine, sandboxes = local.machine, local.sandboxes
+
+        # The parts that the leader and its clients talk to.
+        node = self._describe_node(machine)
+        _offer_devices(node.capacity, machine.devices.counts())
+        statuses = machine.runtimes.statuses
+        resources = Resources(
+            node_id, settings.name, settings.data_dir, node.capacity, statuses, sandboxes.access,
+            machine.journal.disk, machine.cgroups, self.store,
+        )  # fmt: skip
+        volumes = Volumes(data.path, NetworkVolumes.of(data))
+        moves = await self._open_moves(local, volumes)
+        if settings.control:
+            self.session = Session(
+                settings.control, data, sandboxes, local.reports, resources.load, local.metrics,
+                self.store.credentials, volumes, moves,
+            )  # fmt: skip
+        health = Health(
+            node_id, settings.data_dir, statuses, cgroup_status, machine.cgroups, machine.journal,
+            machine.networks.status, machine.networks.private_networks.problem, self.session,
+        )  # fmt: skip
+        direct = self._listen_for_gateways(server.address, sandboxes.access)
+        self._add_services(server, local, NodeService(resources, health), direct, volumes, moves)
+
+        await self._adopt_sandboxes(local)
+        background = list(self._background_tasks(local, node, direct, volumes.network))
+        return BuiltParts(machine, sandboxes, volumes, node, background)
+
+    async def close(self) -> None:
+        """Close the stores, and remove the agent's cgroup if it is empty."""
+        if self._snapshots is not None:
+            self._snapshots.indexes.close()
+            users = self._snapshots.users
+            is_needed = users is None or any(users().values())
+            await self._snapshots.layers.close(is_needed=is_needed)
+        if self._cluster_images is not None:
+            self._cluster_images.close()
+        if self._cgroups is not None and self._cgroups.close() and self._settings.zram:
+            zram.remove_swap()
+
+    # ── the parts that run sandboxes on this machine ──
+
+    def _open_cgroups(self) -> tuple[str, str]:
+        """Find the cgroups for sandboxes. Return their description and any missing features."""
+        self._cgroups, problem = cgroup_discovery.find_on_this_machine(self._node_id)
+        if self._cgroups is None:
+            return "", problem
+        protect_system(self._cgroups)
+        if self._settings.zram and runs_programs(self._settings.runtime):
+            zram.add_swap(usable_memory_bytes())
+        return self._cgroups.description, problem
+
+    async def _build_local_parts(self, registry: CollectorRegistry) -> _LocalParts:
+        store = self.store
+        snapshots = await self._open_snapshots()
+        machine = await prepare_machine(self._settings, self._data, self._cgroups)
+        metrics = machine.create_metrics(registry)
+        DataMetrics(registry, *((it.chunks, it.fetcher) for it in (store, snapshots.layers)))
+        node_images = NodeImages(machine.image, store)
+        store.on_change = self._report_images
+        cluster_images = self._cluster_images = ClusterImages(
+            node_images, store, self._node_id, self.leader_address, self._bucket
+        )
+        fetcher = SnapshotFetcher(snapshots, cluster_images.locate, cluster_images.through_leader)
+        images = ImagesAndSnapshots(cluster_images, snapshots, fetcher.fetch, store)
+        reports = ReportQueue()
+        sandboxes = self._create_sandboxes(machine, images, snapshots, reports, metrics)
+        _forward_failed_reads(store, snapshots.layers, sandboxes)
+        sandboxes.mounted.wait_for_pin = cluster_images.wait_for_pin
+        store.forgeries.stop_users = sandboxes.stop_users_of_forged
+        downloads = self._open_downloads(machine, cluster_images)
+        return _LocalParts(
+            machine, metrics, snapshots, images, fetcher, reports, sandboxes, downloads
+        )
+
+    async def _open_snapshots(self) -> SnapshotStore:
+        data = self._data
+        # First, because an earlier agent process may have left the disk of a sandbox frozen.
+        await asyncio.to_thread(thaw_disks, data.frozen)
+        layers = SnapshotLayers(data.layers, data.path / "image", data.frozen)
+        layers.fetcher.wait_for_sources = self._wait_for_session
+        await asyncio.to_thread(layers.open)
+        self._snapshots = SnapshotStore(data.snapshots, layers, data.frozen, self._report_images)
+        await asyncio.to_thread(self._snapshots.recover)
+        return self._snapshots
+
+    def _create_sandboxes(
+        self,
+        machine: Machine,
+        images: ImagesAndSnapshots,
+        snapshots: SnapshotStore,
+        reports: ReportQueue,
+        metrics: AgentMetrics,
+    ) -> SandboxManager:
+        """Create the manager that starts and stops sandboxes for the leader."""
+        state = self._data.state
+        is_fenced = state.lease_is_over(time.time())
+        self._sandboxes = SandboxManager(
+            machine.journal,
+            machine.runtimes.working,
+            machine.runtimes.known,
+            Reconciler(self._settings.starts_max, state.term, is_fenced),
+            reports,
+            metrics,
+            images,
+            machine.secrets,
+            machine.devices,
+            None if machine.cgroups is None else machine.cgroups.shared_memory,
+            snapshots.layers,
+        )
+        return self._sandboxes
+
+    def _open_downloads(self, machine: Machine, cluster_images: ClusterImages) -> DownloadManager:
+        async def fetch(version: downloads_pb2.RecordingVersion) -> Image:
+            return await cluster_images.pull(version.reference, lambda _: None)
+
+        networks = machine.networks
+        self._downloads = networks.proxied_hosts.store = DownloadManager(
+            AnswerStore(self._data.path / "downloads", self._settings.download_disk_bytes),
+            self.store,
+            fetch,
+            Cluster(self._node_id, self.leader_address),
+            machine.secrets,
+            networks.connections,
+        )
+        self._downloads.on_unsaved = self._report_images
+        return self._downloads
+
+    # ── the parts that the leader and its clients talk to ──
+
+    def _describe_node(self, machine: Machine) -> agent_pb2.Register:
+        """Return the description of this node for its registration."""
+        settings, data, networks = self._settings, self._data, machine.networks
+        return agent_pb2.Register(
+            name=settings.name,
+            address=settings.advertise,
+            capacity=capacity(settings.capacity, settings.data_dir),
+            total=measure_total(settings.data_dir),
+            architecture=ARCHITECTURE,
+            runtimes=machine.runtimes.statuses,
+            labels=settings.labels,
+            egress=networks.status,
+            pulls_images=not self.store.problem,
+            fetches_snapshots=user_namespace.has_root(),
+            has_private_networks=not networks.private_networks.problem,
+            object_store="" if self._bucket is None else self._bucket.name,
+            network_volumes=data.network_volumes.id if data.network_volumes else "",
+        )
+
+    async def _open_moves(self, local: _LocalParts, volumes: Volumes) -> Moves:
+        moves = Moves(
+            self._data, local.sandboxes, volumes, self.store, local.snapshots.layers,
+            cast("ClusterImages", self._cluster_images), local.machine.networks.connections,
+        )  # fmt: skip
+        await asyncio.to_thread(moves.recover)
+        return moves
+
+    def _listen_for_gateways(self, listening: Address, sandboxes: SandboxAccess) -> DirectPorts:
+        settings = self._settings
+        advertised = parse_address(settings.advertise, "--advertise")
+        listen = Address(listening.host, settings.direct_port)
+        return DirectPorts(settings.name, listen, advertised.host, sandboxes.open_forward)
+
+    def _add_services(
+        self,
+        server: RpcServer,
+        local: _LocalParts,
+        node_service: NodeService,
+        direct: DirectPorts,
+        volumes: Volumes,
+        moves: Moves,
+    ) -> None:
+        store, snapshots, images = self.store, local.snapshots, local.images
+        sandboxes, id_and_name = local.sandboxes.access, (self._node_id, self._settings.name)
+        transfers = ImageTransferService(store, snapshots, self._bucket, self._settings.name)
+        transfers.find_moving = moves.find_disk
+        committer = Committer(store, snapshots, sandboxes, self._data.frozen)
+        add_services(
+            server,
+            AgentService(sandboxes, direct, local.machine.networks.connections),
+            node_service,
+            ImageService(store, id_and_name, committer, images),
+            SnapshotService(snapshots, sandboxes, images, id_and_name),
+            SnapshotFileService(Views(snapshots, sandboxes, images, store)),
+            StepService(sandboxes.histories, snapshots, images),
+            transfers,
+            ObjectStoreService(self._bucket, store, snapshots),
+            VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls
+            MoveService(moves),
+            DownloadService(local.downloads),
+        )
+
+    # ── the last steps before the first call is served ──
+
+    async def _adopt_sandboxes(self, local: _LocalParts) -> None:
+        """Take over the sandboxes of an earlier agent process."""
+        await local.sandboxes.adopt()
+        local.snapshots.users = local.sandboxes.layers_in_use
+        if not local.sandboxes.has_processes():
+            directory = self._data.path / "image"
+            await asyncio.to_thread(remove_old_copies, local.machine.image, directory)
+
+    def _background_tasks(
+        self,
+        local: _LocalParts,
+        node: agent_pb2.Register,
+        direct: DirectPorts,
+        network_volumes: NetworkVolumes | None,
+    ) -> Iterator[Background]:
+        """Yield the background tasks, which run until the agent stops."""
+        machine = local.machine
+        yield machine.networks.watch
+        yield machine.networks.connections.run
+        yield partial(machine.devices.watch, partial(_offer_devices, node.capacity))
+        yield machine.secret_proxy.run
+        yield self.store.delete_unused
+        if self.session is not None:
+            yield partial(self.session.run, node, partial(self._images_to_report, local.snapshots))
+            yield partial(AgentCertificate(self._settings, self._data).keep, self.session)
+        if network_volumes is not None:
+            yield partial(keep_releasing, network_volumes)
+        yield local.snapshots.keep_collecting
+        yield local.fetcher.complete_in_background
+        yield direct.run
+        yield local.downloads.run
+        yield local.sandboxes.watch_reads
+
+    # ── callbacks, through which a part reaches parts that are created later ──
+
+    def leader_address(self) -> str:
+        """Return the address of the leader; empty if there is no session."""
+        return "" if self.session is None else self.session.connected_to
+
+    def _images_in_use(self) -> set[str]:
+        parts = self._sandboxes, self._snapshots, self._downloads
+        users = (each for each in parts if each is not None)
+        return {digest for user in users for digest in user.images_in_use()}
+
+    def _image_uses(self) -> set[tuple[str, str]]:
+        users = (each for each in (self._sandboxes, self._snapshots) if each is not None)
+        return {use for user in users for use in user.image_uses()}
+
+    def _images_to_report(self, snapshots: SnapshotStore) -> NodeData:
+        others = describe_rescued(self._settings.data_dir)
+        if self._downloads is not None:
+            others += self._downloads.describe_unsaved()
+        names = sorted(names_to_report(self.store, snapshots.references))
+        return NodeData(names, *build_inventory(self.store, snapshots, others))
+
+    def _report_images(self) -> None:
+        if self.session is not None:
+            self.session.report_images()
+
+
+def _forward_failed_reads(
+    store: ImageStore, layers: SnapshotLayers, sandboxes: SandboxManager
+) -> None:
+    def find(record: Record, since_s: float | None) -> str:
+        for digest, blobs in ((record.image, record.layers), *record.mounted):
+            image_reason = store.failed_read(digest, record.mounted_s, since_s)
+            if reason := image_reason or layers.failed_read(blobs, record.mounted_s, since_s):
+                return reason
+        return ""
+
+    sandboxes.failed_reads.find = find
+    loop = asyncio.get_running_loop()
+
+    def on_failed_read(_blob_id: str, reason: str) -> None:
+        if not sandboxes.read_has_failed.is_set():
+            logger.warning("a read of an image fails", extra={"error": reason})
+            loop.call_soon_threadsafe(sandboxes.read_has_failed.set)
+
+    store.fetcher.on_failure = layers.fetcher.on_failure = on_failed_read
+
+
+def _offer_devices(offered: node_pb2.ResourceAmounts, counts: Mapping[str, int]) -> None:
+    """Update the devices that the node offers. The session then registers again."""
+    offered.devices.clear()
+    offered.devices.update(counts)
