@@ -26,27 +26,27 @@ if TYPE_CHECKING:
     from prism_client.aio.histories import AsyncStep as AsyncStep
     from prism_client.aio.models import ConnectionInfo as ConnectionInfo
     from prism_client.aio.models import ConnectionLog as ConnectionLog
-    from prism_client.aio.models import DataUnavailableError as DataUnavailableError
-    from prism_client.aio.models import ExecError as ExecError
     from prism_client.aio.models import ExecInfo as ExecInfo
-    from prism_client.aio.models import ExecTimeoutError as ExecTimeoutError
     from prism_client.aio.models import FileEvent as FileEvent
     from prism_client.aio.models import FileInfo as FileInfo
     from prism_client.aio.models import HistoryInfo as HistoryInfo
     from prism_client.aio.models import ImageInfo as ImageInfo
-    from prism_client.aio.models import Output as Output
     from prism_client.aio.models import RecordingInfo as RecordingInfo
     from prism_client.aio.models import RegionInfo as RegionInfo
-    from prism_client.aio.models import Result as Result
     from prism_client.aio.models import SandboxInfo as SandboxInfo
     from prism_client.aio.models import SecretInfo as SecretInfo
     from prism_client.aio.models import SnapshotInfo as SnapshotInfo
-    from prism_client.aio.models import Usage as Usage
     from prism_client.aio.models import VolumeInfo as VolumeInfo
     from prism_client.aio.models import WarmedImage as WarmedImage
     from prism_client.aio.options import SandboxOptions as SandboxOptions
     from prism_client.aio.prism import AsyncPrism as AsyncPrism
     from prism_client.aio.recordings import AsyncRecordings as AsyncRecordings
+    from prism_client.aio.results import DataUnavailableError as DataUnavailableError
+    from prism_client.aio.results import ExecError as ExecError
+    from prism_client.aio.results import ExecTimeoutError as ExecTimeoutError
+    from prism_client.aio.results import Output as Output
+    from prism_client.aio.results import Result as Result
+    from prism_client.aio.results import Usage as Usage
     from prism_client.aio.sandbox import AsyncSandbox as AsyncSandbox
     from prism_client.aio.secrets import AsyncSecrets as AsyncSecrets
     from prism_client.aio.snapshot_files import AsyncDiff as AsyncDiff
@@ -92,11 +92,11 @@ _MODULES = {
     "prism_client.aio.file_watch": "AsyncFileWatch",
     "prism_client.aio.files": "AsyncFiles",
     "prism_client.aio.models": (
-        "ExecError ExecTimeoutError DataUnavailableError FileEvent FileInfo ImageInfo "
-        "ConnectionInfo ConnectionLog "
-        "Output ExecInfo RegionInfo Result SandboxInfo SecretInfo SnapshotInfo VolumeInfo "
-        "RecordingInfo HistoryInfo Usage "
-        "WarmedImage"
+        "ConnectionInfo ConnectionLog ExecInfo FileEvent FileInfo HistoryInfo ImageInfo "
+        "RecordingInfo RegionInfo SandboxInfo SecretInfo SnapshotInfo VolumeInfo WarmedImage"
+    ),
+    "prism_client.aio.results": (
+        "DataUnavailableError ExecError ExecTimeoutError Output Result Usage"
     ),
     "prism_client.aio.grading": "Submission SubmissionError",
     "prism_client.aio.histories": "AsyncHistories AsyncStep",

@@ -18,7 +18,7 @@ from prism_cli.terminal.errors import SignalExitError, print_message
 from prism_cli.terminal.hints import with_shell
 from prism_cli.terminal.local import DetachKeys, LocalTerminal, ScreenModes, misses_input
 from prism_cli.terminal.output import write_all
-from prism_client.aio.models import Usage
+from prism_client.aio.results import Usage
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.spec_texts import misses_network
 from prism_client.sync.client import Client

@@ -28,8 +28,8 @@ from prism_cli.terminal.output import (
     write_for_programs,
     write_list,
 )
-from prism_client.aio.models import Usage
 from prism_client.aio.options import new_request_id, to_duration
+from prism_client.aio.results import Usage
 from prism_client.shells import bash_or_sh
 from prism_client.sync.client import Client
 from prism_contract.errors import NotFoundError

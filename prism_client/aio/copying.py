@@ -3,7 +3,6 @@
 import asyncio
 import contextvars
 import os
-import posixpath
 import stat
 import sys
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -16,6 +15,13 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.snapshot.v1.files_pb2 import ReadSnapshotArchiveRequest
 
 from prism_client.aio.connection import Connection
+from prism_client.aio.copy_paths import (
+    LocalDestination,
+    SandboxPaths,
+    name_of_copy,
+    resolve_local,
+    with_slashes,
+)
 from prism_client.aio.streams.archives import (
     ReadRequest,
     Run,
@@ -29,7 +35,7 @@ from prism_client.errors import ClientError
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
-from prism_formats.archive import links, local
+from prism_formats.archive import local
 from prism_formats.archive.entry import Entry, Kind
 from prism_formats.archive.parts import Part
 from prism_formats.archive.problems import Problem
@@ -38,8 +44,6 @@ from prism_formats.archive.problems import Problem
 #: number is negative if the connection broke and the copy starts again.
 OnProgress: TypeAlias = Callable[[int, int | None], None]
 
-#: Maximum number of symbolic links that are followed in one path, as in the kernel.
-_LINKS_MAX: Final = 40
 #: Maximum number of failures, and of warnings, in a result. A hostile sandbox could send any
 #: number.
 _PROBLEMS_MAX: Final = 1000
@@ -168,7 +172,7 @@ class Copier:
             sandbox: Id or name.
             path: Path in the sandbox. If it is a directory, the copy goes into it.
         """
-        source = _with_slashes(source)
+        source = with_slashes(source)
         resolve_local(source)
         try:
             status = os.stat(source)
@@ -183,11 +187,11 @@ class Copier:
         except OSError as error:
             raise ClientError(f"{source}: {error.strerror}") from None
         directory, name = self._remote(sandbox).destination(
-            path, _name_of(source), is_directory=is_directory
+            path, name_of_copy(source), is_directory=is_directory
         )
         return self._send(
             self._first_request(sandbox, directory, name),
-            partial(local.pack, source, os.fsencode(_name_of(source)) or b"."),
+            partial(local.pack, source, os.fsencode(name_of_copy(source)) or b"."),
             source,
             None if is_directory else local.data_bytes(status),
         )
@@ -244,7 +248,7 @@ class Copier:
         info = self._remote(source_sandbox).find(source)
         if info is None:
             raise _not_found(f"{source_sandbox}:{source}: no such file")
-        name = _name_of(source)
+        name = name_of_copy(source)
         directory, new_name = self._remote(sandbox).destination(
             path, name, is_directory=info.type == pb.FILE_TYPE_DIRECTORY
         )
@@ -275,8 +279,8 @@ class Copier:
             raise ClientError(
                 "only root on Linux can give files to other users; use sudo, or no --archive"
             )
-        target = _LocalDestination(destination, _name_of(path))
-        request: ReadRequest = _read_request(sandbox, path, _name_of(path))
+        target = LocalDestination(destination, name_of_copy(path))
+        request: ReadRequest = _read_request(sandbox, path, name_of_copy(path))
         if is_snapshot:
             request = ReadSnapshotArchiveRequest(
                 snapshot=sandbox, path=request.path, name=request.name
@@ -292,7 +296,7 @@ class Copier:
     ) -> CopyResult:
         """Read a file or a directory as a tar archive, and call `write` with each piece."""
         result = CopyResult()
-        parts = self._receive_parts(_read_request(sandbox, path, _name_of(path)))
+        parts = self._receive_parts(_read_request(sandbox, path, name_of_copy(path)))
         for part in parts:
             result.add_problems(f"{sandbox}:{path}", part.problems)
             write(part.data)
@@ -302,8 +306,8 @@ class Copier:
 
     # ── One attempt ──
 
-    def _remote(self, sandbox: str) -> "_Remote":
-        return _Remote(self._run, self._connection, sandbox)
+    def _remote(self, sandbox: str) -> SandboxPaths:
+        return SandboxPaths(self._run, self._connection, sandbox)
 
     def _receive_parts(self, request: ReadRequest) -> Iterator[Part]:
         return receive(self._run, self._connection, request)
@@ -373,7 +377,7 @@ class Copier:
         self,
         request: ReadRequest,
         source: str,
-        target: "_LocalDestination",
+        target: "LocalDestination",
     ) -> CopyResult:
         """Write an archive from a sandbox, which may be hostile, into a directory."""
         result = CopyResult()
@@ -409,18 +413,6 @@ class Copier:
         return result
 
 
-def resolve_local(path: str | os.PathLike[str]) -> str:
-    """Return a path of this machine without symbolic links.
-
-    Raises:
-        ClientError: The path goes through a symbolic link that a sandbox has created.
-    """
-    try:
-        return links.resolve(path)
-    except OSError as error:
-        raise ClientError(f"{path}: {error.strerror}") from None
-
-
 def _with_sandbox(error: RemoteError, sandbox: str, path: str) -> PrismError:
     """Return the error for a path that cannot be read, with the name of the sandbox."""
     if error.reason == "FILE_NOT_FOUND":
@@ -434,22 +426,6 @@ def _not_found(message: str) -> NotFoundError:
 
 def _read_request(sandbox: str, path: str, name: str) -> pb.ReadArchiveRequest:
     return pb.ReadArchiveRequest(sandbox=sandbox, path=os.fsencode(path), name=os.fsencode(name))
-
-
-def _with_slashes(path: str) -> str:
-    """Return a path of this machine with slashes, which Windows understands too."""
-    return path.replace(os.sep, "/")
-
-
-def _name_of(path: str) -> str:
-    """Return the name that a copy gets in a directory; empty if only the contents are copied."""
-    if path.endswith("/.") or path == ".":
-        return ""
-    name = path.rstrip("/").rpartition("/")[2]
-    return "" if name in (".", "..") else name
-
-
-# ── Destinations ─────────────────────────────────────────────────────────────────────────────────
 
 
 async def run_copy(
@@ -469,94 +445,3 @@ async def run_copy(
 def _threads(_pid: int) -> ThreadPoolExecutor:
     """Return this process's thread pool. A forked child needs a new one, hence the pid."""
     return ThreadPoolExecutor(_COPIES_MAX, "prism-copy")
-
-
-class _LocalDestination:
-    """The destination of a copy on this machine.
-
-    Args:
-        path: The path that the user gave.
-        name: The name of the copy in a directory; empty means that the contents go into the
-            directory itself.
-
-    Attributes:
-        directory: The directory to write into.
-        name: The name of the copy in that directory. Empty if only a directory's contents are
-            copied.
-    """
-
-    def __init__(self, path: str, name: str) -> None:
-        path = _with_slashes(path)
-        real = resolve_local(path)
-        self.directory, self.name = path, name
-        self._path = path
-        self._is_directory = os.path.isdir(path)
-        if self._is_directory:
-            return
-        if os.path.islink(path):
-            # The user named the link, so its target is replaced and the link stays.
-            path = real
-        self.directory, self.name = os.path.split(path.removesuffix("/.").rstrip("/"))
-        self.directory = self.directory or "."
-
-    def check(self, *, is_directory: bool) -> None:
-        """Raise ClientError if a file or directory cannot be copied to this destination."""
-        if self._is_directory:
-            return
-        if is_directory and os.path.exists(self._path) and not os.path.isdir(self._path):
-            raise ClientError(f"{self._path} is a file, but the source is a directory")
-        if not is_directory and self._path.endswith(("/", "/.")):
-            raise ClientError(f"{self._path}: no such directory")
-
-
-class _Remote:
-    """Looks up paths in a sandbox, to find the destination of a copy."""
-
-    def __init__(self, run: Run, connection: Connection, sandbox: str) -> None:
-        self._run = run
-        self._connection = connection
-        self._sandbox = sandbox
-
-    def find(self, path: str) -> pb.FileInfo | None:
-        """Return the file at a path, or None. If the path is a link, return the link's target."""
-        for _ in range(_LINKS_MAX):
-            try:
-                request = pb.StatFileRequest(sandbox=self._sandbox, path=path)
-                info: pb.FileInfo = self._run(
-                    self._connection.call(lambda stubs: stubs.sandboxes.StatFile, request)
-                )
-            except UnicodeError:
-                raise ClientError(
-                    f"{self._sandbox}:{path}: the path is not UTF-8; copy to its parent directory"
-                ) from None
-            except RemoteError as error:
-                if error.reason == "FILE_NOT_FOUND":
-                    return None
-                raise
-            if info.type != pb.FILE_TYPE_SYMLINK:
-                # Return the requested path, not the server's normalized one: only the kernel in the
-                # sandbox can resolve `..` after a link.
-                info.path = path
-                return info
-            path = posixpath.join(posixpath.dirname(path.rstrip("/")), info.link_target)
-        raise ClientError(f"{self._sandbox}:{path}: too many links")
-
-    def destination(self, path: str, name: str, *, is_directory: bool) -> tuple[str, str]:
-        """Return the directory that a copy goes into, and the name of the copy in it.
-
-        Args:
-            path: A directory to copy into, or the path of the copy.
-            name: The name in a directory; empty means that the contents go into the directory
-                itself.
-            is_directory: Whether a directory is copied.
-        """
-        info = self.find(path)
-        if info is not None and info.type == pb.FILE_TYPE_DIRECTORY:
-            return info.path, name
-        if info is not None and is_directory:
-            raise ClientError(f"{self._sandbox}:{path} is a file, but the source is a directory")
-        if info is None and not is_directory and path.endswith(("/", "/.")):
-            raise ClientError(f"{self._sandbox}:{path}: no such directory")
-        target = path if info is None else info.path
-        parent, new_name = posixpath.split(target.removesuffix("/.").rstrip("/"))
-        return parent or ".", new_name

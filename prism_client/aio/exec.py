@@ -8,8 +8,8 @@ from typing import Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.aio.connection import Connection, complete
-from prism_client.aio.models import Output, Result, Usage
 from prism_client.aio.options import encode_text
+from prism_client.aio.results import Output, Result, Usage
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError

@@ -10,8 +10,9 @@ from prism.history.v1 import history_pb2 as pb
 
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import COPY_TIMEOUT_S
-from prism_client.aio.models import HistoryInfo, Usage, to_datetime
+from prism_client.aio.models import HistoryInfo, to_datetime
 from prism_client.aio.options import check_text, check_texts
+from prism_client.aio.results import Usage
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
 from prism_contract.image_names import step_name
 

@@ -21,18 +21,7 @@ from prism_client.aio.images import (
     restore_sandbox,
 )
 from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox
-from prism_client.aio.models import (
-    ConnectionLog,
-    DataUnavailableError,
-    ExecError,
-    ExecInfo,
-    ExecTimeoutError,
-    Result,
-    SandboxInfo,
-    SnapshotInfo,
-    Usage,
-    describe_failure,
-)
+from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
 from prism_client.aio.opening import opening
 from prism_client.aio.options import (
     SandboxOptions,
@@ -47,6 +36,14 @@ from prism_client.aio.options import (
     to_bytes,
     to_millicores,
     to_seconds,
+)
+from prism_client.aio.results import (
+    DataUnavailableError,
+    ExecError,
+    ExecTimeoutError,
+    Result,
+    Usage,
+    describe_failure,
 )
 from prism_client.aio.snapshot_files import AsyncDiff, AsyncSnapshot, compare
 from prism_client.aio.streams.execs import ExecStream

@@ -9,7 +9,8 @@ from typing import Any, Final, Literal
 from prism.snapshot.v1 import files_pb2 as pb
 
 from prism_client.aio.connection import Connection, Reconnection, Stubs
-from prism_client.aio.copying import CopyError, CopyResult, resolve_local, run_copy
+from prism_client.aio.copy_paths import resolve_local
+from prism_client.aio.copying import CopyError, CopyResult, run_copy
 from prism_client.aio.images import COPY_TIMEOUT_S
 from prism_client.aio.models import FileInfo
 from prism_client.aio.options import check_text

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from prism_client import Sandbox
 from prism_client.aio.composing.health import read_image, wait_until_quiet
-from prism_client.aio.models import describe_failure
+from prism_client.aio.results import describe_failure
 from prism_client.errors import ClientError
 from prism_client.sync import event_loop
 from prism_contract.names import HOST_IMAGE

@@ -2,7 +2,7 @@
 
 from typing import TypeVar
 
-from prism_client.aio.models import Result
+from prism_client.aio.results import Result
 
 _Converted = TypeVar("_Converted")
 

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from datetime import datetime
 
 from prism_client.aio.histories import AsyncHistories, AsyncStep, StepKind
-from prism_client.aio.models import HistoryInfo, Usage
+from prism_client.aio.models import HistoryInfo
+from prism_client.aio.results import Usage
 from prism_client.sync.event_loop import run
 from prism_client.sync.snapshot_files import Diff, Snapshot
 

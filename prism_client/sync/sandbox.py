@@ -10,17 +10,11 @@ from typing_extensions import Unpack
 
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES
 from prism_client.aio.grading import SUBMISSION_BYTES_MAX, Submission
-from prism_client.aio.models import (
-    ConnectionLog,
-    ExecInfo,
-    Result,
-    SandboxInfo,
-    SnapshotInfo,
-    Usage,
-)
+from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
 from prism_client.aio.options import (
     SandboxOptions,
 )
+from prism_client.aio.results import Result, Usage
 from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
 from prism_client.hints import Hinted
 from prism_client.sync.event_loop import enter, run

@@ -167,15 +167,7 @@ class LeaderDuties:
             len(machine.nodes()),
             self._scheduler.pending_count,
         )
-        self.regions = RegionExchange(
-            self._cluster_id,
-            lambda: self._replica.machine,
-            self._batcher.submit,
-            self._batcher.clock.now_ms,
-            self._cipher,
-            self._peers,
-            lambda: self._region_api or self._api_addresses(),
-        )
+        self.regions = self._region_exchange()
         try:
             async with asyncio.TaskGroup() as duties:
                 tasks = [
@@ -193,17 +185,32 @@ class LeaderDuties:
                 for task in tasks:
                     task.cancel()
         finally:
-            self._replica.listener = None
-            self._batcher.placements = None
-            self._scheduler = self._liveness = self._deadlines = self.regions = None
-            error = NotLeaderError("this control node no longer leads", retry_after_s=0.5)
-            self._batcher.fail_all(error)
-            leader = self._driver.leader
-            if leader is not None and leader.id != self._me.id:
-                error.metadata["leader"] = leader.api_address
-            self._dispatcher.step_down(error)
-            # Wake the creates that wait for a quota, so that they go to the next leader.
-            self._replica.changed.notify()
+            self._step_down()
+
+    def _step_down(self) -> None:
+        """Drop the leader's state, and send waiting callers and the agents to the next leader."""
+        self._replica.listener = None
+        self._batcher.placements = None
+        self._scheduler = self._liveness = self._deadlines = self.regions = None
+        error = NotLeaderError("this control node no longer leads", retry_after_s=0.5)
+        self._batcher.fail_all(error)
+        leader = self._driver.leader
+        if leader is not None and leader.id != self._me.id:
+            error.metadata["leader"] = leader.api_address
+        self._dispatcher.step_down(error)
+        # Wake the creates that wait for a quota, so that they go to the next leader.
+        self._replica.changed.notify()
+
+    def _region_exchange(self) -> RegionExchange:
+        return RegionExchange(
+            self._cluster_id,
+            lambda: self._replica.machine,
+            self._batcher.submit,
+            self._batcher.clock.now_ms,
+            self._cipher,
+            self._peers,
+            lambda: self._region_api or self._api_addresses(),
+        )
 
     def _api_addresses(self) -> list[str]:
         return [member.api_address for member in self._driver.configuration.members]

@@ -135,27 +135,12 @@ class ControlNode:
             self._admission.has_waiting_creates,
         )  # fmt: skip
         dispatcher = Dispatcher(self._metrics.leader, self._cipher, self._admission)
-        authority = Authority(
-            lambda: self._replica.machine.tokens if self._member is not None else None,
-            self._read_barrier,
-            directory.path,
-            lambda: self._replica.machine.ticket_key,
-            AuthFailureLimiter(self._metrics.access),
-            lambda sandbox_id: is_elsewhere(self._replica.machine, self._region(), sandbox_id),
-            lambda name, admission: self._replica.machine.admits(name, admission),
-            insecure=settings.insecure,
-        )
+        authority = self._create_authority(directory)
         identity = load_identity(settings, store)
         self._security = security = Security(
             settings, identity, store, self._replica, authority.confirmed
         )
-        api_server = RpcServer(
-            settings.api, "--api", self._metrics.calls, identify=authority.identify,
-            audit=settings.audit,
-            route=RegionRouter(
-                lambda: self._replica.machine, self._read_barrier, self._region, self._region_calls
-            ).route,
-        )  # fmt: skip
+        api_server = self._create_api_server(authority)
         raft_server = RpcServer(
             settings.raft, "--raft", self._metrics.calls, RAFT_MESSAGE_BYTES_MAX,
             identify=security.identify_peer,
@@ -198,6 +183,29 @@ class ControlNode:
             await self._agents.close()
             await self._peers.close()
             metrics_server.stop()
+
+    def _create_authority(self, directory: DataDirectory) -> Authority:
+        """Create the check of callers' tokens."""
+        return Authority(
+            lambda: self._replica.machine.tokens if self._member is not None else None,
+            self._read_barrier,
+            directory.path,
+            lambda: self._replica.machine.ticket_key,
+            AuthFailureLimiter(self._metrics.access),
+            lambda sandbox_id: is_elsewhere(self._replica.machine, self._region(), sandbox_id),
+            lambda name, admission: self._replica.machine.admits(name, admission),
+            insecure=self._settings.insecure,
+        )
+
+    def _create_api_server(self, authority: Authority) -> RpcServer:
+        """Create the server of the API port, which forwards calls for other regions."""
+        router = RegionRouter(
+            lambda: self._replica.machine, self._read_barrier, self._region, self._region_calls
+        )
+        return RpcServer(
+            self._settings.api, "--api", self._metrics.calls, identify=authority.identify,
+            audit=self._settings.audit, route=router.route,
+        )  # fmt: skip
 
     async def _create_member(
         self,

@@ -109,21 +109,14 @@ def add_services(
     ):
         # These services need no peer role: the caller's token decides access.
         server.add(register, servicer)
-    _add_services_for_daemons(server, context, copies, gateway, regions)
-    server.add(
-        downloads_pb2_grpc.add_DownloadServiceServicer_to_server,
-        DownloadServicer(context, quota),
-        PeerRole.AGENT,
-        # Sandboxes cause these calls. They get their own limiter, so that they cannot block
-        # clients.
-        limiter=CallLimiter(),
-    )
+    _add_services_for_daemons(server, context, quota, copies, gateway, regions)
     return copies
 
 
 def _add_services_for_daemons(
     server: RpcServer,
     context: ApiContext,
+    quota: StoredQuota,
     copies: CopyTable,
     gateway: GatewayServicer,
     regions: RegionServicer,
@@ -150,5 +143,13 @@ def _add_services_for_daemons(
         gateway,
         PeerRole.AGENT,
         # If the agent's calls were refused, its node would be declared lost.
+        limiter=CallLimiter(),
+    )
+    server.add(
+        downloads_pb2_grpc.add_DownloadServiceServicer_to_server,
+        DownloadServicer(context, quota),
+        PeerRole.AGENT,
+        # Sandboxes cause these calls. They get their own limiter, so that they cannot block
+        # clients.
         limiter=CallLimiter(),
     )

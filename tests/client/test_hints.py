@@ -13,7 +13,7 @@ import pytest
 
 import prism_client as sdk
 from prism_client import AsyncSandbox, ExecError, Result, Sandbox
-from prism_client.aio.models import describe_failure
+from prism_client.aio.results import describe_failure
 from prism_client.hints import HINTS, POSITIONAL, hint_for
 from tests.cli.fake_prism import FakePrism
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_client.aio.building.patterns import Patterns, has_wildcard, match_names
-from prism_client.aio.copying import resolve_local
+from prism_client.aio.copy_paths import resolve_local
 from prism_client.errors import ClientError
 from prism_contract.names import shorten
 

@@ -30,7 +30,7 @@ from prism_client import AsyncSandbox, InvalidArgumentError, PrismError, Sandbox
 from prism_client.aio.batches import delete_all
 from prism_client.aio.composing.start import run_all, start_project
 from prism_client.aio.connection import Connection, complete
-from prism_client.aio.copying import resolve_local
+from prism_client.aio.copy_paths import resolve_local
 from prism_client.aio.options import history_option
 from prism_client.compose.model import Build, CopiedFile, Project, Service
 from prism_client.compose.reader import parse_project, to_project_name

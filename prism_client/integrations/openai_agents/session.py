@@ -33,7 +33,7 @@ from agents.sandbox.util.tar_utils import (
 )
 from agents.sandbox.workspace_paths import sandbox_path_str
 
-from prism_client.aio import models
+from prism_client.aio import results
 from prism_client.aio.exec import AsyncExec
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_client.integrations.openai_agents.commands import RunningCommand, RunningCommands
@@ -461,7 +461,7 @@ def _exec_errors(argv: Sequence[str], timeout: float | None) -> Iterator[None]:
     """Replace the errors of Prism by those of the Agents SDK."""
     try:
         yield
-    except models.ExecTimeoutError as error:
+    except results.ExecTimeoutError as error:
         raise ExecTimeoutError(command=argv, timeout_s=timeout, cause=error) from error
     except PrismError as error:
         raise ExecTransportError(

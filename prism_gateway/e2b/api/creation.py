@@ -1,7 +1,7 @@
 """Creates sandboxes from E2B's requests."""
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
@@ -101,34 +101,50 @@ async def create(
     request.spec.ClearField("network")
     if network:
         request.spec.network.CopyFrom(network)
-    # A snapshot has the labels of its sandbox, with the user and the directory of the template.
-    inherited = read_record(request.spec.labels)
-    record = replace(
-        record,
-        user=inherited.user or program.user,
-        directory=inherited.directory or program.directory,
-    )
-    other_labels = without_record(request.spec.labels)
-    request.spec.labels.clear()
-    request.spec.labels.update({**other_labels, **record.to_labels()})
+    _write_labels(request.spec, record, program)
     prepared = prepared_name(program, request.spec)
     if prepared and (resumed := await _start_from_prepared_snapshot(connection, request, prepared)):
         return resumed
     _, sandbox = await start_sandbox(connection, request)
     connection = connection.to(sandbox)
     try:
-        await add_user(connection, sandbox.id)
-        if volumes:
-            await _give_to_user(connection, sandbox, volumes.values())
-        await program.start(AsyncSandbox(connection, sandbox))
-        if prepared:
-            await prepare(connection, program, sandbox, prepared)
+        await _set_up(connection, sandbox, program, volumes.values(), prepared)
         if record.template == INTERPRETER_TEMPLATE:
             await prestart_interpreter(connection, sandbox.id)
     except BaseException:
         await complete(lambda: delete_sandbox(connection, sandbox.id))
         raise
     return sandbox
+
+
+def _write_labels(spec: pb.SandboxSpec, record: Record, program: TemplateSettings) -> None:
+    """Store a record in the labels of a new sandbox, with its user and its directory."""
+    # A snapshot has the labels of its sandbox, with the user and the directory of the template.
+    inherited = read_record(spec.labels)
+    record = replace(
+        record,
+        user=inherited.user or program.user,
+        directory=inherited.directory or program.directory,
+    )
+    other_labels = without_record(spec.labels)
+    spec.labels.clear()
+    spec.labels.update({**other_labels, **record.to_labels()})
+
+
+async def _set_up(
+    connection: Connection,
+    sandbox: pb.Sandbox,
+    program: TemplateSettings,
+    volumes: Collection[str],
+    prepared: str,
+) -> None:
+    """Add E2B's user, start the template's program, and save the checkpoint `prepared`, if any."""
+    await add_user(connection, sandbox.id)
+    if volumes:
+        await _give_to_user(connection, sandbox, volumes)
+    await program.start(AsyncSandbox(connection, sandbox))
+    if prepared:
+        await prepare(connection, program, sandbox, prepared)
 
 
 async def _start_from_prepared_snapshot(

@@ -7,7 +7,7 @@ from typing import Any, Final
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from python_multipart.multipart import parse_options_header
 
-from prism_client.aio.models import ExecTimeoutError
+from prism_client.aio.results import ExecTimeoutError
 from prism_client.aio.sandbox import AsyncSandbox
 from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.limits import KIB

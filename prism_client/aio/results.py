@@ -1,0 +1,166 @@
+"""The output, the resource usage and the result of a command, and the errors of a failed one."""
+
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+from prism.sandbox.v1 import sandbox_pb2 as pb
+
+from prism_client.errors import ClientError
+from prism_client.hints import Hinted
+from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
+from prism_contract.limits import MIB
+
+StreamName = Literal["stdout", "stderr"]
+
+
+@dataclass(frozen=True)
+class Output:
+    """A part of the output of a command.
+
+    Attributes:
+        stream: Where the command wrote it. With a terminal, all output is "stdout".
+        data: The bytes. A part can end in the middle of a line or a character.
+    """
+
+    stream: StreamName
+    data: bytes
+
+    @property
+    def text(self) -> str:
+        """The data as text. Bytes that are not UTF-8 are replaced."""
+        return self.data.decode(errors="replace")
+
+
+@dataclass(frozen=True)
+class Usage:
+    """Resource usage of a whole sandbox, during a command or so far, as measured by its node.
+
+    Attributes:
+        cpu_s: CPU time in seconds.
+        peak_memory_bytes: Peak memory usage. The page cache counts only while it grows or shrinks.
+        written_bytes: How much the files on its disk have grown. Volumes do not count.
+        oom_kills: Number of processes that the out-of-memory killer has killed, including children
+            of a command.
+        overlaps: Whether another command ran at the same time. The figures include that command.
+    """
+
+    cpu_s: float
+    peak_memory_bytes: int
+    written_bytes: int
+    oom_kills: int
+    overlaps: bool = False
+
+    def __str__(self) -> str:
+        kills = f", {self.oom_kills} killed for lack of memory" if self.oom_kills else ""
+        return (
+            f"{self.cpu_s:.2f} s of CPU time, {self.peak_memory_bytes / MIB:.0f} MiB of memory at "
+            f"most, {self.written_bytes / MIB:.1f} MiB written{kills}"
+            + (", together with other commands" if self.overlaps else "")
+        )
+
+    @classmethod
+    def from_exit(cls, ended: pb.ExecExit) -> "Usage | None":
+        """Return the usage of a command; None if it was not measured."""
+        if not ended.HasField("usage"):
+            return None
+        used = ended.usage
+        cpu_s = used.cpu_time.seconds + used.cpu_time.nanos / 1e9
+        return cls(cpu_s, used.peak_memory_bytes, used.written_bytes, used.oom_kills, used.overlaps)
+
+    @classmethod
+    def from_proto(cls, used: pb.SandboxUsage) -> "Usage | None":
+        """Return the usage of a sandbox; None if it was not measured."""
+        if not used.HasField("peak_memory_bytes"):
+            return None
+        cpu_s = used.cpu_time.ToNanoseconds() / 1e9
+        return cls(cpu_s, used.peak_memory_bytes, used.disk_bytes, used.oom_kills)
+
+
+#: The error messages of sh for the most common features of bash.
+_NEEDS_BASH: Final = (": source: not found", ": [[: not found", ": Illegal option -o pipefail")
+
+
+@dataclass(frozen=True)
+class Result(Hinted):
+    """How a command ended, with its output.
+
+    Attributes:
+        exit_code: Exit status. If a signal ended the command, 128 plus the number of the signal.
+        stdout_bytes: Standard output.
+        stderr_bytes: Standard error.
+        signal: Number of the signal that ended the command; otherwise 0.
+        reason: Why the command failed: OUT_OF_MEMORY, TIMEOUT, NOT_FOUND, NOT_EXECUTABLE or
+            DISCONNECTED. DATA_UNAVAILABLE can come with any exit status: files of the image could
+            not be read while the command ran, which is a fault of the cluster. Otherwise empty.
+        is_truncated: Whether the beginning of the output is missing, because there was more than
+            the limit.
+        step: The number of its step in the history of the sandbox; None if there is no history.
+        usage: The resource usage of the sandbox while the command ran. None if the node has no
+            cgroups, or if `prism-agent` was restarted or the sandbox was checkpointed during the
+            command.
+    """
+
+    exit_code: int
+    stdout_bytes: bytes = b""
+    stderr_bytes: bytes = b""
+    signal: int = 0
+    reason: str = ""
+    is_truncated: bool = False
+    step: int | None = None
+    usage: Usage | None = field(default=None, compare=False)
+
+    @property
+    def stdout(self) -> str:
+        """Standard output as text. Bytes that are not UTF-8 are replaced."""
+        return self.stdout_bytes.decode(errors="replace")
+
+    @property
+    def stderr(self) -> str:
+        """Standard error as text. Bytes that are not UTF-8 are replaced."""
+        return self.stderr_bytes.decode(errors="replace")
+
+
+def describe_failure(result: Result) -> str:
+    """Return how a command failed, with the last line of its output."""
+    reason = f" ({result.reason})" if result.reason else ""
+    if not reason and result.usage is not None and result.usage.oom_kills:
+        reason = " (a process was killed for lack of memory)"
+    last_line = (result.stderr.strip() or result.stdout.strip()).rpartition("\n")[2]
+    output = f": {last_line[:500]}" if last_line else ""
+    hint = "; for bash, use `bash=True`" if last_line.endswith(_NEEDS_BASH) else ""
+    return f"the command ended with status {result.exit_code}{reason}{output}{hint}"
+
+
+class ExecError(ClientError, Hinted):
+    """A command exited with a status other than 0, and the caller asked for a check.
+
+    Attributes:
+        result: How the command ended, with its output.
+    """
+
+    reason = "COMMAND_FAILED"
+
+    def __init__(self, message: str, result: Result) -> None:
+        super().__init__(message)
+        self.result = result
+
+
+class ExecTimeoutError(ExecError, TimeoutError):
+    """A command took longer than its `timeout`, and was killed."""
+
+    reason = "COMMAND_TIMEOUT"
+
+
+class DataUnavailableError(ClientError):
+    """A command failed while files of its image could not be read. The cluster has caused this.
+
+    Attributes:
+        result: How the command ended, with its output.
+    """
+
+    reason = DATA_UNAVAILABLE
+
+    def __init__(self, result: Result) -> None:
+        super().__init__(f"files of the image could not be read, and {describe_failure(result)}")
+        self.result = result
+        explain_unavailable_data(self)
