@@ -19,8 +19,8 @@ from prism_agent.linux.process import Process
 from prism_agent.network import namespace, policy, reasons, relay_process, tools
 from prism_agent.network.connection_log import ConnectionLogs, DnsLog
 from prism_agent.network.dns_server import DnsServers
-from prism_agent.network.policy import DNS_ADDRESS, PEER, Policy
-from prism_agent.network.private_networks import ADDRESSES, PrivateNetworks
+from prism_agent.network.policy import DNS_ADDRESS, PEER, PEER_ADDRESSES, Policy
+from prism_agent.network.private_networks import PrivateNetworks
 from prism_agent.network.proxied_hosts import ProxiedHosts, hosts_of
 from prism_agent.network.proxy.manager import SecretProxy
 from prism_agent.paths import RELAY
@@ -87,7 +87,7 @@ class _ActiveNetwork:
 
     def rules(self, *, keeps_open: bool = False) -> str:
         """Return the transaction that loads its firewall rules; see `policy.rules`."""
-        peers = str(ADDRESSES) if self.is_private else ""
+        peers = str(PEER_ADDRESSES) if self.is_private else ""
         return policy.rules(self.policy or Policy(), peers, keeps_open=keeps_open)
 
 

@@ -10,7 +10,7 @@ node. The relay (`relay/`) knows the connections instead.
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Address, ip_address
+from ipaddress import IPv4Address, IPv4Network, ip_address
 from typing import Final, TypeAlias
 
 from prism.sandbox.v1 import sandbox_pb2
@@ -53,6 +53,10 @@ _CHAIN: Final = "inet prism output"
 _INPUT: Final = "inet prism input"
 #: The name prefix of the devices that connect to other sandboxes.
 PEER: Final = "peer"
+#: The addresses of the sandboxes in every private network, from the benchmarking range. They must
+#: not overlap with `namespace.ADDRESS`, or with 198.19.0.0/16, which the relay uses
+#: (`relay/tcp.c`).
+PEER_ADDRESSES: Final = IPv4Network("198.18.1.0/24")
 #: Address of the DNS server in every sandbox; systemd-resolved uses the same one.
 DNS_ADDRESS: Final = IPv4Address("127.0.0.53")
 #: Rate (per second) and burst of queries that this server gets.

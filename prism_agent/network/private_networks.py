@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Final, TypeAlias
 
@@ -27,14 +27,10 @@ from prism_agent.linux.network_namespace import (
     run_in_new_thread,
 )
 from prism_agent.network import namespace, policy, tools
-from prism_agent.network.policy import PEER, Policy
+from prism_agent.network.policy import PEER, PEER_ADDRESSES, Policy
 from prism_agent.storage.record import Record
 from prism_contract.egress import MEMBERS_MAX
 
-#: The addresses of the sandboxes in every private network, from the benchmarking range. They must
-#: not overlap with `namespace.ADDRESS`, or with 198.19.0.0/16, which the relay uses
-#: (`relay/tcp.c`).
-ADDRESSES: Final = IPv4Network("198.18.1.0/24")
 #: The port of `listen_on_all_ports`. The relay and the proxy use the ports below it.
 _ALL_PORTS: Final = 4
 _BACKLOG: Final = 512
@@ -96,7 +92,7 @@ class PrivateNetworks:
         if self.problem:
             raise StartError(f"this node has no private networks: {self.problem}")
         used = {each.address for each in self._members.values() if each.network == private.name}
-        free = [each for each in list(ADDRESSES.hosts())[:MEMBERS_MAX] if each not in used]
+        free = [each for each in list(PEER_ADDRESSES.hosts())[:MEMBERS_MAX] if each not in used]
         if not free:
             raise StartError(
                 f"the private network {private.name} already has {MEMBERS_MAX} sandboxes"
@@ -177,7 +173,7 @@ def listen_on_all_ports(namespace_path: Path) -> int:
     def listen() -> int:
         with namespace_path.open("rb") as file:
             enter_network_namespace(file.fileno())
-        match = f"ip daddr {ADDRESSES} tcp flags & (syn | ack) == syn"
+        match = f"ip daddr {PEER_ADDRESSES} tcp flags & (syn | ack) == syn"
         tools.nft(
             "add table ip all_ports\n"
             "add chain ip all_ports new { type filter hook prerouting priority mangle; }\n"
@@ -204,13 +200,13 @@ def _unsupported_reason() -> str:
 
 def _create_test_network() -> None:
     enter_new_network_namespace()
-    namespace.restrict(policy.rules(Policy(), str(ADDRESSES)))
+    namespace.restrict(policy.rules(Policy(), str(PEER_ADDRESSES)))
     tools.ip(f"link add {PEER}1 type veth peer name {PEER}2\n")
 
 
 def _device(peer: IPv4Address) -> str:
     """Return the name of the device that leads to a sandbox."""
-    return f"{PEER}{int(peer) - int(ADDRESSES.network_address)}"
+    return f"{PEER}{int(peer) - int(PEER_ADDRESSES.network_address)}"
 
 
 def _connect(own: IPv4Address, peer: IPv4Address, peer_namespace: int) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_agent.network.policy import Policy, Ports, Traffic
+from prism_agent.network.policy import PEER_ADDRESSES, Policy, Ports, Traffic
 from prism_agent.network.proxy.headers import HTTPS_PORT
 from prism_contract.egress import (
     RESERVED,
@@ -161,6 +161,10 @@ class Reasons:
         connection.result = pb.CONNECTION_RESULT_REFUSED
         if verdict is Verdict.TOO_MANY:
             connection.detail = "the sandbox has too many open connections"
+            return
+        if address in PEER_ADDRESSES:
+            # Suggest no option: a rule would open this address outside the node, not a sandbox.
+            connection.detail = "no sandbox in the same private network has this address"
             return
         if verdict is Verdict.OWN_ADDRESS:
             name, connection.detail = "", "this is an address of the node"

@@ -13,6 +13,8 @@ from tests.integration.agent.internet import (
     InternetAgent,
     egress,
     expect,
+    logged,
+    probe,
     rule,
 )
 from tests.integration.agent.process import AgentProcess
@@ -103,6 +105,23 @@ async def test_sandboxes_without_a_common_segment_neither_find_nor_reach_each_ot
     await expect(internet_agent, "sb-app", {"tcp/db/80": "198.18.1.2"})
     outcomes = {"tcp/db/80": "name", "tcp/198.18.1.1/80": "refused", "tcp/app/80": "refused"}
     await expect(internet_agent, "sb-proxy", outcomes)
+
+
+async def test_no_rule_reaches_a_sandbox_of_another_network_so_the_log_suggests_none(
+    control_plane: FakeControlPlane, internet_agent: InternetAgent
+) -> None:
+    agent = internet_agent
+    await control_plane.create("sb-db", spec=member("shop", "db"))
+    await control_plane.create("sb-web", spec=egress(rule(FIRST, 80)))
+    await serve(agent, "sb-db")
+    # sb-db would answer with the address of its client.
+    assert "198.18." not in (await probe(agent, "sb-web", f"tcp/{FIRST}/80"))[f"tcp/{FIRST}/80"]
+    await expect(agent, "sb-web", {f"tcp/{FIRST}/81": "refused", "tcp/10.1.2.3/81": "refused"})
+    request = pb.ListConnectionsRequest(sandbox="sb-web", only_refused=True)
+    async with asyncio.timeout(60):
+        while len(refused := logged(await agent.stub.ListConnections(request))) < 2:
+            pass
+    assert refused == {f"TCP {FIRST} 81": "needs ", "TCP 10.1.2.3 81": "needs --allow 10.1.2.3:81"}
 
 
 async def test_network_works_after_a_restart_of_the_agent_and_with_new_members(

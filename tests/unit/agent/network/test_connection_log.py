@@ -152,6 +152,7 @@ def test_sandbox_cannot_get_a_pattern_or_a_command_into_an_option(name: str) -> 
         (Verdict.NO_RULE, "api.org", "9.9.9.9", 80, "< only the node's proxy"),
         (Verdict.NO_RULE, "", "169.254.169.254", 80, "<  >"),
         (Verdict.NO_RULE, "", "fd00:ec2::254", 80, "<  >"),
+        (Verdict.NO_RULE, "", "198.18.1.2", 80, "< no sandbox in the same private network"),
         (Verdict.NO_RULE, "", "224.0.0.1", 80, "<  >"),
         (Verdict.TOO_MANY, "", "9.9.9.9", 443, "< the sandbox has too many open connections"),
     ],
