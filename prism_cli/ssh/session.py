@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 import signal
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -31,6 +32,8 @@ _id=$(id -u) && while IFS=: read -r _name _x _user _x _x _x _shell; do
   break
 done 2>/dev/null </etc/passwd
 """
+#: The commands that git and rsync run on a server. Their output is a binary protocol.
+_TRANSFER: Final = re.compile(r"git-(upload-pack|receive-pack|upload-archive) |rsync --server ")
 _READ_BYTES: Final = 256 * 1024
 #: Amount of output that is buffered for the client while more output is received.
 _WRITE_AHEAD_BYTES: Final = 1024 * 1024
@@ -167,6 +170,7 @@ class CommandSession(asyncssh.SSHServerProcess[bytes]):
             stdin=True,
             terminal=terminal,
             listed_argv=["sh", "-c", self.command] if self.command else ["ssh"],
+            omit_from_logs=bool(_TRANSFER.match(self.command or "")),
         )
 
     def _size(self) -> tuple[int, int]:

@@ -247,6 +247,7 @@ class AsyncSandbox(Hinted):
         on_disconnect: OnDisconnect = "keep",
         listed_argv: Sequence[str] = (),
         helper: bool = False,
+        omit_from_logs: bool = False,
     ) -> AsyncExec:
         """Start a command, and return while it runs.
 
@@ -268,6 +269,7 @@ class AsyncSandbox(Hinted):
                 is a wrapper script.
             helper: Marks an internal command of a tool. Command lists, logs and the history leave
                 it out. It does not raise `SandboxRestoredError`; the next ordinary call does.
+            omit_from_logs: Leaves the output out of the sandbox's logs, such as binary data.
         """
         if on_disconnect not in _ON_DISCONNECT:
             text = f'on_disconnect must be "keep" or "kill", not {on_disconnect!r}'
@@ -290,6 +292,7 @@ class AsyncSandbox(Hinted):
             on_disconnect=_ON_DISCONNECT[on_disconnect],
             listed_argv=[check_text("listed_argv", each) for each in listed_argv],
             helper=helper,
+            omit_from_logs=omit_from_logs,
             wait_ready=True,
             known_recoveries=self._known_recoveries(),
         )

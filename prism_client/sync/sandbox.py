@@ -175,6 +175,7 @@ class Sandbox(Hinted):
         on_disconnect: OnDisconnect = "keep",
         listed_argv: Sequence[str] = (),
         helper: bool = False,
+        omit_from_logs: bool = False,
     ) -> Exec:
         """Start a command, and return while it runs.
 
@@ -196,6 +197,7 @@ class Sandbox(Hinted):
                 is a wrapper script.
             helper: Marks an internal command of a tool. Command lists, logs and the history leave
                 it out. It does not raise `SandboxRestoredError`; the next ordinary call does.
+            omit_from_logs: Leaves the output out of the sandbox's logs, such as binary data.
         """
         return Exec(
             run(
@@ -211,6 +213,7 @@ class Sandbox(Hinted):
                     on_disconnect=on_disconnect,
                     listed_argv=listed_argv,
                     helper=helper,
+                    omit_from_logs=omit_from_logs,
                 )
             )
         )

@@ -153,6 +153,35 @@ async def test_copies_of_a_directory_are_equal(
     assert (await sandbox.exec("stat -c %s /tmp/tool")).stdout == "0\n"
 
 
+async def test_logs_have_commands_but_not_the_data_of_transfers(
+    ssh: Ssh, sandbox: AsyncSandbox, cluster: harness.Cluster, tmp_path: Path
+) -> None:
+    def run(*argv: str) -> bytes:
+        environment = ssh.environment | {"GIT_SSH_COMMAND": shlex.join(["ssh", *options])}
+        return subprocess.check_output(argv, env=environment, cwd=tmp_path, timeout=60)
+
+    options = ("-F", str(ssh.config), *ssh.shared)
+    prismctl = (sys.executable, "-m", "prism_cli", f"--api={cluster.nodes[0].api}")
+    script = (
+        "echo before-transfers; git init -q /tmp/repo && cd /tmp/repo && echo transferred >file && "
+        "git add file && git -c user.name=a -c user.email=a@b commit -qm first"
+    )
+    for argv in (
+        ("ssh", *options, "web.prism", script),
+        ("git", "clone", "-q", "web.prism:/tmp/repo"),
+        ("git", "-C", "repo", "push", "-q", "origin", "HEAD:refs/heads/pushed"),
+        ("scp", *options, "web.prism:/tmp/repo/file", "new"),
+        ("scp", "-O", *options, "web.prism:/tmp/repo/file", "old"),
+    ):
+        await asyncio.to_thread(run, *argv)
+    logs = await asyncio.to_thread(run, *prismctl, "logs", "web")
+    assert logs.endswith(b"before-transfers\n")
+
+    push = (await sandbox.execs())[-1]
+    assert push.command[-1] == "git-receive-pack '/tmp/repo'", "it is not a helper command"
+    assert b"unpack ok" in await asyncio.to_thread(run, *prismctl, "logs", "web", "--exec", push.id)
+
+
 async def test_scp_finds_home_directories(ssh: Ssh, sandbox: AsyncSandbox, tmp_path: Path) -> None:
     (tmp_path / "file").write_text("text")
     for flags, target in (((), "~root/new"), (("-O",), "~/old")):

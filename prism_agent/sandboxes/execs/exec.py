@@ -81,6 +81,8 @@ class ExecRecord(msgspec.Struct, kw_only=True):
     interrupted: bool = False
     #: A tool runs the exec for its own purposes. People do not see it in lists and logs.
     helper: bool = False
+    #: The logs have the exec's output only if a request names the exec.
+    omit_from_logs: bool = False
     #: The exec was started in the background: no client has waited for its end.
     detached: bool = False
     #: Seconds after which the supervisor ends the exec; 0 means no time limit.

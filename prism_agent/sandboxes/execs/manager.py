@@ -507,6 +507,7 @@ class ExecManager(ExecControl):
             terminal=start.HasField("terminal"),
             kill_on_disconnect=start.on_disconnect == sandbox_pb2.ON_DISCONNECT_KILL,
             helper=start.helper,
+            omit_from_logs=start.omit_from_logs,
             detached=start.detach,
             timeout_s=start.timeout.ToNanoseconds() / 1e9,
         )

@@ -233,7 +233,8 @@ def _requested_execs(execs: ExecManager, request: sandbox_pb2.StreamLogsRequest)
     """Return the execs whose output a request asks for."""
     if request.exec_id:
         return [execs.get(request.exec_id)]
-    return execs.listed(with_helpers=request.with_helpers)
+    listed = execs.listed(with_helpers=request.with_helpers)
+    return [each for each in listed if not each.record.omit_from_logs]
 
 
 async def _seek_to_last_lines(

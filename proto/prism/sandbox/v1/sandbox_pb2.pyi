@@ -2548,6 +2548,7 @@ class ExecStart(_message.Message):
     NOT_READING_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     KNOWN_RECOVERIES_FIELD_NUMBER: _builtins.int
+    OMIT_FROM_LOGS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox. It must be READY unless `wait_ready` is set."""
     request_id: _builtins.str
@@ -2595,6 +2596,11 @@ class ExecStart(_message.Message):
     """The last value of `Sandbox.recoveries` that the client knows. If the current value is higher,
     the call fails with the reason SANDBOX_RESTORED, even if another client has already received
     that error. The error's metadata "recoveries" has the new value.
+    """
+    omit_from_logs: _builtins.bool
+    """If true, the logs of the sandbox omit the command's output, unless a request names the command.
+    For output that is not text, such as git's protocol. Lists of commands and the history still
+    have the command.
     """
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -2651,10 +2657,11 @@ class ExecStart(_message.Message):
         not_reading: _builtins.bool = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
         known_recoveries: _builtins.int | None = ...,
+        omit_from_logs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries", "known_recoveries", b"known_recoveries", "terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries", "argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "known_recoveries", b"known_recoveries", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries", "argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "known_recoveries", b"known_recoveries", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__known_recoveries: _TypeAlias = _typing.Literal["known_recoveries"]  # noqa: Y015
     _WhichOneofArgType__known_recoveries: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries"]  # noqa: Y015
@@ -3457,7 +3464,7 @@ class StreamLogsRequest(_message.Message):
     """If true, the call also streams new output, until the sandbox ends."""
     exec_id: _builtins.str
     """Return only the output of the command with this id, such as "main". If empty, return the output
-    of all commands.
+    of all commands, except those with `omit_from_logs`.
     """
     with_helpers: _builtins.bool
     """If true, also return the output of helper commands; see ExecStart."""
