@@ -83,6 +83,8 @@ class Catalogue:
         #: The objects of the kind BASE, by their owners and digests.
         self._bases: dict[tuple[str, str, str], str] = {}
         self._by_owner: dict[str, dict[str, SavedRow]] = {}
+        #: By owner and `SavedRow.id`: an ordered set of references.
+        self._by_id: dict[tuple[str, str], dict[str, None]] = {}
         #: The named versions of each history: by sandbox id, and by owner and sandbox id.
         self._versions: dict[str, list[SavedRow]] = {}
         self._histories: dict[str, dict[str, list[SavedRow]]] = {}
@@ -103,20 +105,46 @@ class Catalogue:
         """Return the owner's object with this name, or else the shared image with this name."""
         return self.named(name) or self.named(add_owner(SHARED, split_owner(name)[1]))
 
+    def with_digest(self, owner: str, digest: str, *, for_copy: bool = False) -> list[SavedRow]:
+        """Return the objects with this `SavedRow.id` that an owner may use, its own objects first.
+
+        Only this method turns a digest of a client into objects (docs/data.md, invariant 13).
+
+        Args:
+            owner: The owner of the project that asks.
+            digest: The digest of an image, or the id of a snapshot.
+            for_copy: Also return a removed shared image to which a snapshot or a history of the
+                owner refers. A copy of that snapshot needs the image.
+        """
+        owners = dict.fromkeys((owner, SHARED))
+        rows = (self.rows[it] for each in owners for it in self._by_id.get((each, digest), ()))
+        return [
+            row
+            for row in rows
+            if row.owner == owner or row.is_named or (for_copy and self._is_needed_by(owner, row))
+        ]
+
+    def _is_needed_by(self, owner: str, row: SavedRow) -> bool:
+        return any(row.reference in (each.parent, *each.mounted) for each in self.of_owner(owner))
+
     def reference_of(self, name: str) -> str:
-        """Return the reference to which a name resolves, even of an UNKNOWN object.
+        """Return the reference to which a name or a digest resolves, even of an UNKNOWN object.
 
         An empty value means that there is none.
         """
         if self._names and (row := self.resolve(name)) is not None:
             return row.reference
-        return self.unknown(name)
+        if "sha256:" not in name:
+            return self.unknown(name)
+        rows = self.with_digest(*split_owner(short_name(name)))
+        # A base has replicas only where its children are, so nothing else may depend on it.
+        images = [it for it in rows if not it.is_snapshot and it.kind is not Kind.BASE]
+        return max(images, key=lambda it: it.is_durable).reference if images else ""
 
     def to_mount(self, name: str, digest: str) -> str:
         """Like `reference_of`, but if `digest` is given, the object must have this `SavedRow.id`.
 
-        An object that has lost its name is still found while something pins it. A shared image
-        without its name is found only if a snapshot or a history of the name's owner mounts it.
+        An object that has lost its name is still found while something pins it.
         """
         reference = self.reference_of(name)
         if not digest or (reference in self.rows and self.rows[reference].id == digest):
@@ -124,21 +152,11 @@ class Catalogue:
         owner, plain = split_owner(short_name(name))
         matches = (
             row.reference
-            for row in filter(None, map(self.rows.get, self._pins))
-            if row.id == digest and row.kind is not Kind.BASE and without_owner(row.name) == plain
-            if row.owner == owner or (row.owner == SHARED and self._is_mounted_by(owner, row))
+            for row in self.with_digest(owner, digest, for_copy=True)
+            if self.is_pinned(row) and row.kind is not Kind.BASE
+            if plain in (without_owner(row.name), digest)
         )
         return min(matches, default="")
-
-    def is_withdrawn(self, owner: str, digest: str) -> bool:
-        """Return whether a digest names a removed shared image, and no image that `owner` has."""
-        shared = [it for it in self.of_owner(SHARED) if it.id == digest]
-        if not shared or any(row.is_named for row in shared):
-            return False
-        return not any(row.id == digest for row in self.of_owner(owner))
-
-    def _is_mounted_by(self, owner: str, row: SavedRow) -> bool:
-        return any(row.reference in each.mounted for each in self.of_owner(owner))
 
     def unknown(self, name: str) -> str:
         """Return the reference of the UNKNOWN object that users see under a name; or empty."""
@@ -305,6 +323,7 @@ class Catalogue:
         """Add an object. If an older object has the same name, the older one loses the name."""
         self._put(row)
         self._count(row, 1)
+        self._by_id.setdefault((row.owner, row.id), {})[row.reference] = None
         self._without_rows.discard(row.reference)
         if not (row.is_cache or self.holders(row)):
             self.awaited.add(row.reference)
@@ -378,6 +397,9 @@ class Catalogue:
     def _remove(self, row: SavedRow) -> None:
         del self.rows[row.reference], self._by_owner[row.owner][row.reference]
         self._count(row, -1)
+        del self._by_id[row.owner, row.id][row.reference]
+        if not self._by_id[row.owner, row.id]:
+            del self._by_id[row.owner, row.id]
         if not self._by_owner[row.owner]:
             del self._by_owner[row.owner], self._bytes[row.owner]
         if row.is_named:

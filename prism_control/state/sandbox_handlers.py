@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_contract.image_names import split_owner
 from prism_contract.limits import GRACE_S_DEFAULT
 from prism_control.state.commands import (
     CreateSandbox,
@@ -85,11 +84,6 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
     if index.isolation and (refused := check_isolation(tables, project, command.spec)):
         return refused
     spec = tables.with_image_object(command.spec)
-    owner, image = split_owner(spec.image)
-    # A node does not know whether an operator has removed a shared image that it still stores.
-    if image.startswith("sha256:") and tables.catalogue.is_withdrawn(owner, image):
-        text = f"the shared image {image} was removed or replaced: use the name of an image"
-        return Refused(RefusalKind.NOT_FOUND, text, "spec.image")
     if index.quota is not NO_QUOTA:
         refused = check_quota(index.quota, tables.used_everywhere(project), project, spec, None)
         if refused is not None:

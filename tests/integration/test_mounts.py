@@ -243,33 +243,6 @@ async def test_a_tag_of_a_registry_keeps_its_data_after_the_loss_of_the_node(
             await prism.create(mounts=[f"{registry.address}/mounted/missing:1:/data"])
 
 
-async def test_no_digest_finds_a_shared_image_that_was_removed(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
-        import_layout(cluster, data_image(tmp_path, "v1"), f"{DATA} --shared")
-        (image,) = await cluster.prism.images.list()
-        by_digest = [f"{image.digest}:/data"]
-        async with cluster.prism.create(mounts=by_digest) as sandbox:
-            assert await output(sandbox, "cat /data/set/a") == "v1"
-        await cluster.prism.create(mounts=[f"{DATA}:/data"])  # so its node keeps it
-        cluster.run(f"image rm {DATA} --shared")
-        with pytest.raises(PrismError, match="sha256:"):
-            await cluster.prism.create(mounts=by_digest)
-
-
-async def test_no_digest_starts_a_shared_image_that_was_removed(tmp_path: Path) -> None:
-    async with start(tmp_path, "one") as cluster:
-        name = "127.0.0.1:9/shared:1"
-        import_layout(cluster, busybox_image(tmp_path / "shared"), f"{name} --shared")
-        (image,) = await cluster.prism.images.list()
-        await (await cluster.prism.create(image.digest)).delete()
-        sandbox = await cluster.prism.create(name)  # so its node keeps it
-        cluster.run(f"image rm {name} --shared")
-        with pytest.raises(PrismError, match="sha256:"):
-            await cluster.prism.create(image.digest)
-        (fork,) = await sandbox.fork(1)
-        assert await output(fork, "echo runs") == "runs"
-
-
 async def test_a_drain_moves_a_stopped_sandbox_which_then_fetches_its_mounts(
     tmp_path: Path,
 ) -> None:

@@ -16,6 +16,7 @@ from prism_agent.data.images.manifests import Descriptor
 from prism_agent.storage.journal import boot_id
 from prism_contract.image_names import SHARED, split_owner
 from prism_daemon_base.files import write_atomically
+from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
 
@@ -115,6 +116,10 @@ class ImageRecord(msgspec.Struct, omit_defaults=True):
         """Return its references that belong to the given owners; without arguments: all."""
         names = sorted(OwnedName(*split_owner(each)) for each in self.names)
         return [name for name in names if not owners or name.owner in owners]
+
+    def tags_of(self, owner: str) -> list[OwnedName]:
+        """Return the references under which an owner has pulled it from registries."""
+        return [name for name in self.names_of(owner) if not is_object(name.name)]
 
 
 def size_of(layers: Iterable[Layer]) -> int:

@@ -43,7 +43,7 @@ async def export(store: ImageStore, reference: str, tag: str = "") -> AsyncGener
         NotFoundError: The image is not on this node.
         ImageError: The image cannot be read.
     """
-    image, loop = _require_image(store.find(reference), reference), asyncio.get_running_loop()
+    image, loop = _require_image(store, reference), asyncio.get_running_loop()
     image = replace(image, reference=tag or image.reference)
     with store.keep(image), storing(image.reference):
         await store.complete(image)
@@ -117,7 +117,7 @@ async def push(
             field="target",
         )
     store.settings.registries.check_allowed(name)
-    image = _require_image(store.find(reference), reference)
+    image = _require_image(store, reference)
     await _push(store, image, name, source_name.owner, project_logins_only=project_logins_only)
     return str(name)
 
@@ -168,7 +168,10 @@ def _compressed(parts: Iterator[bytes]) -> Iterator[bytes]:
     yield compressor.flush()
 
 
-def _require_image(image: Image | None, reference: str) -> Image:
+def _require_image(store: ImageStore, reference: str) -> Image:
+    """Return an image to send. The control node has checked that the project may use a digest."""
+    name = OwnedName.parse(reference)
+    image = store.load(name.name, name.owner) if name.is_digest else store.find(reference)
     if image is None:
-        raise not_here(OwnedName.parse(reference))
+        raise not_here(name)
     return image

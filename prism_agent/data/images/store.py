@@ -27,7 +27,6 @@ from prism_agent.data.images.writer import ImageWriter
 from prism_agent.storage.file_remover import remove_tree
 from prism_contract.errors import NotFoundError
 from prism_contract.image_names import SHARED, parse_image
-from prism_daemon_base.objects import is_object
 
 logger = logging.getLogger(__name__)
 
@@ -171,7 +170,10 @@ class ImageStore:
     # ── find ──
 
     def find(self, reference: str) -> Image | None:
-        """Return an image that a project has on this node. A digest also finds shared images.
+        """Return an image that a project has on this node.
+
+        A digest finds only an image that the project has pulled. It finds no object, because only
+        the catalogue knows who may use one (docs/data.md, invariant 13).
 
         Args:
             reference: A reference as Docker reads it, or the digest of an image (sha256:…), with
@@ -182,11 +184,19 @@ class ImageStore:
             ImageError: The image is damaged.
         """
         name = OwnedName.parse(reference)
-        return self._use(self._search(name), name)
+        record = self._table.find(name)
+        if record is None or (name.is_digest and not record.tags_of(name.owner)):
+            return None
+        return self._use(record, name)
 
     def get(self, reference: str) -> StoredImage | None:
-        """Look up an image as `find` does, and return its details. This does not count as a use."""
-        record = self._search(OwnedName.parse(reference))
+        """Return the details of an image for a control node. This does not count as a use.
+
+        A digest also finds objects, even shared ones. The control node decides who may see them.
+        """
+        name = OwnedName.parse(reference)
+        shared = self._table.find(name._replace(owner=SHARED)) if name.is_digest else None
+        record = self._table.find(name) or shared
         return self._describe(record, self._in_use()) if record else None
 
     def load(self, digest: str, owner: str | None) -> Image | None:
@@ -216,13 +226,7 @@ class ImageStore:
             raise ImageForgedError(image.reference)
         return record
 
-    def _search(self, name: OwnedName) -> ImageRecord | None:
-        shared = self._table.find(name._replace(owner=SHARED)) if name.is_digest else None
-        return self._table.find(name) or shared
-
-    def _use(self, record: ImageRecord | None, name: OwnedName) -> Image | None:
-        if record is None:
-            return None
+    def _use(self, record: ImageRecord, name: OwnedName) -> Image:
         if name.is_digest:
             name = next(iter(record.names_of(name.owner) or record.names_of(SHARED)), name)
         self._table.touch(record.digest)
@@ -438,7 +442,7 @@ class ImageStore:
         name = OwnedName.parse(reference)
         record, names = self._table.find(name), [name]
         if record is not None and name.is_digest:
-            names = [each for each in record.names_of(name.owner) if not is_object(each.name)]
+            names = record.tags_of(name.owner)
         if record is None or not names:
             raise not_here(name)
         self._table.remove_names(record, (each.reference for each in names))

@@ -11,7 +11,6 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.image_names import (
-    SHARED,
     SNAPSHOT,
     add_owner,
     check_digest,
@@ -20,9 +19,6 @@ from prism_contract.image_names import (
 from prism_contract.names import HOST_IMAGE
 from prism_control.api.context import (
     image_owner,
-)
-from prism_control.api.images.references import (
-    rows_named,
 )
 from prism_control.state.machine import Machine
 from prism_control.state.objects import SavedRow
@@ -38,8 +34,16 @@ def check_image(image: str) -> str:
 
 
 def find_rows(machine: Machine, owner: str, image: str) -> list[SavedRow]:
-    """Return the owner's rows for a reference or a digest, or else the shared rows."""
-    return rows_named(machine, owner, image) or rows_named(machine, SHARED, image)
+    """Return the images with a reference or a digest that an owner may use, its own ones first."""
+    if image.startswith("sha256:"):
+        return [row for row in machine.catalogue.with_digest(owner, image) if not row.is_snapshot]
+    row = machine.catalogue.resolve(add_owner(owner, image))
+    return [] if row is None else [row]
+
+
+def rows_named(machine: Machine, owner: str, image: str) -> list[SavedRow]:
+    """Return the results of `find_rows` that belong to the owner."""
+    return [row for row in find_rows(machine, owner, image) if row.owner == owner]
 
 
 def rows_on_node(machine: Machine, rows: Iterable[SavedRow], node_id: str) -> list[SavedRow]:

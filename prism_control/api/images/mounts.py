@@ -96,12 +96,7 @@ class MountPins:
             if digest and api.machine().catalogue.to_mount(name, digest):
                 await commit(api, command, size_bytes)
                 return
-            owner, plain = split_owner(name)
-            # A node does not know whether an operator has removed a shared image that it still
-            # stores.
-            if plain == digest and api.machine().catalogue.is_withdrawn(owner, digest):
-                raise sources.not_found(name)
-            found = await sources.find_by_digest(api, owner, digest, [reader])
+            found = await sources.find_by_digest(api, split_owner(name)[0], digest, [reader])
             if name.startswith(SNAPSHOT) or not found:
                 raise sources.not_found(name)
             content, layer_sizes = found[0][0].content_digest, found[0][0].layer_sizes

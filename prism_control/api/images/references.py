@@ -75,18 +75,6 @@ def complete_name(row: SavedRow) -> str:
     return add_owner(row.owner, str(parse_image(row.plain_name))) if has_name else ""
 
 
-def rows_named(machine: Machine, owner: str, image: str) -> list[SavedRow]:
-    """Return the rows of an owner's images that have a reference or a digest."""
-    if image.startswith("sha256:"):
-        return [
-            row
-            for row in machine.catalogue.of_owner(owner)
-            if row.id == image and not row.is_snapshot
-        ]
-    row = machine.catalogue.named(add_owner(owner, image))
-    return [] if row is None else [row]
-
-
 def nearest_name(machine: Machine, reference: str) -> str:
     """Return the saved image whose name is most like a short reference with its owner, or "".
 

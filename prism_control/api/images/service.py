@@ -60,6 +60,7 @@ from prism_control.api.images.lookup import (
     is_recording,
     list_position,
     merge_images,
+    rows_named,
     rows_on_node,
     with_snapshot_hint,
 )
@@ -70,7 +71,6 @@ from prism_control.api.images.references import (
     confirm,
     from_rows,
     parse_new_name,
-    rows_named,
     show,
 )
 from prism_control.api.projects.quota import RemainingQuota, StoredQuota
@@ -181,8 +181,10 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
 
         machine, owner = await self._read(context)
         rows = find_rows(machine, owner, request.image)
-        name = add_owner(owner, request.image)
-        wanted = machine.catalogue.reference_of(name) or name
+        wanted = add_owner(owner, request.image)
+        # Several objects and tags can have one digest, and a node may have any of them.
+        if not request.image.startswith("sha256:"):
+            wanted = machine.catalogue.reference_of(wanted) or wanted
         if request.node:
             found, failures = await ask_nodes(machine, request.node, ask)
         elif rows:

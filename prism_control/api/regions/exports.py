@@ -96,8 +96,8 @@ class RegionTransferServicer(transfer_pb2_grpc.RegionTransferServiceServicer):
         machine, reader = await self._admit(context)
         catalogue, owner = machine.catalogue, SHARED if shared else image_owner(machine)
         if digest:
-            rows = (row for each in (owner, SHARED) for row in catalogue.of_owner(each))
-            row = next((row for row in rows if row.id == digest and not row.is_snapshot), None)
+            rows = catalogue.with_digest(owner, digest, for_copy=True)
+            row = next((row for row in rows if not row.is_snapshot), None)
         else:
             row = catalogue.resolve(add_owner(owner, name))
         # Do not export an imported copy by name: its original may be newer, or may have been

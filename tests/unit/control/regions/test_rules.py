@@ -92,6 +92,20 @@ async def test_a_digest_only_opens_images_of_the_project():
     assert (await east.service.FindImage(request, CALL)).config == east.image.config
 
 
+async def test_a_removed_shared_image_is_sent_only_for_a_snapshot_of_the_project():
+    east = East()
+    east.remove(east.saved)
+    shared = east.save("shared//app:1", "n1", id=east.saved.id)
+    east.save("snapshot://of-another-project", parent=shared.reference)
+    request = image_pb2.FindImageRequest(image="app:1", digest=shared.id)
+    await east.service.FindImage(request, CALL)
+    east.remove(shared)
+    with pytest.raises(NotFoundError):
+        await east.service.FindImage(request, CALL)
+    east.save("snapshot://p.1/its", parent=shared.reference)
+    assert (await east.service.FindImage(request, CALL)).config == east.image.config
+
+
 @pytest.mark.parametrize(
     "path",
     [

@@ -141,6 +141,27 @@ def test_a_name_means_the_own_image_or_else_the_shared_one_whatever_the_command_
     assert [row.pin for row in state.machine.sandboxes()] == [shared.reference, own.reference]
 
 
+@pytest.mark.parametrize(
+    ("name", "is_removed", "is_found"),
+    [
+        ("p.1//app:1", False, True),
+        ("p.1//app:1", True, True),
+        ("shared//app:1", False, True),
+        ("shared//app:1", True, False),
+        ("app:1", False, False),
+    ],
+)
+def test_a_digest_means_an_own_image_or_a_shared_one_with_a_name(state, name, is_removed, is_found):
+    state.add_owners("p.1")
+    row = state.save(name, id=f"sha256:{'1' * 64}")
+    state.run(create("keeps-it", image=name))
+    if is_removed:
+        state.remove(row)
+    state.machine = restored(state.machine)
+    state.run(create("s1", image=f"p.1//{row.id}", project="p"))
+    assert state.machine.sandbox_by_id("s1").pin == (row.reference if is_found else "")
+
+
 @pytest.mark.parametrize("name", ["PENDING", "READY", "STOPPED", "SAVED", "LOST", "DELETING"])
 def test_a_sandbox_keeps_its_image_but_no_later_versions(state, name):
     first = state.save("app:1")

@@ -72,6 +72,17 @@ def test_a_removed_shared_image_is_found_only_for_the_project_whose_snapshot_mou
     assert mount(state, "copy", "data:1", data.id) == (data.reference,)
 
 
+def test_a_copy_finds_a_removed_image_that_its_original_has_mounted_by_digest() -> None:
+    state = State()
+    data = state.save(add_owner(SHARED, "data:1"), id=f"sha256:{'1' * 64}")
+    assert mount(state, "s1", data.id) == (data.reference,)
+    assert mount(state, "s2", f"docker.io/library/{data.id}") == (data.reference,)
+    state.save("snapshot://ready", of="s1")
+    state.remove(data)
+    assert mount(state, "new", data.id) == ()
+    assert mount(state, "copy", data.id, data.id) == (data.reference,)
+
+
 def test_a_pulled_image_becomes_an_object_only_for_the_mounts_that_wait_for_it() -> None:
     state = State()
     for key, name, digest in (("s1", "tool:1", ""), ("s2", "tool:1", "old"), ("s3", "tool:2", "")):

@@ -160,6 +160,7 @@ async def test_only_objects_are_kept_and_reported_and_a_node_waits_while_another
             await node.store.complete(image)
         await node.store.remove(image.digest)  # only the collector removes an object
         assert record.names == {reference: True}
+        assert node.store.find(image.digest) is None  # only the catalogue finds an object
 
 
 async def test_only_what_is_read_comes_and_the_rest_later_if_the_image_is_in_use(
