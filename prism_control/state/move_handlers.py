@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove, MoveRow, is_at_rest
-from prism_control.state.nodes import NodeState
+from prism_control.state.nodes import EGRESS_LABEL, EGRESS_READY, NodeState
 from prism_control.state.only_copies import is_build_cache
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.specs import KeptRoom
@@ -139,6 +139,10 @@ def _check(tables: Tables, move: MoveRow, kept: KeptRoom | None) -> str:
     saved = (row for row in bundle.sandboxes if row.saved is not None)
     if not all(can_resume(memory_formats.get(row.runtime, ""), row.memory_format) for row in saved):
         return "the target node cannot run the saved programs"
+    # A stopped sandbox can get its first network after the planner has chosen the target.
+    has_network = any(row.spec.egress is not None for row in bundle.sandboxes)
+    if has_network and (EGRESS_LABEL, EGRESS_READY) not in target.labels:
+        return "the target node offers no networks"
     if bundle.disk_bytes > tables.placed.free(target, kept).disk_bytes:
         return "the target node has no room for the disks"
     if not anti_affinity_gangs(bundle.sandboxes).isdisjoint(

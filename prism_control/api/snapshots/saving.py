@@ -12,6 +12,7 @@ from prism_control.api.agent_calls import call_agent, call_options
 from prism_control.api.context import ApiContext, find_exact_sandbox
 from prism_control.api.snapshots.messages import snapshots_of
 from prism_control.api.waiter import SandboxWaiter, condition_of
+from prism_control.encoding.rows import assignment_proto
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, SandboxState
 from prism_control.state.nodes import NodeRow
@@ -75,6 +76,9 @@ async def save_disk(
     snapshot.ClearField("history")
     name_origin(machine, sandbox, snapshot)
     snapshot.labels.update(request.labels)
+    if sandbox.spec.egress is not None:
+        # The node of a sandbox without processes gets new rules only at the next start.
+        snapshot.spec.network.CopyFrom(assignment_proto(sandbox, with_spec=True).spec.network)
     if not request.ttl.ToNanoseconds():
         snapshot.ClearField("expire_time")
     previous = sandbox.spec.image_object if snapshot.parent else ""

@@ -3,16 +3,20 @@
 import asyncio
 import os
 import shlex
+from pathlib import Path
+from typing import Any
 
 import pytest
+from prism.region.v1 import region_pb2, region_pb2_grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2_grpc
 
-from prism_client import AsyncSandbox
+from prism_client import AsyncPrism, AsyncSandbox, SandboxRestoredError
 from prism_contract.errors import WrongStateError
 from prism_contract.rpc.channels import open_channel
+from tests.integration import harness
 from tests.integration.agent.conftest import usable, why_no_gvisor
-from tests.integration.downloads.conftest import HOST, OTHER, World, run
+from tests.integration.downloads.conftest import HOST, INTERNAL, OTHER, World, run
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -77,6 +81,41 @@ async def test_a_running_sandbox_gets_its_first_network_and_keeps_it(world: Worl
     await sandbox.delete()
 
 
+async def test_added_rules_outlive_a_preemption_and_a_drain(world: World) -> None:
+    await (await world.create("direct", "two")).delete()  # the node has registered
+    await world.prismctl("node", "cordon", "two")
+    cpu = os.cpu_count() or 1
+    options: dict[str, Any] = {"cpu": cpu, "reserved_cpu": cpu, "wait_for_node": True}
+    sandbox = await world.prism.create(**options)
+    await sandbox.allow(f"{HOST}:80")
+    async with world.prism.create(priority="interactive", **options) as urgent:
+        await urgent.exec("true")
+        assert (await sandbox.info()).state == "QUEUED"
+        await sandbox.allow(f"{OTHER}:80")
+    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, True)
+    await sandbox.delete()
+
+    sandbox = await world.prism.create(on_node_loss="restore", wait_for_node=True)
+    await sandbox.allow(f"{HOST}:80")
+    await world.prismctl("node", "uncordon", "two")
+    await world.prismctl("node", "drain", "one", "--wait")
+    await world.prismctl("node", "uncordon", "one")
+    with pytest.raises(SandboxRestoredError):
+        await sandbox.exec("true")
+    assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, False)
+    await sandbox.delete()
+
+
+async def test_a_snapshot_has_the_rules_that_a_sandbox_got_without_running(world: World) -> None:
+    """A node gets new rules only when it starts the sandbox again."""
+    sandbox = await world.create("direct", allow_dns=[HOST])
+    await sandbox.stop()
+    await sandbox.update(allow_dns=[INTERNAL])
+    await sandbox.allow(OTHER)
+    async with sandbox, world.prism.create(snapshot=await sandbox.snapshot(ttl="1m")) as copy:
+        assert (await reaches(copy, HOST), await reaches(copy, OTHER)) == (False, True)
+
+
 @pytest.mark.parametrize("downloads", ["direct", "cache"])
 async def test_additions_keep_connections_and_removals_end_them(
     world: World, downloads: str
@@ -133,3 +172,39 @@ async def test_a_running_virtual_machine_gets_more_rules(world: World) -> None:
     await sandbox.allow(OTHER)
     assert (await reaches(sandbox, OTHER), await held(sandbox)) == (True, "open")
     await sandbox.delete()
+
+
+async def test_a_sandbox_gets_its_first_network_through_another_region(
+    world: World, tmp_path: Path
+) -> None:
+    """This test comes last, because the cluster stays a region."""
+    with harness.cluster(tmp_path, 1, start=False) as made:
+        (east,) = made.nodes
+        east.network = world.control.network
+        east.start()
+        api = await world.internet.bridge(True, east.api)
+        join = region_pb2.JoinRegionRequest(
+            name="west", api_addresses=[world.control.api], here="east"
+        )
+        async with AsyncPrism(api, request_timeout=60) as prism:
+            await prism.sandboxes()  # east has a leader
+        async with open_channel(api) as channel:
+            await region_pb2_grpc.RegionServiceStub(channel).JoinRegion(join, timeout=60)
+        sandbox = await world.prism.create(
+            name="web", node_selector={"n": "one"}, wait_for_node=True
+        )
+
+        async def through_east(*arguments: str) -> str:
+            done = await asyncio.to_thread(harness.run_prismctl, f"--api={api}", *arguments)
+            assert done.returncode == 0, done.stderr
+            return done.stderr
+
+        # East finds the region in the id.
+        await through_east("sandbox", "allow", sandbox.id, HOST)
+        assert (await reaches(sandbox, HOST), await reaches(sandbox, OTHER)) == (True, False)
+        hint = await through_east("sandbox", "connections", "west/web")
+        command = shlex.split(hint.rpartition(": prismctl ")[2])
+        assert command == ["sandbox", "allow", "west/web", OTHER]
+        await through_east(*command)
+        assert await reaches(sandbox, OTHER)
+        await sandbox.delete()

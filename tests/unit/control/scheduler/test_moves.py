@@ -12,7 +12,7 @@ from prism_control.scheduler.moves import MovePlanner, MoveProgress
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState
 from prism_control.state.model import SandboxState as S
-from prism_control.state.moves import FinishMove, MoveRow
+from prism_control.state.moves import BeginMove, FinishMove, MoveRow
 from prism_control.state.node_groups import (
     ChangeInstances,
     InstanceChange,
@@ -21,7 +21,7 @@ from prism_control.state.node_groups import (
     PutNodeGroup,
 )
 from prism_control.state.nodes import RuntimeRow
-from prism_control.state.specs import ResourceAmounts
+from prism_control.state.specs import Egress, EgressRow, ResourceAmounts
 from tests.unit.control.state.builders import MIB, WITH_VOLUMES, Driver, create, register
 from tests.unit.control.state.test_moves import DATA, delete, moving, two_nodes
 
@@ -112,6 +112,28 @@ def test_the_data_of_an_idle_node_leaves_the_groups_after_the_idle_time():
     assert [move.target_id for move in plan(driver, planner, 6000)] == ["fixed"]
     driver.create_in_state(S.READY, "busy")
     assert plan(driver, planner, 7000) == []
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_sandbox_that_gets_its_first_network_during_a_move_needs_a_target_with_networks(
+    is_drained: bool,
+):
+    driver, planner = in_group("n1"), MovePlanner()
+    with_egress = {"labels": (("prism/egress", "ready"),), "runtimes": WITH_VOLUMES}
+    driver.run(register("n1", **with_egress), register("plain", runtimes=WITH_VOLUMES))
+    driver.create_in_state(S.STOPPED)
+    if is_drained:
+        driver.run(c.DrainNode("n1"))
+    (move,) = plan(driver, planner, 0) or plan(driver, planner, 1000)
+    rules = Egress(names=(EgressRow("a.org"),))
+    driver.run(BeginMove(move), c.UpdateSandbox("", b"", "s1", added_egress=rules))
+    driver.run(FinishMove(move.id))
+    assert (driver.sandbox().node_id, plan(driver, planner, 2000)) == ("n1", [])
+
+    driver.run(register("networked", **with_egress))
+    (move,) = plan(driver, planner, 3000)
+    driver.run(BeginMove(move), FinishMove(move.id))
+    assert (driver.sandbox().node_id, driver.sandbox().spec.egress) == ("networked", rules)
 
 
 def test_data_stays_on_a_node_that_its_group_keeps_anyway():

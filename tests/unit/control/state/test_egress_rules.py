@@ -47,6 +47,8 @@ def test_additions_follow_the_earlier_rules_and_have_the_limit_of_a_new_sandbox(
         (S.STOPPED, "ready", False, {}, ""),
         (S.STOPPED, "add --egress", True, {}, "add --egress"),
         (S.PENDING, "ready", True, {}, "it is PENDING"),
+        (S.STOPPING_TO_QUEUE, "ready", True, {}, "it is STOPPING"),
+        (S.QUEUED, "ready", True, {}, "it is QUEUED"),
         (S.READY, "ready", True, {"downloads": "cache"}, "prismctl stop name-s1"),
         (S.STOPPED, "ready", True, {"downloads": "replay:r"}, "replays"),
     ],
