@@ -18,6 +18,8 @@ DATA_UNAVAILABLE: Final = "DATA_UNAVAILABLE"
 #: The reason for a failed sandbox or call if the node received files that do not match the image's
 #: digests.
 IMAGE_FORGED: Final = "IMAGE_FORGED"
+#: Metadata key and HTTP header: the last value of `Sandbox.recoveries` that the client knows.
+KNOWN_RECOVERIES: Final = "prism-known-recoveries"
 #: Causes that are faults of the cluster, and not of the sandbox's programs or settings.
 _CLUSTER_FAULTS: Final = frozenset(
     {

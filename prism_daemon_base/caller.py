@@ -18,6 +18,7 @@ import grpc
 import grpc.aio
 
 from prism_contract import trace_context
+from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import PermissionDeniedError
 from prism_contract.rpc.tls import PeerRole
 
@@ -37,6 +38,7 @@ _LENGTH_MAX: Final = 128
 #: Clients may send the ids of other systems, such as UUIDs and trace ids. The characters are
 #: restricted, because the ids are written to logs and headers.
 _VALID_REQUEST_ID: Final = re.compile(r"[A-Za-z0-9._:/+=@-]{1,100}")
+_VALID_COUNT: Final = re.compile(r"[0-9]{0,9}")
 
 #: The value of `FORWARDED_FOR`: IP addresses, separated by commas.
 VALID_ADDRESSES: Final = re.compile(r"[0-9A-Za-z:., _-]{1,100}")
@@ -112,6 +114,19 @@ def accept_request_id(text: str) -> str:
     return text if _VALID_REQUEST_ID.fullmatch(text) else f"{random.getrandbits(64):016x}"
 
 
+def accept_known_recoveries(text: str) -> str:
+    """Return the number of recoveries that a client has sent; empty if it has sent none.
+
+    An invalid number counts as 0, so that it cannot hide a recovery.
+    """
+    return text if _VALID_COUNT.fullmatch(text) else "0"
+
+
+def known_recoveries() -> str:
+    """Return how many recoveries of its sandbox the current call knows; empty: not sent."""
+    return accept_known_recoveries(metadata_text(metadata.get(), KNOWN_RECOVERIES))
+
+
 def agent_metadata() -> tuple[tuple[str, str], ...]:
     """Return the metadata with which a control node forwards the current call to an agent."""
     current = identity.get()
@@ -121,6 +136,7 @@ def agent_metadata() -> tuple[tuple[str, str], ...]:
         (NAME, current.name),
         (PROJECT, current.project),
         (FORWARDED_FOR, http_client()),
+        (KNOWN_RECOVERIES, known_recoveries()),
     )
     return (*(pair for pair in pairs if pair[1]), *trace_context.metadata())
 

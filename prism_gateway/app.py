@@ -10,6 +10,7 @@ from typing import Final
 from prometheus_client.exposition import choose_encoder
 
 from prism_contract import trace_context
+from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import PrismError
 from prism_contract.rpc import channels
 from prism_daemon_base import caller, tracing
@@ -231,7 +232,10 @@ def _begin_request(scope: Scope) -> str:
     if not caller.VALID_ADDRESSES.fullmatch(addresses):
         addresses = client
     caller.request_id.set(request_id)
-    channels.additional.set(((caller.REQUEST_ID, request_id), (caller.FORWARDED_FOR, addresses)))
+    metadata = [(caller.REQUEST_ID, request_id), (caller.FORWARDED_FOR, addresses)]
+    if known := caller.accept_known_recoveries(headers.get(KNOWN_RECOVERIES)):
+        metadata.append((KNOWN_RECOVERIES, known))
+    channels.additional.set(tuple(metadata))
     return request_id
 
 

@@ -153,8 +153,7 @@ class AgentService(PortService):
             await self._sandboxes.ready(start.sandbox)
         if (history := self._sandboxes.histories.find(start.sandbox)) is not None:
             if not start.helper:
-                known = start.known_recoveries if start.HasField("known_recoveries") else None
-                history.raise_if_recovered(start.request_id, known)
+                history.raise_if_recovered(start.request_id)
             await history.wait_for_files()
         execs = self._sandboxes.execs(start.sandbox)
         exec_ = await execs.start(start)

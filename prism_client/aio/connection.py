@@ -2,8 +2,8 @@
 
 import asyncio
 import copy
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary, ref
@@ -41,8 +41,10 @@ from prism_client.forks import use_grpc
 from prism_client.members import ASK_INTERVAL_S, members_of
 from prism_contract import limits
 from prism_contract.addresses import is_local
+from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import OverloadedError, PrismError
 from prism_contract.regions import HERE, is_region_pattern
+from prism_contract.rpc.channels import additional
 from prism_contract.rpc.status import RemoteError
 from prism_contract.rpc.trust import Authorities, UntrustedError
 
@@ -502,10 +504,21 @@ class Connection:
             if (first := min(steps[-missed:], key=int)) != steps[-1]:
                 error.metadata = error.metadata | {"step": first}
                 error.message += f"; before that, it has gone back to step {first}"
-            self.record_recoveries(key, int(count))
+            self._record_recoveries(key, int(count))
         return error
 
-    def record_recoveries(self, sandbox_id: str, count: int) -> None:
+    def known_recoveries(self, sandbox: sandbox_pb2.Sandbox) -> int:
+        """Return how many recoveries of a sandbox this program has seen, before a call to it.
+
+        The record of the first call gives the initial value. Later records do not count, because a
+        program that lists sandboxes or connects again has not seen an error.
+        """
+        can_recover = sandbox.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
+        if (can_recover or sandbox.recoveries) and sandbox.id not in self.recoveries:
+            self._record_recoveries(sandbox.id, sandbox.recoveries)
+        return self.recoveries.get(sandbox.id, 0)
+
+    def _record_recoveries(self, sandbox_id: str, count: int) -> None:
         """Record how many recoveries of a sandbox this program has seen."""
         self.recoveries[sandbox_id] = count
         # After an eviction, at worst a recovery is reported twice.
@@ -515,6 +528,23 @@ class Connection:
 
 #: The shared connection of each event loop.
 _shared: WeakKeyDictionary[asyncio.AbstractEventLoop, Connection] = WeakKeyDictionary()
+
+
+@contextmanager
+def knowing(recoveries: int | None) -> Iterator[None]:
+    """Let the calls in the block fail if their sandbox has had more than `recoveries` recoveries.
+
+    The outermost block decides. So retries send the same number, even if another task has received
+    the error in the meantime. None sends no number.
+    """
+    metadata = additional.get()
+    if recoveries is not None and KNOWN_RECOVERIES not in dict(metadata):
+        metadata = (*metadata, (KNOWN_RECOVERIES, str(recoveries)))
+    token = additional.set(metadata)
+    try:
+        yield
+    finally:
+        additional.reset(token)
 
 
 async def complete(cleanup: Callable[[], Awaitable[object]]) -> None:

@@ -1,14 +1,14 @@
 """The files of a sandbox."""
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection
+from prism_client.aio.connection import Connection, Reconnection, Stubs, knowing
 from prism_client.aio.copying import CopyError, CopyResult, run_copy
 from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
 from prism_client.aio.models import FileInfo
@@ -33,9 +33,15 @@ class AsyncFiles(Hinted):
     `PrismError`, whose reason names the errno, such as FILE_EACCES.
     """
 
-    def __init__(self, connection: Connection, sandbox: str) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        sandbox: str,
+        known_recoveries: Callable[[], int | None] = lambda: None,
+    ) -> None:
         self._connection = connection
         self._sandbox = sandbox
+        self._known_recoveries = known_recoveries
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._sandbox}>"
@@ -64,6 +70,10 @@ class AsyncFiles(Hinted):
             ClientError: The file is larger than `limit`; the reason is FILE_TOO_LARGE.
         """
         request = pb.ReadFileRequest(sandbox=self._sandbox, path=check_text("path", path))
+        with knowing(self._known_recoveries()):
+            return await self._read(request, limit)
+
+    async def _read(self, request: pb.ReadFileRequest, limit: int | None) -> bytes:
         reconnection = Reconnection(self._connection)
         while True:
             parts: list[bytes] = []
@@ -78,7 +88,7 @@ class AsyncFiles(Hinted):
                     size += len(response.data)
                     if limit is not None and size > limit:
                         raise ClientError(
-                            f"{path} is larger than {limit} bytes", reason="FILE_TOO_LARGE"
+                            f"{request.path} is larger than {limit} bytes", reason="FILE_TOO_LARGE"
                         )
                 return b"".join(parts)
             except PrismError as error:
@@ -98,14 +108,15 @@ class AsyncFiles(Hinted):
                 0644.
         """
         contents = encode_text("data", data) if isinstance(data, str) else data
-        try:
-            await self._write(path, contents, mode)
-        except NotFoundError:
-            parent = path.rstrip("/").rpartition("/")[0]
-            if not parent:
-                raise
-            await self.make_directory(parent)
-            await self._write(path, contents, mode)
+        with knowing(self._known_recoveries()):
+            try:
+                await self._write(path, contents, mode)
+            except NotFoundError:
+                parent = path.rstrip("/").rpartition("/")[0]
+                if not parent:
+                    raise
+                await self.make_directory(parent)
+                await self._write(path, contents, mode)
 
     async def _write(self, path: str, data: bytes, mode: int | None) -> None:
         first = pb.WriteFileRequest(
@@ -139,17 +150,21 @@ class AsyncFiles(Hinted):
             await reconnection.wait(error)
         raise error
 
+    async def _call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
+        with knowing(self._known_recoveries()):
+            return await self._connection.call(method, request)
+
     async def list(self, path: str) -> list[FileInfo]:
         """Return the entries of a directory, in order of their names; at most 10,000."""
         request = pb.ListFilesRequest(sandbox=self._sandbox, path=check_text("path", path))
-        answer = await self._connection.call(lambda stubs: stubs.sandboxes.ListFiles, request)
+        answer = await self._call(lambda stubs: stubs.sandboxes.ListFiles, request)
         return [FileInfo.from_proto(each) for each in answer.files]
 
     async def stat(self, path: str) -> FileInfo:
         """Return the attributes of a path. A symbolic link is not followed."""
         request = pb.StatFileRequest(sandbox=self._sandbox, path=check_text("path", path))
         return FileInfo.from_proto(
-            await self._connection.call(lambda stubs: stubs.sandboxes.StatFile, request)
+            await self._call(lambda stubs: stubs.sandboxes.StatFile, request)
         )
 
     async def exists(self, path: str) -> bool:
@@ -168,7 +183,7 @@ class AsyncFiles(Hinted):
         request = pb.MakeDirectoryRequest(
             sandbox=self._sandbox, path=check_text("path", path), parents=True, mode=mode
         )
-        await self._connection.call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
+        await self._call(lambda stubs: stubs.sandboxes.MakeDirectory, request)
 
     async def move(self, source: str, target: str) -> None:
         """Rename a file or a directory. An existing file at the target is replaced."""
@@ -177,14 +192,14 @@ class AsyncFiles(Hinted):
             source_path=check_text("source", source),
             target_path=check_text("target", target),
         )
-        await self._connection.call(lambda stubs: stubs.sandboxes.MoveFile, request)
+        await self._call(lambda stubs: stubs.sandboxes.MoveFile, request)
 
     async def remove(self, path: str, *, recursive: bool = False) -> None:
         """Delete a file, or a directory, which must be empty unless `recursive` is set."""
         request = pb.RemoveFileRequest(
             sandbox=self._sandbox, path=check_text("path", path), recursive=recursive
         )
-        await self._connection.call(lambda stubs: stubs.sandboxes.RemoveFile, request)
+        await self._call(lambda stubs: stubs.sandboxes.RemoveFile, request)
 
     @opening
     async def watch(self, path: str, *, recursive: bool = False) -> AsyncFileWatch:
@@ -234,14 +249,15 @@ class AsyncFiles(Hinted):
         copy = partial(
             run_copy, self._connection, lambda it: it.upload(os.fspath(source), self._sandbox, path)
         )
-        try:
-            result = await copy()
-        except NotFoundError:
-            parent = path.rstrip("/").rpartition("/")[0]
-            if not parent or await self.exists(parent):
-                raise
-            await self.make_directory(parent)
-            result = await copy()
+        with knowing(self._known_recoveries()):
+            try:
+                result = await copy()
+            except NotFoundError:
+                parent = path.rstrip("/").rpartition("/")[0]
+                if not parent or await self.exists(parent):
+                    raise
+                await self.make_directory(parent)
+                result = await copy()
         return _checked(result) if check else result
 
     async def download(
@@ -266,9 +282,11 @@ class AsyncFiles(Hinted):
             NotFoundError: There is nothing to copy.
             CopyError: Some files could not be copied; `error.result` lists them.
         """
-        result = await run_copy(
-            self._connection, lambda it: it.download(self._sandbox, path, os.fspath(destination))
-        )
+        with knowing(self._known_recoveries()):
+            result = await run_copy(
+                self._connection,
+                lambda it: it.download(self._sandbox, path, os.fspath(destination)),
+            )
         return _checked(result) if check else result
 
 

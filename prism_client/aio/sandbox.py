@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final, Literal, cast
 
 from prism.history.v1 import history_pb2
@@ -9,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from typing_extensions import Unpack
 
 from prism_client.aio.batches import fork_sandbox, start_all
-from prism_client.aio.connection import Connection, complete
+from prism_client.aio.connection import Connection, complete, knowing
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
@@ -84,16 +85,8 @@ class AsyncSandbox(Hinted):
         self._connection = connection = connection.to(sandbox)
         #: The last known record of the sandbox, which may still be starting.
         self._sandbox = sandbox
-        self._first_recoveries = sandbox.recoveries
-        self.files = AsyncFiles(connection, sandbox.id)
-
-    def _known_recoveries(self) -> int:
-        """Return how many recoveries of the sandbox this program has already seen."""
-        # This is not done in `__init__`, because listing sandboxes does not count as seeing a
-        # recovery.
-        if self._first_recoveries and self.id not in self._connection.recoveries:
-            self._connection.record_recoveries(self.id, self._first_recoveries)
-        return self._connection.recoveries.get(self.id, 0)
+        self._known_recoveries = partial(connection.known_recoveries, sandbox)
+        self.files = AsyncFiles(connection, sandbox.id, self._known_recoveries)
 
     @property
     def id(self) -> str:
@@ -294,7 +287,6 @@ class AsyncSandbox(Hinted):
             helper=helper,
             omit_from_logs=omit_from_logs,
             wait_ready=True,
-            known_recoveries=self._known_recoveries(),
         )
         stream = ExecStream(
             self._connection,
@@ -304,7 +296,8 @@ class AsyncSandbox(Hinted):
             is_reading=False,
             may_lose_input=terminal is not None,
         )
-        await stream.open()
+        with knowing(self._known_recoveries()):
+            await stream.open()
         return AsyncExec(self._connection, self.id, stream)
 
     @opening
@@ -550,7 +543,8 @@ class AsyncSandbox(Hinted):
         Raises:
             WrongStateError: The sandbox has the image "host", which no other machine has.
         """
-        return (await commit_sandbox(self._connection, self.id, image, changes)).digest
+        with knowing(self._known_recoveries()):
+            return (await commit_sandbox(self._connection, self.id, image, changes)).digest
 
     async def snapshot(
         self,
@@ -577,15 +571,16 @@ class AsyncSandbox(Hinted):
         Raises:
             AlreadyExistsError: There is a snapshot with this name.
         """
-        saved = await create_snapshot(
-            self._connection,
-            self.id,
-            new_request_id(),
-            name,
-            memory=with_memory,
-            ttl=ttl,
-            labels=labels,
-        )
+        with knowing(self._known_recoveries()):
+            saved = await create_snapshot(
+                self._connection,
+                self.id,
+                new_request_id(),
+                name,
+                memory=with_memory,
+                ttl=ttl,
+                labels=labels,
+            )
         return AsyncSnapshot(saved.name, self._connection)
 
     async def diff(self, since: str = "", *, path: str = "/") -> AsyncDiff:
@@ -602,7 +597,9 @@ class AsyncSandbox(Hinted):
         Raises:
             WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
-        return await compare(self._connection, since, path, sandbox=self.id)
+        return await compare(
+            self._connection, since, path, sandbox=self.id, known_recoveries=self._known_recoveries
+        )
 
     async def submission(
         self,
@@ -630,7 +627,10 @@ class AsyncSandbox(Hinted):
             WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
         size_bytes = to_bytes("limit", limit)
-        return await take_submission(self._connection, self.id, since, paths, exclude, size_bytes)
+        with knowing(self._known_recoveries()):
+            return await take_submission(
+                self._connection, self.id, since, paths, exclude, size_bytes
+            )
 
     async def history(self, *, first: int = 0, search: str = "") -> list[AsyncStep]:
         """Return the steps of the sandbox so far, as `Prism.history` does."""
@@ -648,12 +648,11 @@ class AsyncSandbox(Hinted):
                 step has no files.
             NotFoundError: The sandbox has no history.
         """
-        request = history_pb2.SyncHistoryRequest(
-            sandbox=self.id, known_recoveries=self._known_recoveries()
-        )
-        history = await self._connection.call(
-            lambda stubs: stubs.histories.SyncHistory, request, to_seconds("timeout", timeout)
-        )
+        request = history_pb2.SyncHistoryRequest(sandbox=self.id)
+        with knowing(self._known_recoveries()):
+            history = await self._connection.call(
+                lambda stubs: stubs.histories.SyncHistory, request, to_seconds("timeout", timeout)
+            )
         return int(history.last_step)
 
     async def restore(self, snapshot: str | int | SnapshotInfo) -> None:
@@ -700,7 +699,8 @@ class AsyncSandbox(Hinted):
         if options.get("snapshot"):
             raise InvalidArgumentError("snapshot: a fork has its disk already", field="snapshot")
         batch = fork_sandbox(connection, self.id, request, count, memory=with_memory)
-        created = await start_all(connection, batch, start_timeout_s(options))
+        with knowing(self._known_recoveries()):
+            created = await start_all(connection, batch, start_timeout_s(options))
         return [AsyncSandbox(connection, sandbox) for sandbox in created]
 
     async def delete(self) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 
 from prism.snapshot.v1 import files_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, Stubs
+from prism_client.aio.connection import Connection, Reconnection, Stubs, knowing
 from prism_client.aio.copy_paths import resolve_local
 from prism_client.aio.copying import CopyError, CopyResult, run_copy
 from prism_client.aio.images import COPY_TIMEOUT_S
@@ -118,7 +118,13 @@ async def _join(
 
 
 async def compare(
-    connection: Connection, since: str, path: str, *, sandbox: str = "", snapshot: str = ""
+    connection: Connection,
+    since: str,
+    path: str,
+    *,
+    sandbox: str = "",
+    snapshot: str = "",
+    known_recoveries: Callable[[], int | None] = lambda: None,
 ) -> "AsyncDiff":
     """Return the changes in a sandbox or in a snapshot."""
     request = pb.ListChangesRequest(
@@ -127,7 +133,9 @@ async def compare(
         since=check_text("since", since),
         path=check_text("path", path),
     )
-    return AsyncDiff(connection, request, await list_changes(connection, request))
+    with knowing(known_recoveries()):
+        changes = await list_changes(connection, request)
+    return AsyncDiff(connection, request, changes, known_recoveries)
 
 
 class AsyncDiff:
@@ -139,9 +147,14 @@ class AsyncDiff:
     """
 
     def __init__(
-        self, connection: Connection, request: pb.ListChangesRequest, changes: Iterable[pb.Change]
+        self,
+        connection: Connection,
+        request: pb.ListChangesRequest,
+        changes: Iterable[pb.Change],
+        known_recoveries: Callable[[], int | None],
     ) -> None:
         self._connection = connection
+        self._known_recoveries = known_recoveries
         self._request = request
         self._paths: dict[int, list[str]] = {kind: [] for kind in pb.ChangeType.values()}
         for change in changes:
@@ -185,7 +198,8 @@ class AsyncDiff:
             ClientError: The patch is larger than `limit`; the reason is DIFF_TOO_LARGE.
             WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
         """
-        return await read_patch(self._connection, self._read_request(path, "patch"), limit)
+        with knowing(self._known_recoveries()):
+            return await read_patch(self._connection, self._read_request(path, "patch"), limit)
 
     async def save(
         self, destination: str | os.PathLike[str], path: str = "", *, format: Format = "tar"
@@ -201,11 +215,12 @@ class AsyncDiff:
         """
         request = self._read_request(path, format)
         try:
-            async with aclosing(read_changes(self._connection, request)) as responses:
-                file = await asyncio.to_thread(open, resolve_local(destination), "wb")
-                with file:
-                    async for response in responses:
-                        await asyncio.to_thread(file.write, response.data)
+            with knowing(self._known_recoveries()):
+                async with aclosing(read_changes(self._connection, request)) as responses:
+                    file = await asyncio.to_thread(open, resolve_local(destination), "wb")
+                    with file:
+                        async for response in responses:
+                            await asyncio.to_thread(file.write, response.data)
         except OSError as error:
             raise ClientError(f"{destination}: {error.strerror}") from None
 

@@ -12,6 +12,7 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 
 from prism_contract import trace_context
+from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import (
     DeadlineError,
     NoLeaderError,
@@ -38,7 +39,9 @@ FORWARDED: Final = "prism-forwarded"
 #: Metadata key for the region that must serve a call. Without it, this region serves the call.
 REGION: Final = "prism-region"
 #: Metadata that a forwarded call keeps, so that the leader checks the caller again.
-_FORWARDED_KEYS: Final = frozenset({"authorization", PROJECT, REGION, caller.FORWARDED_FOR})
+_FORWARDED_KEYS: Final = frozenset(
+    {"authorization", PROJECT, REGION, caller.FORWARDED_FOR, KNOWN_RECOVERIES}
+)
 #: Deadline of a call that has none, so that each remote call is bounded.
 _CALL_TIMEOUT_S: Final = 60.0
 #: How long a call waits for a leader. An election takes 1 to 2 s, or 2 to 4 s after a split vote.

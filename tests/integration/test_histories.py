@@ -6,7 +6,10 @@ import re
 import subprocess
 import sys
 import time
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from typing import Any
 
 import psutil
 import pytest
@@ -14,6 +17,7 @@ from prism.node.v1 import node_pb2
 
 from prism_client import (
     AsyncPrism,
+    AsyncSandbox,
     NotFoundError,
     PrismError,
     SandboxRestoredError,
@@ -22,6 +26,7 @@ from prism_client import (
 from tests import episodes
 from tests.integration import harness
 from tests.integration.agent.conftest import usable
+from tests.integration.gateway.conftest import run_gateway
 from tests.integration.harness import until, wait_for
 from tests.integration.test_catalogue import _SHORT_LEASE, BASE, archive, pytestmark, start  # noqa: F401
 from tests.integration.two_nodes import run_agents
@@ -218,7 +223,7 @@ async def test_a_drain_and_a_preemption_lose_no_files(tmp_path: Path) -> None:
         # Somebody else looks at the sandbox first. Its owner must learn it nevertheless.
         async with AsyncPrism(cluster.control.api) as other:
             with pytest.raises(SandboxRestoredError):
-                await (await other.connect(sandbox.id)).exec("true")
+                await (await other.connect(sandbox.id)).files.list(".")
         with pytest.raises(SandboxRestoredError) as restored:
             await sandbox.exec("echo never > c")
         assert (await sandbox.info()).restored_step == restored.value.step
@@ -226,6 +231,61 @@ async def test_a_drain_and_a_preemption_lose_no_files(tmp_path: Path) -> None:
         assert (await sandbox.exec("cat a b c")).stdout == "1\n2\n3\n"
         steps = await sandbox.history()
         assert [each.number for each in steps] == [*range(len(steps))]
+
+
+async def test_each_call_reports_a_recovery_of_which_another_client_has_got_the_error(
+    tmp_path: Path,
+) -> None:
+    async def connect_again(sandbox: AsyncSandbox, prism: AsyncPrism) -> None:
+        await (await prism.connect(sandbox.id)).files.read("a")
+
+    (local := tmp_path / "local").write_text("never")
+    diffs: dict[AsyncPrism, Any] = {}
+    calls: dict[str, Callable[[AsyncSandbox, AsyncPrism], Awaitable[object]]] = {
+        "read": lambda it, _: it.files.read("a"),
+        "write": lambda it, _: it.files.write("a", "never"),
+        "remove": lambda it, _: it.files.remove("a"),
+        "upload": lambda it, _: it.files.upload(local, "a"),
+        "download": lambda it, _: it.files.download("a", local),
+        "sync": lambda it, _: it.sync(),
+        "snapshot": lambda it, _: it.snapshot(),
+        "fork": lambda it, _: it.fork(),
+        "commit": lambda it, _: it.commit("never"),
+        "diff": lambda it, _: it.diff(),
+        "patch": lambda _, prism: diffs[prism].patch(),
+        "connect again": connect_again,
+    }
+    # With two control nodes, the calls go to a follower, which forwards some of them.
+    async with start(tmp_path, "one", "two", size=2) as cluster, AsyncExitStack() as stack:
+        created = await cluster.prism.create(on_node_loss="restore")
+        await created.exec("echo 1 > a")
+        clients = {}
+        for name in calls:
+            prism = await stack.enter_async_context(AsyncPrism(cluster.control.api))
+            sandbox = await prism.connect(created.id)
+            clients[name], diffs[prism] = (sandbox, prism), await sandbox.diff(path="/workspace")
+        cluster.run(f"node drain {(await created.info()).node} --wait")
+
+        with run_gateway(cluster.control.api) as gateway:
+
+            def read(known: str = "") -> str:
+                headers = {"Prism-Known-Recoveries": known} if known else {}
+                path = f"/v1/sandboxes/{created.id}/files?path=a"
+                answer = gateway.request("GET", path, headers=headers)
+                return "" if answer.status == 200 else str(answer.json["error"]["reason"])
+
+            # Of the clients that send no number, only the first gets the error.
+            assert [read(), read(), read("1")] == ["SANDBOX_RESTORED", "", ""]
+            assert [read("0"), read("-1")] == ["SANDBOX_RESTORED"] * 2
+
+        silent = []
+        for name, call in calls.items():
+            with suppress(SandboxRestoredError):
+                await call(*clients[name])
+                silent.append(name)
+        assert silent == []
+        for sandbox, _ in clients.values():  # each program gets the error once
+            assert await sandbox.files.read("a") == "1\n"
 
 
 async def test_a_command_that_a_drain_interrupts_is_told_once_and_can_be_undone(

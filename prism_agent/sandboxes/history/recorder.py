@@ -39,6 +39,7 @@ from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
 from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, split_owner, step_name, without_owner
+from prism_daemon_base import caller
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.notifier import Notifier
 
@@ -137,26 +138,28 @@ class Recorder:
 
     # ── before a call ──
 
-    def raise_if_recovered(self, request_id: str = "", known: int | None = None) -> None:
-        """Raise a SandboxRestoredError in the first call after the sandbox was restored to a step.
+    def raise_if_recovered(self, request_id: str = "") -> None:
+        """Raise a SandboxRestoredError if the current call must learn of a recovery.
+
+        These are the first call after the recovery, and each call that knows of fewer recoveries
+        than the sandbox has had (docs/adr/0200).
 
         Args:
-            request_id: A retry with the same id gets the same error.
-            known: `ExecStart.known_recoveries`. A client that knows of fewer recoveries gets the
-                error too.
+            request_id: A retry of the first call with the same id gets the same error.
         """
         head, wanted = self.head, self.handle.record.wanted
-        if head is None or (recovery := wanted.recovery) is None:
+        if (recovery := wanted.recovery) is None:
             return
         is_repeated = request_id and request_id == self._notified_request
-        if head.must_tell:
+        is_behind = int(caller.known_recoveries() or recovery.count) < recovery.count
+        if head is not None and head.must_tell:
             head.must_tell, self._notified_request = False, request_id
             # If the background task is active, `work` writes the head.
             if self.is_idle.is_set():
                 # If the write fails, the next agent process raises the error again.
                 with contextlib.suppress(OSError):
                     write_head(self._directory, head)
-        elif not is_repeated and (known is None or known >= recovery.count):
+        elif not (is_repeated or is_behind):
             return
         raise restored(
             wanted.sandbox_id, wanted.name, recovery.step, recovery.cause, recovery.message,

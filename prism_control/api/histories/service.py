@@ -164,15 +164,6 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if (gone := gone_error(row)) is not None:
             raise gone
         flushed = await flush(api, row, end_s - loop.time(), tells_recovery=True)
-        known_recoveries = (
-            request.known_recoveries if request.HasField("known_recoveries") else None
-        )
-        if (
-            known_recoveries is not None
-            and row.recovery is not None
-            and known_recoveries < row.recovery.count
-        ):
-            raise recovery_error(row)
         if problem := flushed.problem or flushed.gap:
             raise _not_replicated(row, problem[:500])
         last_step = api.machine().catalogue.next_step(row.id) - 1

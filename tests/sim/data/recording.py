@@ -12,7 +12,9 @@ from prism_agent.runtime.guest import Usage
 from prism_agent.sandboxes.handle import DiskLock, parse_spec
 from prism_agent.sandboxes.history.histories import Histories
 from prism_agent.secret_store import SecretStore
+from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import DeadlineError, SandboxGoneError
+from prism_daemon_base import caller
 from tests.sim.data.disk import MemoryPath
 from tests.sim.data.processes import running_loop
 from tests.sim.plane.loop import EPOCH_S
@@ -74,7 +76,9 @@ class Recording:
     async def write(self, sandbox: Any, file: str, known_recoveries: int | None) -> int:
         """Run a command that writes a file, and return the number of its step."""
         recorder = self.histories.find(sandbox.row.id)
-        recorder.raise_if_recovered(known=known_recoveries)
+        known = "" if known_recoveries is None else str(known_recoveries)
+        caller.metadata.set([(KNOWN_RECOVERIES, known)])
+        recorder.raise_if_recovered()
         try:
             async with asyncio.timeout(_WAIT_S):
                 await recorder.wait_for_files()

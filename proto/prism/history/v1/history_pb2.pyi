@@ -569,24 +569,18 @@ class SyncHistoryRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     SANDBOX_FIELD_NUMBER: _builtins.int
-    KNOWN_RECOVERIES_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox."""
-    known_recoveries: _builtins.int
-    """As in prism.sandbox.v1.ExecStart."""
     def __init__(
         self,
         *,
         sandbox: _builtins.str = ...,
-        known_recoveries: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries", "known_recoveries", b"known_recoveries"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries", "known_recoveries", b"known_recoveries", "sandbox", b"sandbox"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sandbox", b"sandbox"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__known_recoveries: _TypeAlias = _typing.Literal["known_recoveries"]  # noqa: Y015
-    _WhichOneofArgType__known_recoveries: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__known_recoveries) -> _WhichOneofReturnType__known_recoveries | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SyncHistoryRequest: _TypeAlias = SyncHistoryRequest  # noqa: Y015
 

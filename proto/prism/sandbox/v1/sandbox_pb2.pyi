@@ -1310,7 +1310,11 @@ class Sandbox(_message.Message):
     set if that never happened.
     """
     recoveries: _builtins.int
-    """Number of times that the sandbox was restored to a step in this way."""
+    """Number of times that the sandbox was restored to a step in this way. A client can send the last
+    value that it knows as the metadata or HTTP header `prism-known-recoveries`. If the current value
+    is higher, a call that uses the sandbox's files fails with the reason SANDBOX_RESTORED, even if
+    another client has already received that error. The error's metadata "recoveries" has the new value.
+    """
     @_builtins.property
     def spec(self) -> Global___SandboxSpec:
         """Desired properties, with default values filled in."""
@@ -2547,7 +2551,6 @@ class ExecStart(_message.Message):
     LISTED_ARGV_FIELD_NUMBER: _builtins.int
     NOT_READING_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
-    KNOWN_RECOVERIES_FIELD_NUMBER: _builtins.int
     OMIT_FROM_LOGS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """Id or exact name of the sandbox. It must be READY unless `wait_ready` is set."""
@@ -2591,11 +2594,6 @@ class ExecStart(_message.Message):
     not_reading: _builtins.bool
     """With `skip_unread_output`: the client does not read the output until it sends a request with
     `reading`. Until then, unread output blocks the command for only half a second instead of 10 s.
-    """
-    known_recoveries: _builtins.int
-    """The last value of `Sandbox.recoveries` that the client knows. If the current value is higher,
-    the call fails with the reason SANDBOX_RESTORED, even if another client has already received
-    that error. The error's metadata "recoveries" has the new value.
     """
     omit_from_logs: _builtins.bool
     """If true, the logs of the sandbox omit the command's output, unless a request names the command.
@@ -2656,16 +2654,13 @@ class ExecStart(_message.Message):
         listed_argv: _abc.Iterable[_builtins.str] | None = ...,
         not_reading: _builtins.bool = ...,
         groups: _abc.Iterable[_builtins.str] | None = ...,
-        known_recoveries: _builtins.int | None = ...,
         omit_from_logs: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries", "known_recoveries", b"known_recoveries", "terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["terminal", b"terminal", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries", "argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "known_recoveries", b"known_recoveries", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["argv", b"argv", "cwd", b"cwd", "detach", b"detach", "env", b"env", "groups", b"groups", "helper", b"helper", "image_command", b"image_command", "listed_argv", b"listed_argv", "not_reading", b"not_reading", "omit_from_logs", b"omit_from_logs", "on_disconnect", b"on_disconnect", "request_id", b"request_id", "sandbox", b"sandbox", "skip_unread_output", b"skip_unread_output", "stdin", b"stdin", "terminal", b"terminal", "timeout", b"timeout", "user", b"user", "wait_ready", b"wait_ready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__known_recoveries: _TypeAlias = _typing.Literal["known_recoveries"]  # noqa: Y015
-    _WhichOneofArgType__known_recoveries: _TypeAlias = _typing.Literal["_known_recoveries", b"_known_recoveries"]  # noqa: Y015
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__known_recoveries) -> _WhichOneofReturnType__known_recoveries | None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExecStart: _TypeAlias = ExecStart  # noqa: Y015
 
