@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import IO, Final, NamedTuple
 
 from prism_agent.runtime.vm.kernel import find_kernel
+from tests.compose import compare
 
 ROOT: Final = Path(__file__).parents[1]
 PASSED, SKIPPED, FAILED, TIMED_OUT = "passed", "skipped", "FAILED", "TIMED OUT"
@@ -66,7 +67,7 @@ KINDS: Final = (
     Kind("nemesis", 20, ("SECONDS=20",), needs_root=True),
     Kind("kills", 20, ("KILLS=50", "RUNTIME=both"), needs_root=True),
     Kind("providers", 90),
-    Kind("compare-compose", 20, programs=("docker-compose",)),
+    Kind("compare-compose", 20, check=compare.program_missing),
     Kind("clouds", 45),
     Kind("downloads", 45, needs_root=True, programs=_APT),
     Kind("compare-api", 10, needs_root=True, programs=_APT),

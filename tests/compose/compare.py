@@ -78,6 +78,18 @@ def compare(path: Path) -> tuple[str, str]:
     return "different" if differences else "same", "\n    ".join(differences)
 
 
+def program_missing() -> str:
+    """Return why this machine cannot compare; empty if it can.
+
+    Debian 12 has version 1, which is another program and cannot print JSON.
+    """
+    if shutil.which("docker-compose"):
+        version = subprocess.check_output(("docker-compose", "version", "--short"), text=True)
+        if not version.startswith("1."):
+            return ""
+    return "needs docker-compose 2 or later, for example from conda-forge"
+
+
 def generated(count: int, seed: int, top: Path) -> Iterator[Path]:
     """Write projects, and yield their directories."""
     for number in range(count):
@@ -106,6 +118,8 @@ def main() -> int:
         "directories", type=Path, nargs="*", help="with compose files, at any depth"
     )
     options = parser.parse_args()
+    if reason := program_missing():
+        sys.exit(f"compare-compose {reason}")
     top = Path(tempfile.mkdtemp(prefix="compare-compose-"))
     results = report("generated", generated(options.count, options.seed, top))
     # A generator whose files are refused would compare nothing.
