@@ -127,6 +127,8 @@ if [ "$kind" = dev ]; then
   # Images with a real Debian, and a mirror of its packages.
   need dpkg-dev command -v dpkg-scanpackages
   need mmdebstrap command -v mmdebstrap
+  # An example of the documentation uses it.
+  need jq command -v jq
   # A network file system for network volumes.
   need sshfs command -v sshfs
   need openssh-sftp-server test -x /usr/lib/openssh/sftp-server

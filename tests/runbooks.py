@@ -1,11 +1,18 @@
-"""Runs the commands in docs/operations and docs/guides, so that they work as the pages say."""
+"""Runs the commands and programs of the documentation, so that they work as the pages say."""
 
+import contextlib
 import os
+import pty
 import re
+import select
 import shlex
+import signal
 import subprocess
 import sys
-from collections.abc import Mapping
+import termios
+import time
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
@@ -13,6 +20,40 @@ from tests.integration.harness import ROOT, WAIT_S, ControlNode, environment
 
 _PAGES: Final = (*ROOT.glob("docs/operations/*.md"), *ROOT.glob("docs/guides/*.md"))
 _SETTING: Final = re.compile(r"PRISM_[A-Z_]+=\S*")
+#: A code block, which is indented in a list, or a call of the SDK in a sentence.
+_EXAMPLE: Final = re.compile(
+    r"^ *```(\w*)\n(.*?)^ *```$|`((?:prism|sandbox|Sandbox)\.[\w.]+\([^`]*\))`", re.M | re.S
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Example:
+    """One shell command, or the code of a block in another language, or a call of the SDK.
+
+    Attributes:
+        language: "sh", "call" for a call in a sentence, or the language of the code block.
+        output: The lines that the page shows below a command that has the prompt `$`.
+    """
+
+    language: str
+    code: str
+    output: str = ""
+
+
+def examples(text: str) -> Iterator[Example]:
+    """Yield the examples in some Markdown, in their order."""
+    for language, block, call in _EXAMPLE.findall(text):
+        if call:
+            yield Example("call", call)
+        elif language not in ("", "sh"):
+            yield Example(language, block)
+        elif block.startswith("$ "):
+            for part in re.split(r"^\$ ", block, flags=re.M)[1:]:
+                command, _, output = part.partition("\n")
+                yield Example("sh", command, output)
+        else:
+            lines = block.replace("\\\n", " ").splitlines()
+            yield from (Example("sh", line.strip()) for line in lines if line.strip())
 
 
 def commands(heading: str) -> list[str]:
@@ -21,11 +62,9 @@ def commands(heading: str) -> list[str]:
     matches = (section.search(page.read_text(encoding="utf-8")) for page in _PAGES)
     found = next(filter(None, matches), None)
     assert found, f"no runbook has the heading {heading!r}"
-    # Blocks in a list are indented.
-    blocks = re.findall(r"^ *```\n(.*?)^ *```$", found[1], re.M | re.S)
-    lines = "".join(blocks).replace("\\\n", " ").splitlines()
+    lines = [each.code for each in examples(found[1]) if each.language == "sh"]
     assert lines, f"there are no commands below {heading!r}"
-    return [line.strip() for line in lines if line.strip()]
+    return lines
 
 
 def run(lines: list[str], directory: Path, **variables: str) -> str:
@@ -36,14 +75,64 @@ def run(lines: list[str], directory: Path, **variables: str) -> str:
         directory: Where they run, and leave files.
         variables: Their environment variables, such as PRISM_API.
     """
-    programs = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["bash", "-euo", "pipefail", "-c", "\n".join(lines)],
-        cwd=directory, env=environment() | {"PATH": programs, **variables},
+        cwd=directory, env=_environment(variables),
         capture_output=True, text=True, timeout=WAIT_S, check=False,
     )  # fmt: skip
     assert done.returncode == 0, f"{lines}: {done.stderr or done.stdout}"
     return done.stdout
+
+
+def _environment(variables: Mapping[str, str]) -> dict[str, str]:
+    programs = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    return environment() | {"PATH": programs, **variables}
+
+
+class Terminal:
+    """A command in a terminal, for a reader who answers it or ends it with Ctrl-C."""
+
+    def __init__(self, command: list[str], directory: Path, **variables: str) -> None:
+        self._screen, device = pty.openpty()
+        termios.tcsetwinsize(device, (40, 160))  # in a narrow window, tables lose columns
+        self._process = subprocess.Popen(
+            ["setsid", "--ctty", *command], cwd=directory, env=_environment(variables),
+            stdin=device, stdout=device, stderr=device,
+        )  # fmt: skip
+        os.close(device)
+        self._ends_s = time.monotonic() + WAIT_S
+        #: All that the terminal has shown so far.
+        self.output = ""
+
+    def wait_for(self, text: str) -> None:
+        while text not in self.output:
+            assert self._read(), f"the command has ended without {text!r}: {self.output}"
+
+    def type(self, keys: str) -> None:
+        os.write(self._screen, keys.encode())
+
+    def wait(self) -> int:
+        """Wait for the end of the command, and return its exit status as a shell shows it."""
+        while self._read():
+            pass
+        status = self._process.wait(WAIT_S)
+        return status if status >= 0 else 128 - status
+
+    def close(self) -> None:
+        if self._process.poll() is None:
+            os.killpg(self._process.pid, signal.SIGKILL)
+            self._process.wait()
+        os.close(self._screen)
+
+    def _read(self) -> bool:
+        """Add to the output. Return False if no process has the terminal open any more."""
+        left_s = max(0, self._ends_s - time.monotonic())
+        assert select.select([self._screen], [], [], left_s)[0], f"it hangs: {self.output}"
+        with contextlib.suppress(OSError):
+            data = os.read(self._screen, 65536)
+            self.output += data.decode(errors="replace").replace("\r\n", "\n")
+            return bool(data)
+        return False
 
 
 class Machine:

@@ -1,0 +1,1 @@
+"""The examples of docs/sandboxes, on a real cluster."""

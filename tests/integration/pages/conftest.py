@@ -1,0 +1,144 @@
+"""The cluster that the pages expect, with stand-ins for Docker Hub's images and Debian's packages.
+
+The cluster and the reader are in a network namespace. So the ports on the pages are free, and the
+mirror of the tests of downloads answers in place of every host on the internet.
+"""
+
+import asyncio
+import gzip
+import json
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Final
+
+import pytest
+import pytest_asyncio
+
+from tests import forks
+from tests.image_builder import busybox_image, busybox_layer, file, layer
+from tests.installed import need
+from tests.integration import harness
+from tests.integration.downloads.conftest import World, run_world
+from tests.suite.stand_ins import stand_in
+
+_PYTHON_SERVER: Final = "python3 -m http.server"
+#: The file in each Debian package. The stand-in for a server answers HTTP on that server's port.
+_PACKAGES: Final = {
+    "nginx": ("usr/sbin/nginx", f"exec {_PYTHON_SERVER} 80"),
+    "postgresql": ("usr/sbin/service", f"setsid {_PYTHON_SERVER} 5432 >/dev/null 2>&1 &"),
+}
+#: The programs of the small images, besides busybox. The first program is the image's command.
+_PROGRAMS: Final = {
+    "postgres:17": {
+        "postgres": "trap exit INT TERM; echo ready to accept connections; sleep 1d & wait",
+        "pg_isready": "test -f /docker-entrypoint-initdb.d/schema.sql",
+    },
+    "pytorch/pytorch": {"nvidia-smi": "ls /dev/nvidia?"},
+    "node": {"node": "true"},
+}
+#: The files that the pages expect on the reader's machine.
+_FILES: Final = {
+    "Dockerfile": "FROM python:3.12-slim\nCOPY src /app\n"
+    f"CMD {json.dumps([*_PYTHON_SERVER.split(), '80'])}\n",
+    "cert.pem": "a certificate\n",
+    "images.txt": "python:3.12-slim\npostgres:17\n",
+    "schema.sql": "create table orders ();\n",
+    "src/main.py": "print(42)\n",
+    "tasks.json": '[{"image": "debian:12"}]',
+}
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    """The directory in which the reader works."""
+    (tmp_path / "src").mkdir()
+    for name, text in _FILES.items():
+        (tmp_path / name).write_text(text)
+    (tmp_path / "alpine-minirootfs.tar.gz").write_bytes(gzip.compress(busybox_layer(), 1))
+    subprocess.run(
+        ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{busybox_image(tmp_path / 'oci')}",
+         f"docker-archive:{tmp_path}/my-app.tar:my-app:v1"],
+        check=True,
+    )  # fmt: skip
+    return tmp_path
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World]:
+    """Three nodes, of which one has GPUs, and a gateway at its default port."""
+    need("curl", "dpkg-scanpackages", "jq", "make", "pkill", "skopeo", "ssh")
+    parent = tmp_path_factory.mktemp("pages")
+    async with run_world(parent, hosts=("api.openai.com", "pypi.org")) as made:
+        await asyncio.to_thread(_fill_mirror, made.directory / "files")
+        (parent / "nfs").mkdir()
+        _describe_gpus(parent / "cdi")
+        shared = f"--network-volumes={parent}/nfs"
+        await made.add_node("worker1", "auto", shared, "--label=disk=ssd")
+        await made.add_node("worker2", "namespaces", shared)
+        await made.add_node("gpu-1", "namespaces", shared, f"--cdi-spec-dir={parent}/cdi")
+        arguments = ["-c", "from prism_gateway.main import main; main()"]
+        with (parent / "gateway.log").open("wb") as log:
+            gateway = forks.start(
+                "prism-gateway", [*arguments, f"--api={made.control.api}"], harness.environment(),
+                log, network=made.control.network,
+            )  # fmt: skip
+        made.stack.callback(gateway.wait)
+        made.stack.callback(gateway.kill)
+
+        async def has_nodes() -> bool:
+            return (await made.prismctl("node", "ls")).stdout.count("READY") == len(made.agents)
+
+        await harness.until(has_nodes)
+        await _import_images(made, parent)
+        yield made
+
+
+async def _import_images(world: World, parent: Path) -> None:
+    async def import_layout(layout: Path, name: str) -> None:
+        archive = parent / "image.tar"
+        await asyncio.to_thread(subprocess.check_call, ["tar", "-C", layout, "-cf", archive, "."])
+        done = await world.prismctl("image", "import", str(archive), f"--name={name}")
+        assert done.returncode == 0, done.stderr
+
+    await import_layout(await asyncio.to_thread(stand_in, "plain"), "python:3.12-slim")
+    async with await world.prism.create("python:3.12-slim") as debian:
+        source = "deb [trusted=yes] http://deb.debian.org/ ./\n"
+        await debian.files.write("/etc/apt/sources.list", source)
+        await debian.commit("debian:12")
+    for number, (name, programs) in enumerate(_PROGRAMS.items()):
+        files = (file(f"bin/{it}", f"#!/bin/sh\n{code}\n", 0o755) for it, code in programs.items())
+        layout = busybox_image(
+            parent / f"image-{number}", layers=[layer(files)], command=[next(iter(programs))]
+        )
+        await import_layout(layout, name)
+
+
+def _describe_gpus(folder: Path) -> None:
+    paths = [{"path": f"/dev/nvidia{it}", "hostPath": "/dev/full"} for it in range(8)]
+    devices = [
+        {"name": str(number), "containerEdits": {"deviceNodes": [path]}}
+        for number, path in enumerate(paths)
+    ]
+    folder.mkdir()
+    (folder / "gpus.json").write_text(json.dumps({"kind": "nvidia.com/gpu", "devices": devices}))
+
+
+def _fill_mirror(files: Path) -> None:
+    (files / "v1").mkdir()
+    (files / "v1/models").write_text('{"object": "list"}')
+    for name, (path, code) in _PACKAGES.items():
+        with tempfile.TemporaryDirectory() as source:
+            control, program = Path(source, "DEBIAN/control"), Path(source, path)
+            control.parent.mkdir()
+            control.write_text(
+                f"Package: {name}\nVersion: 1\nArchitecture: all\nMaintainer: a\nDescription: a\n"
+            )
+            program.parent.mkdir(parents=True)
+            program.write_text(f"#!/bin/sh\n{code}\n")
+            program.chmod(0o755)
+            Path(source).chmod(0o755)
+            subprocess.run(["dpkg-deb", "-b", source, files], check=True, capture_output=True)
+    index = subprocess.run(["dpkg-scanpackages", "."], cwd=files, check=True, capture_output=True)
+    (files / "Packages").write_bytes(index.stdout)
