@@ -9,7 +9,6 @@ import shlex
 import signal
 import subprocess
 import sys
-import termios
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -94,7 +93,6 @@ class Terminal:
 
     def __init__(self, command: list[str], directory: Path, **variables: str) -> None:
         self._screen, device = pty.openpty()
-        termios.tcsetwinsize(device, (40, 160))  # in a narrow window, tables lose columns
         self._process = subprocess.Popen(
             ["setsid", "--ctty", *command], cwd=directory, env=_environment(variables),
             stdin=device, stdout=device, stderr=device,

@@ -20,6 +20,8 @@ PROGRAMS = {
 CALL = re.compile(rf"(?:^ *|\(|[$|;&] |-- )({'|'.join(PROGRAMS)}) ([^|;&#)\n]*)", re.M)
 #: The arguments of these commands, after which the options are those of another program.
 RUNS_A_PROGRAM = {"exec": 2, "run": 1}
+#: The end of the options, and options of Dockerfile instructions.
+NOT_OUR_OPTIONS = {"--", "--checksum", "--chmod", "--chown", "--security"}
 
 
 def problems(text: str) -> Iterator[str]:
@@ -69,6 +71,30 @@ def options_of(command: click.Command) -> dict[str, bool]:
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
 def test_the_commands_on_a_page_exist(page: Path) -> None:
     assert not list(problems(page.read_text(encoding="utf-8")))
+
+
+def all_options(command: click.Command) -> set[str]:
+    """Return the options of a command, and of all commands below it."""
+    context, found = click.Context(command), set(options_of(command))
+    if isinstance(command, click.Group):
+        for name in command.list_commands(context):
+            below = command.get_command(context, name)
+            assert below is not None
+            found |= all_options(below)
+    return found
+
+
+def test_commands_and_options_without_their_program_exist() -> None:
+    """Sentences say `sandbox stop` or `--all-nodes`, and leave out `prismctl`."""
+    text = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/sandboxes/*.md"))
+    prose = re.sub(r"```.*?```", "", text, flags=re.S)
+    spans = re.findall(r"`([^`]+)`", prose)
+    commands = generate.app.list_commands(click.Context(generate.app))
+    calls = [f"`prismctl {each}`" for each in spans if each.split()[0] in commands]
+    assert not list(problems(" ".join(calls)))
+    options = {re.split("[ =]", each)[0] for each in spans if each.startswith("--")}
+    known = all_options(generate.app) | all_options(generate.agent_command)
+    assert options <= known | NOT_OUR_OPTIONS
 
 
 def test_a_wrong_command_or_option_is_found() -> None:

@@ -7,6 +7,7 @@ mirror of the tests of downloads answers in place of every host on the internet.
 import asyncio
 import gzip
 import json
+import shutil
 import subprocess
 import tempfile
 from collections.abc import AsyncIterator
@@ -27,7 +28,7 @@ _PYTHON_SERVER: Final = "python3 -m http.server"
 #: The file in each Debian package. The stand-in for a server answers HTTP on that server's port.
 _PACKAGES: Final = {
     "nginx": ("usr/sbin/nginx", f"exec {_PYTHON_SERVER} 80"),
-    "postgresql": ("usr/sbin/service", f"setsid {_PYTHON_SERVER} 5432 >/dev/null 2>&1 &"),
+    "postgresql": ("etc/init.d/postgresql", f"setsid {_PYTHON_SERVER} 5432 >/dev/null 2>&1 &"),
 }
 #: The programs of the small images, besides busybox. The first program is the image's command.
 _PROGRAMS: Final = {
@@ -51,18 +52,25 @@ _FILES: Final = {
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Path:
-    """The directory in which the reader works."""
-    (tmp_path / "src").mkdir()
+def home(first_files: Path, tmp_path: Path) -> Path:
+    """The directory in which the reader follows one page."""
+    return shutil.copytree(first_files, tmp_path / "home")
+
+
+@pytest.fixture(scope="module")
+def first_files(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("files")
+    (folder / "src").mkdir()
     for name, text in _FILES.items():
-        (tmp_path / name).write_text(text)
-    (tmp_path / "alpine-minirootfs.tar.gz").write_bytes(gzip.compress(busybox_layer(), 1))
+        (folder / name).write_text(text)
+    (folder / "alpine-minirootfs.tar.gz").write_bytes(gzip.compress(busybox_layer(), 1))
+    layout = busybox_image(tmp_path_factory.mktemp("my-app"))
     subprocess.run(
-        ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{busybox_image(tmp_path / 'oci')}",
-         f"docker-archive:{tmp_path}/my-app.tar:my-app:v1"],
+        ["skopeo", "copy", "-q", "--insecure-policy", f"oci:{layout}",
+         f"docker-archive:{folder}/my-app.tar:my-app:v1"],
         check=True,
     )  # fmt: skip
-    return tmp_path
+    return folder
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -70,7 +78,8 @@ async def world(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[World
     """Three nodes, of which one has GPUs, and a gateway at its default port."""
     need("curl", "dpkg-scanpackages", "jq", "make", "pkill", "skopeo", "ssh")
     parent = tmp_path_factory.mktemp("pages")
-    async with run_world(parent, hosts=("api.openai.com", "pypi.org")) as made:
+    # No page waits for a second replica of an image, which costs much CPU time.
+    async with run_world(parent, "--copies=1", hosts=("api.openai.com", "pypi.org")) as made:
         await asyncio.to_thread(_fill_mirror, made.directory / "files")
         (parent / "nfs").mkdir()
         _describe_gpus(parent / "cdi")

@@ -86,7 +86,7 @@ STEPS: Final = {
     "images": {
         "sandbox info": Step(shows=r"Start command: +running for \w+: postgres"),
         "logs -f": Step(waits_for="ready to accept", keys=CTRL_C, status=130),
-        "sandbox attach": Step(waits_for="ready to accept", keys=CTRL_C),
+        "sandbox attach": Step(waits_for="ready to accept", keys=CTRL_C, status=130),
         "forward": forwards(5432),
         "docker save": Step(change=("docker save my-app:v1", "cat my-app.tar"), shows="my-app:v1"),
     },
@@ -156,6 +156,8 @@ class Reader:
             "HOME": str(home), "XDG_CONFIG_HOME": f"{home}/.config", "TERM": "dumb",
             "NO_PROXY": "*", "no_proxy": "*", "PRISM_API": world.control.api,
             "MIRROR": str(world.directory), "TOKEN": "a-token",
+            "COLUMNS": "160", "LINES": "40",  # in a narrow window, tables lose columns
+            "PYTHONDONTWRITEBYTECODE": "",  # else each prismctl may compile its modules again
         }  # fmt: skip
 
     def follow(self, example: Example, step: Step) -> None:
