@@ -116,7 +116,7 @@ STEPS: Final = {
         "prismctl ls": Step(cannot_run="the node would have to run out of memory"),
         "start build": Step(before="prismctl create build; prismctl stop build"),
         "kill -STOP": Step(
-            before="for it in 'sleep 1d' 'tail -f /dev/null'; do prismctl exec --detach web $it; done"
+            before="prismctl exec --detach web sleep 1d; prismctl exec --detach web tail -F none"
         ),
         "pkill": Step(change=("PROGRAM", "sleep")),
     },
