@@ -77,7 +77,7 @@ async def setup(
         request = project_pb2.CreateProjectRequest(name=name)
         projects.CreateProject(request, timeout=harness.WAIT_S, metadata=bearer(operator))
     user = create(node, "user", access_pb2.ROLE_USER, by=operator, project="blue")
-    other_user = create(node, "other_user", access_pb2.ROLE_USER, by=operator, project="red")
+    other_user = create(node, "other-user", access_pb2.ROLE_USER, by=operator, project="red")
     agent = AgentProcess(
         tmp_path_factory.mktemp("agent") / "data", node.api, "--runtime=namespaces",
         "--on-exit=delete",
