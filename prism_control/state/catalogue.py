@@ -139,7 +139,8 @@ class Catalogue:
         rows = self.with_digest(*split_owner(short_name(name)))
         # A base has replicas only where its children are, so nothing else may depend on it.
         images = [it for it in rows if not it.is_snapshot and it.kind is not Kind.BASE]
-        return max(images, key=lambda it: it.is_durable).reference if images else ""
+        # An image may have been imported again, because the replicas of the older object are lost.
+        return max(images, key=lambda it: (it.is_durable, it.is_named)).reference if images else ""
 
     def to_mount(self, name: str, digest: str) -> str:
         """Like `reference_of`, but if `digest` is given, the object must have this `SavedRow.id`.

@@ -162,6 +162,14 @@ def test_a_digest_means_an_own_image_or_a_shared_one_with_a_name(state, name, is
     assert state.machine.sandbox_by_id("s1").pin == (row.reference if is_found else "")
 
 
+def test_a_digest_means_the_image_that_was_imported_again_after_its_replicas_were_lost(state):
+    lost = state.save("app:1", id=f"sha256:{'1' * 64}")
+    state.run(create("keeps-it", image="app:1"))
+    again = state.save("app:1", "n1", id=lost.id)
+    state.run(create("s1", image=lost.id))
+    assert state.machine.sandbox_by_id("s1").pin == again.reference
+
+
 @pytest.mark.parametrize("name", ["PENDING", "READY", "STOPPED", "SAVED", "LOST", "DELETING"])
 def test_a_sandbox_keeps_its_image_but_no_later_versions(state, name):
     first = state.save("app:1")
