@@ -106,6 +106,13 @@ _PARAMETERS: Final[dict[str, Schema]] = {
         "description": "Limit for the call in seconds. Default: 30; 600 for calls that copy disks.",
         "schema": {"type": "integer", "minimum": 1, "maximum": 3600},
     },
+    "KnownRecoveries": {
+        "name": "Prism-Known-Recoveries",
+        "in": "header",
+        "description": "A call that uses a sandbox fails if the sandbox was restored "
+        "after the loss of a node more often than this.",
+        "schema": {"type": "integer", "minimum": 0},
+    },
     "LastEvent": {
         "name": "Last-Event-ID",
         "in": "header",
@@ -214,6 +221,7 @@ class _Writer:
                 yield self._parameter(json_name, "query", field, schema) | style
         yield {"$ref": "#/components/parameters/Project"}
         yield {"$ref": "#/components/parameters/Region"}
+        yield {"$ref": "#/components/parameters/KnownRecoveries"}
         if not route.rpc.server_streaming and not route.rpc.client_streaming:
             yield {"$ref": "#/components/parameters/Timeout"}
         elif not route.is_download and not route.is_upload:
