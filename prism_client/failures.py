@@ -78,12 +78,16 @@ class Backoff:
 
 
 #: The SDK method to suggest if a sandbox has the wrong state.
-_CALL_OF_STATE: Final = {"STOPPED": "start()", "PAUSED": "resume()", "SAVED": "resume()"}
+_SUGGESTED_METHOD_BY_STATE: Final = {
+    "STOPPED": "start()",
+    "PAUSED": "resume()",
+    "SAVED": "resume()",
+}
 
 
 def _to_text(error: RemoteError) -> str:
-    """Return the message with the SDK method that helps. prismctl names its own commands."""
-    call = _CALL_OF_STATE.get(error.metadata.get("state", ""))
+    """Return the message with a hint at the SDK method to call. prismctl adds its own hint."""
+    call = _SUGGESTED_METHOD_BY_STATE.get(error.metadata.get("state", ""))
     # If the sandbox could not start, another start would not help.
     if call is None or error.metadata.get("during") == "start":
         return error.message
@@ -160,7 +164,9 @@ def explain(
         error.message = f"{address} answers, but is not a Prism API"
         error.reason = NOT_AN_API
     elif error.reason == "UNAUTHENTICATED" and is_local(address):
-        error.message += "; on the machine of a control node, its user is the operator"
+        error.message += (
+            "; on a control node's machine, the OS user that runs prismd has the operator role"
+        )
     # This error comes from gRPC itself, whose message is hard to understand.
     elif error.reason == "UNAVAILABLE":
         grpc_message = error.message
@@ -169,22 +175,21 @@ def explain(
         if any(part in grpc_message for part in _HANDSHAKE_FAILED):
             error.reason = NOT_TRUSTED
             error.message = (
-                f"{address} does not use TLS, or has no certificate for control.prism "
-                "from the authority of your token or of PRISM_TLS_CA; or it has expired"
+                f"{address} does not use TLS, or its certificate has expired, is not valid for "
+                "control.prism, or is not signed by the CA of your token or of PRISM_TLS_CA"
             )
         elif _CONNECT_FAILED in grpc_message:
             error.reason = NOT_CONNECTED
             if not uses_tls and is_local(address):
                 error.message += (
-                    "; a control node stores the token for its own user when its cluster is "
-                    "formed, and its log says what it waits for; others need a token: `prismctl "
-                    "invite laptop`"
+                    "; if the cluster is still forming, see the control node's log; users other "
+                    "than the one that runs prismd need a token: `prismctl invite laptop`"
                 )
             elif not uses_tls:
                 error.message += (
-                    "; if the cluster uses TLS, you need a token of it: on the machine of a "
-                    "control node, `prismctl invite laptop NAME` prints the command that logs you "
-                    "in"
+                    "; if the cluster uses TLS, you need a token for that cluster: on the machine "
+                    "of a control node, `prismctl invite laptop NAME` prints the command that logs "
+                    "you in"
                 )
     elif error.reason == "DEADLINE_EXCEEDED":
         error.message = f"{address} gave no answer within {timeout_s:g} s"

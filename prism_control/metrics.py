@@ -149,8 +149,8 @@ class AccessMetrics:
     def __init__(self, registry: CollectorRegistry) -> None:
         self.wrong_tokens = Counter(
             "prism_wrong_tokens_total",
-            "Calls with a wrong token, by answer: at_once; or late, because their address has sent "
-            "many.",
+            "Calls with a wrong token, by answer: at_once, or late (throttled after many failures "
+            "from the same address).",
             ("answer",),
             registry=registry,
         )

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.snapshots import hold_files
-from prism_agent.data.disks.volumes import own_directory
+from prism_agent.data.disks.volumes import private_mount_name
 from prism_agent.data.images.changes import MOUNT_POINTS, SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.store import ImageStore
@@ -204,7 +204,8 @@ class ViewReader:
         own_mounts = [each for each in state.spec.mounts if not (each.file or each.image)]
         mount_points = self._real_paths(state, (each.path for each in own_mounts))
         keys = [
-            (join(MOUNTS, own_directory(each.path).encode()), each.no_copy) for each in own_mounts
+            (join(MOUNTS, private_mount_name(each.path).encode()), each.no_copy)
+            for each in own_mounts
         ]
         return self._view(state, Layout(_DEFAULT_MODES, dict(zip(mount_points, keys, strict=True))))
 

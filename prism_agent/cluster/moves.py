@@ -337,7 +337,7 @@ class Moves:
             return
         if len(blobs) > SNAPSHOT_LAYERS_MAX or not all(map(ID.fullmatch, blobs)):
             raise WrongStateError("the source sends wrong data: the layers are invalid")
-        if problem := self._layers.files.problem:
+        if problem := self._layers.files.unpack_reason:
             raise WrongStateError(f"the node cannot mount the layers of a snapshot: {problem}")
         sources = self._cluster.sources_of_move(request.move_id, request.source)
         stack.enter_context(self._layers.holding(blobs))

@@ -44,7 +44,7 @@ class Rescue:
         """
         loop, volumes = asyncio.get_running_loop(), self._volumes
         # Select the volumes now: a later assignment can create new ones, which must not be removed.
-        if removed := volumes.take_unlisted(set(listed.volume_ids)):
+        if removed := volumes.rename_unlisted_for_removal(set(listed.volume_ids)):
             loop.run_in_executor(None, volumes.remove, removed)
         if volumes.network is not None:
             ids = set(listed.network_volume_ids), tuple(listed.removed_network_volume_ids)

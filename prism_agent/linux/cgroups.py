@@ -125,7 +125,7 @@ class Cgroups(Protocol):
     def counters(self, name: str) -> CgroupCounters:
         """Return a reader for the counters of a cgroup. The caller closes it."""
 
-    def unwritten_bytes(self, name: str) -> int:
+    def dirty_bytes(self, name: str) -> int:
         """Return how much data that a cgroup has written to files is still only in memory."""
 
     def swap_out(self, name: str) -> None:

@@ -100,7 +100,7 @@ class CgroupsV1(CgroupsBase):
             CounterFiles(cpu, *(self._file(name, f"memory.{it}") for it in names))
         )
 
-    def unwritten_bytes(self, name: str) -> int:
+    def dirty_bytes(self, name: str) -> int:
         """Return the size of a cgroup's dirty and writeback pages, which are not on disk yet."""
         file = self._file(name, "memory.stat")
         return read_field(file, "dirty") + read_field(file, "writeback")

@@ -72,7 +72,7 @@ class CgroupsV2(CgroupsBase):
         files = CounterFiles(*(f"{self._root}/{name}/{it}" for it in names))
         return CgroupCounters(files, lambda: self._killed[name])
 
-    def unwritten_bytes(self, name: str) -> int:
+    def dirty_bytes(self, name: str) -> int:
         """Return how much data that a cgroup has written to files is still only in memory."""
         file = self._root / name / "memory.stat"
         return read_field(file, "file_dirty") + read_field(file, "file_writeback")

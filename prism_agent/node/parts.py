@@ -33,7 +33,7 @@ from prism_agent.cluster.session import Session
 from prism_agent.data.disks.freeze import thaw_disks
 from prism_agent.data.disks.network_volumes import NetworkVolumes
 from prism_agent.data.disks.rescue import describe_rescued
-from prism_agent.data.disks.volumes import Volumes, keep_releasing, release_last
+from prism_agent.data.disks.volumes import Volumes, keep_releasing, release_at_shutdown
 from prism_agent.data.images.host import remove_old_copies
 from prism_agent.data.images.image import Image
 from prism_agent.data.images.manifests import ARCHITECTURE
@@ -53,7 +53,7 @@ from prism_agent.linux.cgroups import Cgroups
 from prism_agent.metrics import AgentMetrics, DataMetrics
 from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.manager import DownloadManager
-from prism_agent.network.downloads.store import AnswerStore
+from prism_agent.network.downloads.store import ResponseStore
 from prism_agent.node.certificate import AgentCertificate
 from prism_agent.node.machine import Machine, prepare_machine
 from prism_agent.node.settings import Settings
@@ -95,7 +95,7 @@ class BuiltParts:
         """Close the runtimes and the journal, after an orderly shutdown."""
         await self.machine.close()
         if self.volumes.network is not None and releases_volumes:
-            await release_last(self.volumes.network)
+            await release_at_shutdown(self.volumes.network)
         self.machine.journal.close()
 
 
@@ -270,7 +270,7 @@ class AgentParts:
 
         networks = machine.networks
         self._downloads = networks.proxied_hosts.store = DownloadManager(
-            AnswerStore(self._data.path / "downloads", self._settings.download_disk_bytes),
+            ResponseStore(self._data.path / "downloads", self._settings.download_disk_bytes),
             self.store,
             fetch,
             Cluster(self._node_id, self.leader_address),
@@ -411,8 +411,10 @@ def _forward_failed_reads(
 ) -> None:
     def find(record: Record, since_s: float | None) -> str:
         for digest, blobs in ((record.image, record.layers), *record.mounted):
-            image_reason = store.failed_read(digest, record.mounted_s, since_s)
-            if reason := image_reason or layers.failed_read(blobs, record.mounted_s, since_s):
+            image_reason = store.read_failure_reason(digest, record.mounted_s, since_s)
+            if reason := image_reason or layers.read_failure_reason(
+                blobs, record.mounted_s, since_s
+            ):
                 return reason
         return ""
 

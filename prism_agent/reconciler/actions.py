@@ -49,7 +49,10 @@ class Discard(_SandboxAction):
 
 @dataclass(frozen=True, slots=True)
 class Stop(_GraceAction):
-    """Send SIGTERM, and SIGKILL after the grace period. Keep the files, but no saved programs."""
+    """Send SIGTERM, and SIGKILL after the grace period.
+
+    Keep the files, but discard any process checkpoint.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +67,7 @@ class Resume(_SandboxAction):
 
 @dataclass(frozen=True, slots=True)
 class Save(_SandboxAction):
-    """Save the programs with the files, and end them without a signal."""
+    """Checkpoint the processes to disk, then end them without a signal."""
 
     #: Whether the processes are frozen. They stay frozen if the save fails.
     is_paused: bool = False
@@ -81,8 +84,8 @@ class ShortenGrace(_GraceAction):
 
 
 @dataclass(frozen=True, slots=True)
-class Update(_SandboxAction):
-    """The expiry time has changed: write it to the journal and set the timer again."""
+class UpdateRecord(_SandboxAction):
+    """The expiry time or the pins have changed: write the journal record and reset the timer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +115,7 @@ Action = (
     | Save
     | Delete
     | ShortenGrace
-    | Update
+    | UpdateRecord
     | Resize
     | Report
     | Forget

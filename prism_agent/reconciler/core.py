@@ -23,7 +23,7 @@ from prism_agent.reconciler.actions import (
     Resume,
     Save,
     ShortenGrace,
-    Update,
+    UpdateRecord,
 )
 from prism_agent.reconciler.model import (
     LEASE_EXPIRED,
@@ -192,7 +192,7 @@ class Reconciler(Transitions):
         actions: list[Action] = []
         has_new_pins = new.pin != old.pin or new.mounted != old.mounted
         if new.expire_time_s != old.expire_time_s or has_new_pins:
-            actions.append(Update(sandbox.sandbox_id))
+            actions.append(UpdateRecord(sandbox.sandbox_id))
         if new.spec != old.spec:
             actions.append(self._resize(sandbox))
         if new.desired is Desired.DELETED:

@@ -170,7 +170,7 @@ class CgroupRuntime(Runtime):
         add_layer: Callable[[MountedLayer], object],
     ) -> Iterator[str]:
         """Mount the volumes, and yield the launcher's settings for them and the other mounts."""
-        yield from self._volumes.settings(
+        yield from self._volumes.mount_all(
             [*disks.volumes, *disks.mounts],
             descriptors.add,
             lambda mount: image_settings(disks.mounted[mount.path], mount.subpath, add_layer),

@@ -122,7 +122,7 @@ class Footprint(Protocol):
     def output_bytes(self) -> int:
         """Return the disk space of the exec output that can still grow."""
 
-    def unwritten_bytes(self) -> int:
+    def dirty_bytes(self) -> int:
         """Return the size of the guest's dirty data, which is not on the node's disk yet."""
 
     def written_bytes(self) -> int:

@@ -216,8 +216,8 @@ class _CgroupFootprint:
     def output_bytes(self) -> int:
         return self.measure_output()
 
-    def unwritten_bytes(self) -> int:
-        return self.cgroups.unwritten_bytes(self.name)
+    def dirty_bytes(self) -> int:
+        return self.cgroups.dirty_bytes(self.name)
 
     def written_bytes(self) -> int:
         # The counter of a process includes the writes of its children that have ended.

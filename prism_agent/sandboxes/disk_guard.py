@@ -17,7 +17,7 @@ from prism_agent.runtime.guest import Footprint
 from prism_agent.sandboxes.disk_pressure import (
     NODE_DISK_PRESSURE,
     DiskHistory,
-    DiskUser,
+    SandboxDiskUsage,
     VolumeUse,
     reserve_bytes,
 )
@@ -61,12 +61,14 @@ class DiskGuard:
                     self._history = DiskHistory()
                     continue
                 measured = await asyncio.to_thread(self._measure, self._state.footprints())
-                if victim := self._history.add(disk.total, disk.free, *measured):
+                if victim := self._history.record_and_choose_victim(
+                    disk.total, disk.free, *measured
+                ):
                     # Stop the sandbox in a separate task, because its programs end only when all
                     # their dirty data is on the disk.
                     group.create_task(self._stop(*victim))
 
-    async def _stop(self, victim: DiskUser, grown_bytes: int) -> None:
+    async def _stop(self, victim: SandboxDiskUsage, grown_bytes: int) -> None:
         handle = self._state.handles.get(victim.sandbox_id)
         if handle is None or handle.end_reason or not self._state.runs_programs(victim.sandbox_id):
             return
@@ -84,7 +86,7 @@ class DiskGuard:
 
     def _measure(
         self, guests: list[tuple[SandboxHandle, Footprint]]
-    ) -> tuple[list[DiskUser], list[VolumeUse]]:
+    ) -> tuple[list[SandboxDiskUsage], list[VolumeUse]]:
         """Measure what sandboxes have on the disk of the node. Blocking."""
         disks = {each.record.sandbox_id: self._measure_disk(each, its) for each, its in guests}
         self._used_bytes = {key: sizes[0] for key, sizes in disks.items() if sizes}
@@ -137,20 +139,20 @@ class DiskGuard:
         files_bytes: int,
         stored_bytes: int,
         volumes: list[VolumeUse],
-    ) -> DiskUser:
+    ) -> SandboxDiskUsage:
         record = handle.record
-        unwritten_bytes = max(0, files_bytes - stored_bytes)
+        dirty_bytes = max(0, files_bytes - stored_bytes)
         if volumes:
             # A volume does not count data for space that a program has allocated in advance.
-            counted = sum(each.unwritten_bytes for each in volumes)
-            in_memory = footprint.unwritten_bytes()
-            unwritten_bytes = max(unwritten_bytes, in_memory - counted)
+            counted = sum(each.dirty_bytes for each in volumes)
+            in_memory = footprint.dirty_bytes()
+            dirty_bytes = max(dirty_bytes, in_memory - counted)
         shares = any(len(each.writers) > 1 for each in volumes)
-        return DiskUser(
+        return SandboxDiskUsage(
             record.sandbox_id,
             handle.spec.priority,
-            stored_bytes + unwritten_bytes + footprint.output_bytes(),
-            unwritten_bytes,
+            stored_bytes + dirty_bytes + footprint.output_bytes(),
+            dirty_bytes,
             self._state.project_of(record.sandbox_id),
             footprint.written_bytes() if shares else 0,
             bool(handle.connections.file_calls),

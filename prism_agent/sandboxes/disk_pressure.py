@@ -24,32 +24,32 @@ _GROWTH_BYTES_MIN: Final = MIB
 _GROWTH_SHARE_MIN: Final = 0.1
 #: A project causes the shortage when it has taken this fraction of the reserve. Sandboxes of other
 #: projects are never stopped, however little space is left.
-_CAUSE_SHARE: Final = 0.1
+_PROJECT_RESERVE_FRACTION_MIN: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class DiskUser:
+class SandboxDiskUsage:
     """A sandbox that could be stopped.
 
     Attributes:
         sandbox_id: Its id.
         priority: Its priority.
         used_bytes: Space that its own disk and the output of its execs take.
-        unwritten_bytes: The part of `used_bytes` that is dirty data in memory.
+        dirty_bytes: The part of `used_bytes` that is dirty data in memory.
         project: Its project.
         written_bytes: The bytes that its programs have written to any file. This counter is only
             used to find out which sandbox fills a volume that has several writers.
-        has_file_calls: Whether a client may be writing files to the sandbox. `written_bytes` does
+        has_api_writes: Whether a client may be writing files to the sandbox. `written_bytes` does
             not include such writes.
     """
 
     sandbox_id: str
     priority: int
     used_bytes: int
-    unwritten_bytes: int = 0
+    dirty_bytes: int = 0
     project: str = ""
     written_bytes: int = 0
-    has_file_calls: bool = False
+    has_api_writes: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,13 +60,13 @@ class VolumeUse:
         volume_id: Its id.
         writers: The ids of the sandboxes that can write to it.
         used_bytes: Space that it takes.
-        unwritten_bytes: The part of `used_bytes` that is dirty data in memory.
+        dirty_bytes: The part of `used_bytes` that is dirty data in memory.
     """
 
     volume_id: str
     writers: tuple[str, ...]
     used_bytes: int
-    unwritten_bytes: int = 0
+    dirty_bytes: int = 0
 
 
 def reserve_bytes(total_bytes: int) -> int:
@@ -83,18 +83,18 @@ class DiskHistory:
         #: For each measurement: how much each sandbox has grown since the previous measurement,
         #: including its volumes.
         self._growths: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
-        #: For each measurement, by sandbox: `DiskUser.written_bytes`.
+        #: For each measurement, by sandbox: `SandboxDiskUsage.written_bytes`.
         self._written: deque[Mapping[str, int]] = deque(maxlen=_MEASUREMENTS_MAX)
         #: How much each project has grown since the free space fell below the reserve.
         self._reserve_used_by_project: Counter[str] = Counter()
 
-    def add(
+    def record_and_choose_victim(
         self,
         total_bytes: int,
         free_bytes: int,
-        users: Sequence[DiskUser],
+        sandboxes: Sequence[SandboxDiskUsage],
         volumes: Sequence[VolumeUse] = (),
-    ) -> tuple[DiskUser, int] | None:
+    ) -> tuple[SandboxDiskUsage, int] | None:
         """Add a measurement, and find the sandbox to stop.
 
         The victim belongs to the project that has grown most. Among its sandboxes with the lowest
@@ -105,19 +105,20 @@ class DiskHistory:
             The sandbox, and how many bytes it has written recently. None if the free space will
             last for a while, or if no sandbox causes the shortage.
         """
-        growths = self._record(users, volumes)
-        available_bytes = free_bytes - sum(each.unwritten_bytes for each in users)
-        available_bytes -= sum(each.unwritten_bytes for each in volumes)
+        growths = self._record(sandboxes, volumes)
+        available_bytes = free_bytes - sum(each.dirty_bytes for each in sandboxes)
+        available_bytes -= sum(each.dirty_bytes for each in volumes)
         reserve = reserve_bytes(total_bytes)
         if available_bytes >= reserve:
             self._reserve_used_by_project.clear()
             return None
-        for each in users:
+        for each in sandboxes:
             self._reserve_used_by_project[each.project] += growths[each.sandbox_id]
         candidates = (
             each
-            for each in users
-            if self._reserve_used_by_project[each.project] >= _CAUSE_SHARE * reserve
+            for each in sandboxes
+            if self._reserve_used_by_project[each.project]
+            >= _PROJECT_RESERVE_FRACTION_MIN * reserve
         )
         victim = _choose_victim({each: self._growth(each) for each in candidates}, available_bytes)
         if victim is not None:
@@ -125,16 +126,18 @@ class DiskHistory:
             self._growths.clear()
         return victim
 
-    def _record(self, users: Sequence[DiskUser], volumes: Sequence[VolumeUse]) -> Mapping[str, int]:
+    def _record(
+        self, sandboxes: Sequence[SandboxDiskUsage], volumes: Sequence[VolumeUse]
+    ) -> Mapping[str, int]:
         """Record a measurement, and return each sandbox's growth since the previous one."""
         before = self._used
         self._used = {}
 
-        def change(key: str, space: DiskUser | VolumeUse) -> int:
+        def change(key: str, space: SandboxDiskUsage | VolumeUse) -> int:
             self._used[key] = space.used_bytes
-            return space.used_bytes - before.get(key, space.used_bytes - space.unwritten_bytes)
+            return space.used_bytes - before.get(key, space.used_bytes - space.dirty_bytes)
 
-        by_id = {each.sandbox_id: each for each in users}
+        by_id = {each.sandbox_id: each for each in sandboxes}
         growths = {key: change(key, each) for key, each in by_id.items()}
         for volume in volumes:
             grown = change(volume.volume_id, volume)
@@ -144,31 +147,33 @@ class DiskHistory:
         self._written.append({key: each.written_bytes for key, each in by_id.items()})
         return growths
 
-    def _divide(self, grown_bytes: int, writers: Iterable[DiskUser]) -> dict[str, int]:
+    def _divide(self, grown_bytes: int, writers: Iterable[SandboxDiskUsage]) -> dict[str, int]:
         """Divide the growth of a volume among its sandboxes, by how much they write."""
         weights = {}
         for each in writers:
             key, written = each.sandbox_id, each.written_bytes
             earlier = min((old[key] for old in self._written if old.get(key)), default=written)
-            copied = abs(grown_bytes) if each.has_file_calls else 0
+            copied = abs(grown_bytes) if each.has_api_writes else 0
             weights[key] = 1 + max(0, written - earlier) + copied
         total = sum(weights.values())
         return {key: grown_bytes * weight // total for key, weight in weights.items()}
 
-    def _growth(self, user: DiskUser) -> int:
+    def _growth(self, sandbox: SandboxDiskUsage) -> int:
         """Return how much more space a sandbox takes than at its lowest point in the history."""
-        changes = (each.get(user.sandbox_id, 0) for each in reversed(self._growths))
+        changes = (each.get(sandbox.sandbox_id, 0) for each in reversed(self._growths))
         return max(accumulate(changes, initial=0))
 
 
-def _choose_victim(grown: Mapping[DiskUser, int], left_bytes: int) -> tuple[DiskUser, int] | None:
+def _choose_victim(
+    grown: Mapping[SandboxDiskUsage, int], left_bytes: int
+) -> tuple[SandboxDiskUsage, int] | None:
     if sum(grown.values()) < _GROWTH_SHARE * left_bytes:
         return None
     growth_bytes_min = max(_GROWTH_BYTES_MIN, _GROWTH_SHARE_MIN * max(grown.values(), default=0))
-    writers = [(user, size) for user, size in grown.items() if size >= growth_bytes_min]
+    writers = [(sandbox, size) for sandbox, size in grown.items() if size >= growth_bytes_min]
     projects: Counter[str] = Counter()  # by project, since anyone can set a high priority
-    for user, size in writers:
-        projects[user.project] += size
+    for sandbox, size in writers:
+        projects[sandbox.project] += size
     return min(
         (each for each in writers if projects[each[0].project] == max(projects.values())),
         key=lambda each: (each[0].priority, -each[1], each[0].sandbox_id),

@@ -15,7 +15,7 @@ from prism_agent.storage.record import Record
 from prism_contract.causes import explain_unavailable_data
 from prism_contract.errors import PrismError
 
-#: Like `ImageStore.failed_read`, but for all images and layers of a sandbox.
+#: Like `ImageStore.read_failure_reason`, but for all images and layers of a sandbox.
 FindFailure: TypeAlias = Callable[[Record, float | None], str]
 
 

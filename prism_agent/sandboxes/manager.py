@@ -38,7 +38,7 @@ from prism_agent.reconciler.actions import (
     ShortenGrace,
     Start,
     Stop,
-    Update,
+    UpdateRecord,
 )
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import Phase, Sandbox, WantedSandbox
@@ -427,7 +427,7 @@ class SandboxManager:
                     self._save_handler.save(action)
                 case ShortenGrace():
                     self._stop_handler.shorten_grace(action)
-                case Update():
+                case UpdateRecord():
                     self._update(action.sandbox_id)
                 case Resize():
                     self._resize_handler.resize(action.sandbox_id)

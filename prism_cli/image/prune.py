@@ -23,8 +23,8 @@ from prism_contract.image_names import BUILD_CACHE, BUILD_CACHE_VOLUME
 def prune(settings: Settings) -> None:
     """Remove the build cache: intermediate images and the volumes of RUN --mount=type=cache.
 
-    Entries that a running build uses are kept. The next builds take longer. `prismctl image ls` and
-    `prismctl volume ls` show the size of the cache, whose names contain build-cache.
+    Entries that a running build uses are kept. The next builds take longer. To see the cache size,
+    look for names that contain build-cache in `prismctl image ls` and `prismctl volume ls`.
     """
     with Client(settings.client_config()) as client:
         images, _ = run(list_images(client.connection))

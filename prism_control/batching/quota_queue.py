@@ -1,7 +1,7 @@
-"""Creates that wait until the quota of their project has room for them.
+"""A queue of create requests that wait for project quota.
 
-They wait on the leader, before anything is proposed, so waiting costs no log entries. A new leader
-does not know them: their calls are sent to it again, and queue there.
+Requests wait on the leader, before anything is proposed, so waiting costs no log entries. The queue
+is not replicated: after a leader change, the requests are resent to the new leader.
 """
 
 import asyncio
@@ -16,8 +16,8 @@ from prism_daemon_base.notifier import Notifier
 
 T = TypeVar("T")
 
-#: Waiting creates of one project. Each is a call in progress, and a control node serves only some
-#: 40,000 of them at a time, for all projects together.
+#: Maximum number of queued create requests per project. Each is a call in progress, and a control
+#: node serves only about 40,000 calls at a time, for all projects together.
 _WAITING_MAX: Final = 5000
 #: Retry hint for a create that finds the queue full.
 _RETRY_AFTER_S: Final = 5.0
@@ -27,7 +27,8 @@ class _Project:
     """The waiting creates of one project."""
 
     def __init__(self) -> None:
-        #: One event for each waiting create, in order. It is set when the create may be first.
+        #: One event for each queued request, in order. An event is set when its request may have
+        #: reached the head of the queue.
         self.waiting: deque[asyncio.Event] = deque()
         #: Specs of creates that had room and are not committed yet.
         self.proposed: list[Spec] = []
@@ -40,7 +41,7 @@ class _Project:
 
 
 class QuotaQueue:
-    """Starts creates in the order of their arrival, as soon as their project has room.
+    """Runs create requests in FIFO order, as soon as their project has free quota.
 
     Args:
         machine: Returns the replicated state.
@@ -70,7 +71,7 @@ class QuotaQueue:
         spec: Spec,
         deadline_s: float,
         create: Callable[[], Awaitable[T]],
-        is_answered: Callable[[], bool] = lambda: False,
+        is_already_created: Callable[[], bool] = lambda: False,
     ) -> T:
         """Wait until a project has room for a sandbox, and create it.
 
@@ -78,10 +79,10 @@ class QuotaQueue:
             name: The project.
             spec: The sandbox's spec.
             deadline_s: When to give up, by the clock of the event loop.
-            create: Creates the sandbox. It is called again if a create that did not wait has taken
-                the room.
-            is_answered: Returns whether an earlier attempt of the same request has created the
-                sandbox. Then `create` returns it, and needs no room.
+            create: Creates the sandbox. Called again if a request that bypassed the queue has used
+                the free quota.
+            is_already_created: Returns whether an earlier attempt of the same request has created
+                the sandbox. Then `create` returns that sandbox, and needs no quota.
 
         Raises:
             QuotaExceededError: There was no room until the deadline, or the sandbox needs more than
@@ -89,7 +90,7 @@ class QuotaQueue:
             QueueFullError: Too many creates of the project wait.
             NotLeaderError: Another member leads now.
         """
-        if is_answered():
+        if is_already_created():
             return await create()
         too_large = self._machine().quota_refusal(name, spec, in_use=False)
         if too_large is not None:
@@ -106,7 +107,7 @@ class QuotaQueue:
         try:
             while True:
                 try:
-                    await self._wait(name, project, turn, spec, deadline_s, is_answered)
+                    await self._wait(name, project, turn, spec, deadline_s, is_already_created)
                 finally:
                     project.leave(turn)
                 project.proposed.append(spec)
@@ -133,7 +134,7 @@ class QuotaQueue:
         turn: asyncio.Event,
         spec: Spec,
         deadline_s: float,
-        is_answered: Callable[[], bool],
+        is_already_created: Callable[[], bool],
     ) -> None:
         """Return when a create is the first of its project, and there is room for it."""
         try:
@@ -147,13 +148,13 @@ class QuotaQueue:
                         turn.clear()
                         await turn.wait()
                         continue
-                    if is_answered():
+                    if is_already_created():
                         return
                     if self._machine().quota_refusal(name, spec, project.proposed) is None:
                         return
                     await self._changed.wait()
         except TimeoutError:
-            if is_answered():
+            if is_already_created():
                 return
             refused = self._machine().quota_refusal(name, spec)
             if refused is not None:

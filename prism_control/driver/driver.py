@@ -115,7 +115,7 @@ class Driver:
         self.disk_full = False
         #: True while the loop is stuck for so long that the others may have elected a new leader.
         self.stalled = False
-        #: Notified when role, leader, term, `leads` or the configuration change.
+        #: Notified when role, leader, term, `is_ready_leader` or the configuration change.
         self.changed = Notifier()
         self.leader_changes = 0
         #: Monotonic time of the last leader change; None if there was none.
@@ -152,7 +152,7 @@ class Driver:
         return self._compactor.snapshot_bytes
 
     @property
-    def leads(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether this member is the leader and has applied all entries of earlier leaders."""
         return 0 < self._own_term_index <= self._core.applied_index and not self.stalled
 
@@ -163,7 +163,7 @@ class Driver:
         self._wake.set()
 
     def announce_commits(self) -> None:
-        """Let all followers apply soon what is committed. Does nothing on a follower."""
+        """Send the commit index to all followers soon. Does nothing on a follower."""
         self._commits.announce()
 
     def receive(self, messages: Sequence[Message]) -> None:
@@ -289,16 +289,16 @@ class Driver:
         iteration, a leader with a slow disk would not notice for a long time that it is cut off
         from its followers, and would keep its agents.
 
-        A follower gets only one tick, because more could start an election. So does a leader that
-        was late although it only slept: the whole process was paused then, and answers of the
-        followers may wait to be read.
+        A follower gets only one tick, because more could start an election. A leader that woke
+        late from its sleep also gets one tick: the process was suspended, and the followers'
+        replies may still be unread.
         """
         due = self._clock.take_due_ticks()
         if not due:
             return
-        # Messages that arrived during a pause of the process come before the time that has passed.
+        # Handle messages that arrived while the process was suspended before delivering the ticks.
         self._step_inbox()
-        # One tick more than an election takes is enough: the leader has stepped down by then, or
+        # `election_ticks` + 1 ticks are enough: the leader has stepped down by then, or
         # is the only voter.
         for _ in range(0 if has_slept else min(due - 1, self._core.config.election_ticks + 1)):
             if self._core.replication is None:
@@ -467,9 +467,9 @@ class Driver:
             if time.perf_counter() > slice_end:
                 await asyncio.sleep(0)
                 slice_end = time.perf_counter() + _APPLY_SLICE_S
-        led = self.leads
+        led = self.is_ready_leader
         self._core.applied(committed[-1].index)
-        if self.leads != led:
+        if self.is_ready_leader != led:
             self.changed.notify()
         if has_callers and not self._source.has_pending:
             # Answer the callers before doing anything else. But if more requests wait, they come

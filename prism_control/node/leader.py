@@ -63,7 +63,7 @@ def wall_ms() -> int:
 class LeaderDuties:
     """Runs the scheduler, the checks and the agent sessions while this member is the leader.
 
-    They start once this member has applied all entries of earlier leaders (`Driver.leads`), and
+    They start once this member has applied all entries of earlier leaders (`is_ready_leader`), and
     end when it loses leadership.
 
     Args:
@@ -128,7 +128,7 @@ class LeaderDuties:
     async def run(self) -> None:
         """Do the leader's work whenever this member is the leader, until cancelled."""
         while True:
-            if not self._driver.leads:
+            if not self._driver.is_ready_leader:
                 await self._driver.changed.wait()
                 continue
             await self._lead(self._driver.core.term)
@@ -180,7 +180,7 @@ class LeaderDuties:
                     duties.create_task(self._node_groups(self._scheduler).run()),
                     duties.create_task(self.regions.run()),
                 ]
-                while self._driver.leads and self._driver.core.term == term:
+                while self._driver.is_ready_leader and self._driver.core.term == term:
                     await self._driver.changed.wait()
                 for task in tasks:
                     task.cancel()

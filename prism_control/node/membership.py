@@ -123,7 +123,7 @@ class Membership:
                     known.raft_address, known.api_address, me.raft_address, me.api_address,
                 )  # fmt: skip
                 return
-            if not self._driver.leads:
+            if not self._driver.is_ready_leader:
                 await self._driver.changed.wait()
                 continue
             try:

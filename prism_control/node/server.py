@@ -104,7 +104,7 @@ class ControlNode:
     @property
     def leads(self) -> bool:
         """Whether this member is the leader and can serve writes."""
-        return self._member is not None and self._member.driver.leads
+        return self._member is not None and self._member.driver.is_ready_leader
 
     @property
     def leader_api_address(self) -> str:
@@ -268,7 +268,7 @@ class ControlNode:
                     tasks.create_task(member.run()),
                     tasks.create_task(self._report_serving(api_server)),
                     tasks.create_task(authority.run()),
-                    tasks.create_task(authority.last_uses.keep_saved()),
+                    tasks.create_task(authority.last_uses.save_periodically()),
                     tasks.create_task(security.run(member.cluster_id)),
                     tasks.create_task(tokens.run()),
                     *(tasks.create_task(each.run()) for each in duties),

@@ -87,7 +87,7 @@ class NodeStatus:
             )
         if leader is None:
             return False, self._no_leader_reason()
-        if leader.id == self._me.id and not self._driver.leads:
+        if leader.id == self._me.id and not self._driver.is_ready_leader:
             return (
                 False,
                 "this control node is the new leader and is still applying earlier entries",
@@ -125,7 +125,7 @@ class NodeStatus:
             )
         if disagreement := self._cipher.describe_key_mismatch():
             warnings.append(disagreement)
-        if self._driver.leads and (unreadable := self._cipher.explain_unreadable()):
+        if self._driver.is_ready_leader and (unreadable := self._cipher.explain_unreadable()):
             warnings.append(
                 f"{unreadable}; the log of the leader names them; if the key is lost, store them "
                 "again: see `If the key is lost` in docs/operations/keys.md"
@@ -165,7 +165,7 @@ class NodeStatus:
 
     def _is_reachable(self, member_id: MemberId) -> bool:
         # Followers send each other no messages, so between them a connection is enough.
-        if not self._driver.leads and self._transport.is_connected(member_id):
+        if not self._driver.is_ready_leader and self._transport.is_connected(member_id):
             return True
         return time.monotonic() - self.last_contact(member_id) < _UNREACHABLE_S
 
@@ -199,7 +199,7 @@ class NodeStatus:
 
         Followers only contact each other in elections, so an old contact would look like a failure.
         """
-        is_quiet = not self._driver.leads and member_id != self._driver.soft_state.leader
+        is_quiet = not self._driver.is_ready_leader and member_id != self._driver.soft_state.leader
         if is_quiet and self._is_reachable(member_id):
             return None
         return self._transport.last_contact.get(member_id)

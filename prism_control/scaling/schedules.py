@@ -101,7 +101,7 @@ def scheduled_minimum(schedules: Iterable[str], now_ms: int) -> int:
     """Return the largest minimum of all schedules that cover a time; 0 if there is none.
 
     Another control node may have accepted the schedules. A schedule whose time zone this machine
-    does not know is ignored, because otherwise this control node could not be the leader.
+    does not know is ignored: an exception here would keep this node from working as the leader.
     """
     minimum = 0
     for text in schedules:

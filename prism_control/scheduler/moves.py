@@ -32,19 +32,19 @@ MOVES_MAX, _NODE_MOVES_MAX = 16, 2
 _SANDBOXES_MAX: Final = 256
 #: Backoff before a move to the same node is retried. It doubles with each failure.
 _RETRY_MIN_MS, _RETRY_MAX_MS = 1000, 600_000
-#: After this number of failures on each node, the data is reported as staying, although the retries
-#: continue.
+#: After this many failures on every target, the data is reported as unable to move
+#: (`MoveProgress.staying`). The retries continue.
 _ATTEMPTS: Final = 3
 #: For each bundle that cannot move, its node is skipped for this time. Examining a bundle takes a
 #: fraction of that, so thousands of bundles do not keep the leader busy.
 _SKIP_MS_PER_BUNDLE: Final = 1
-#: Maximum saved sandboxes for which one pass searches a node. Each search may examine all nodes.
+#: Maximum number of saved sandboxes that one pass tries to place. Each try may examine all nodes.
 _WAITING_MAX: Final = 64
 #: Maximum failures that are remembered, and maximum items that one message names.
 _FAILURES_MAX, _NAMED_MAX = 10_000, 5
 
 #: The `sandbox_ids` and the `volumes` of a move.
-_Names: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]
+_MoveKey: TypeAlias = tuple[tuple[str, ...], tuple[str, ...]]
 
 
 class MoveProgress(NamedTuple):
@@ -72,7 +72,7 @@ class _Cluster:
         self.machine = machine
         #: The nodes to empty. Emptying a node is optional if it is also in `idle`.
         self.sources: dict[str, NodeRow] = {}
-        #: By node id: the time for which its group keeps a node that is not needed.
+        #: The idle timeout of each idle node, by node id. The node's group sets it.
         self.idle: dict[str, int] = {}
         self._grouped: set[str] = set()
         self._targets: list[NodeRow] = []
@@ -106,12 +106,12 @@ class _Cluster:
                 yield each
 
     def targets(
-        self, bundle: Bundle, source: NodeRow, *, may_grow: bool = False
+        self, bundle: Bundle, source: NodeRow, *, will_run_on_target: bool = False
     ) -> tuple[list[NodeView], str]:
         """Return the nodes that can take a bundle, the best first; or why there is none.
 
-        With `may_grow`, the bundle will run on its target. Then even an idle node may move it to a
-        node of a node group.
+        With `will_run_on_target`, the target may belong to a node group, even if the source node is
+        idle.
         """
         if bundle.is_pinned_to_node:
             return [], "sandboxes with network volumes or with a cache of builds do not move"
@@ -119,7 +119,7 @@ class _Cluster:
             return [], "prism-agent does not run as root there"
         if len(bundle.sandboxes) > _SANDBOXES_MAX:
             return [], f"at most {_SANDBOXES_MAX} sandboxes can move together"
-        is_idle = source.id in self.idle and not may_grow
+        is_idle = source.id in self.idle and not will_run_on_target
         stopped = list(filter(keeps_files_in_drain, bundle.sandboxes))
         # The image comes from the source node, and a sandbox keeps its runtime.
         needed = set(map(shape_of_stopped, stopped))
@@ -141,7 +141,7 @@ class _Cluster:
             views.sort(key=lambda view: not all(map(view.fits, waiting)))
         return views, "" if views else "no suitable node has room for it"
 
-    def expect(self, move: MoveRow) -> None:
+    def reserve_capacity(self, move: MoveRow) -> None:
         """Keep room on the target of a move for the sandboxes that will start there."""
         rows = map(self.machine.sandbox_by_id, move.sandbox_ids)
         if waiting := [row for row in rows if row is not None and _is_saved_and_queued(row)]:
@@ -190,7 +190,7 @@ class MovePlanner:
     """Chooses the moves. It remembers failures, and since when nodes are idle.
 
     Nodes are emptied if they are drained, leave their node group, or are idle nodes of a group.
-    A saved sandbox that waits for a place goes to a node that has one.
+    A queued saved sandbox moves to a node with free capacity.
     """
 
     def __init__(self) -> None:
@@ -199,7 +199,7 @@ class MovePlanner:
         self._skip_until_ms: dict[str, int] = {}
         self._short_of_space: Collection[str] = ()
         #: By the data to move and the id of the target node. The most recent failure is last.
-        self._failures: dict[tuple[_Names, str], _Failure] = {}
+        self._failures: dict[tuple[_MoveKey, str], _Failure] = {}
 
     def plan(
         self,
@@ -229,14 +229,14 @@ class MovePlanner:
             return len(moves) >= MOVES_MAX or busy[source.id] >= _NODE_MOVES_MAX
 
         for move in moves:
-            cluster.expect(move)
+            cluster.reserve_capacity(move)
         for move in self._moves_for_waiting(cluster, under_way, now_ms, busy, new_id):
             if len(moves) >= MOVES_MAX:
                 break
             moves.append(move)
             under_way.add((move.sandbox_ids, move.volumes))
             busy.update((move.source_id, move.target_id))
-            cluster.expect(move)
+            cluster.reserve_capacity(move)
         # Empty idle nodes last: a delay there costs money, but loses no data.
         for source in sorted(cluster.sources.values(), key=lambda node: node.id in cluster.idle):
             is_early = now_ms - since_ms.get(source.id, now_ms) < cluster.idle.get(source.id, 0)
@@ -255,7 +255,7 @@ class MovePlanner:
                 # move again.
                 if target_id and busy[target_id] < _NODE_MOVES_MAX:
                     moves.append(MoveRow(new_id(), source.id, target_id, *bundle.names))
-                    cluster.expect(moves[-1])
+                    cluster.reserve_capacity(moves[-1])
                     busy.update((source.id, target_id))
             if not busy[source.id]:
                 self._skip_until_ms[source.id] = now_ms + _SKIP_MS_PER_BUNDLE * len(source_bundles)
@@ -264,12 +264,12 @@ class MovePlanner:
     def _moves_for_waiting(
         self,
         cluster: _Cluster,
-        under_way: Collection[_Names],
+        under_way: Collection[_MoveKey],
         now_ms: int,
         busy: Counter[str],
         new_id: Callable[[], str],
     ) -> Iterator[MoveRow]:
-        """Yield moves of saved sandboxes that wait for a place, to nodes that have one."""
+        """Yield moves of queued saved sandboxes to nodes with free capacity."""
         queued = filter(_is_saved_and_queued, cluster.machine.in_state(SandboxState.QUEUED))
         for row in heapq.nsmallest(_WAITING_MAX, queued, key=queue_entry):
             bundle, source = Bundle((row,), ()), cluster.machine.find_node(row.node_id)
@@ -282,7 +282,7 @@ class MovePlanner:
             shape = shape_of_stopped(row)
             views = [
                 view
-                for view in cluster.targets(bundle, source, may_grow=True)[0]
+                for view in cluster.targets(bundle, source, will_run_on_target=True)[0]
                 if view.row.id != source.id
                 and view.fits(shape)
                 and busy[view.row.id] < _NODE_MOVES_MAX
@@ -347,7 +347,7 @@ def _blocking_sandbox(bundle: Bundle, node: NodeRow) -> str:
 
 
 def _describe(bundle: Bundle) -> list[str]:
-    """Describe the data of a bundle that must be kept, such as "volume data"."""
+    """Return a label for each sandbox and volume that must be kept, such as "volume my-db"."""
     sandboxes = [
         f"sandbox {row.name}{of_project(row.project)}"
         for row in filter(keeps_files_in_drain, bundle.sandboxes)

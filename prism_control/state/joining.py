@@ -14,13 +14,13 @@ from msgspec.structs import replace
 from prism_control.state.node_groups import InstanceRow
 from prism_control.state.results import Applied, RefusalKind, Refused
 
-#: The admission in the certificates of the machines of node groups. It is valid as long as the
+#: The admission id in the certificates of node-group machines. It is valid as long as the
 #: machine belongs to the group, so these machines need no `Admission` rows. A renewal appends an
 #: id. When the machine has registered with the renewed certificate, its first certificate, which
 #: others may have seen, becomes invalid.
 GROUP_ADMISSION: Final = "group"
 #: An agent that has joined must register within this time. Until then, operators do not see it.
-REGISTER_MS: Final = 600_000
+REGISTRATION_TIMEOUT_MS: Final = 600_000
 #: Maximum number of valid join tokens, and of agents that have joined but not registered.
 JOIN_TOKENS_MAX: Final = 1000
 
@@ -54,7 +54,7 @@ class JoinToken(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Admission(Struct, frozen=True, array_like=True, gc=False):
-    """Which certificates are valid for the name of a node.
+    """A record that binds a node name to the id that its certificates must contain.
 
     Attributes:
         name: Name of the node.
@@ -84,7 +84,7 @@ class RemoveJoinTokens(Struct, frozen=True, array_like=True, gc=False, tag=71):
 
 
 class AdmitAgent(Struct, frozen=True, array_like=True, gc=False, tag=72):
-    """Gives the name of a node to an agent with a join token. Result: Applied, or Refused."""
+    """Admits an agent with a join token and reserves its node name. Result: Applied, or Refused."""
 
     admission: Admission
 
@@ -194,7 +194,7 @@ class JoinTable:
             return Refused(RefusalKind.WRONG_STATE, text)
         if token.member:
             self.tokens[token.digest] = replace(token, used_by=new.id)
-        self.admissions[new.name] = replace(new, register_ms=now_ms + REGISTER_MS)
+        self.admissions[new.name] = replace(new, register_ms=now_ms + REGISTRATION_TIMEOUT_MS)
         return Applied()
 
     def lock_out(self, name: str) -> None:

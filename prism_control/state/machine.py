@@ -244,7 +244,9 @@ class Machine:
             )
         refused = project_handlers.check_quota(index.quota, used, project, spec, None)
         if refused is None and in_use and spec.volumes:
-            refused = volume_handlers.check_missing(self._tables, index, project, spec)
+            refused = volume_handlers.check_quota_for_new_volumes(
+                self._tables, index, project, spec
+            )
         return refused
 
     def used_by_project(self, name: str) -> ProjectAmounts:

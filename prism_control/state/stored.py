@@ -1,8 +1,8 @@
 """The copies in the object store, and the folders that can be removed (docs/adr/0139).
 
-A folder is first an upload, then needed by copies, and then garbage. It never goes back, and its
-name is never used again. So any node can remove garbage at any time, however late, and however
-many nodes write meanwhile.
+A folder has three states, in this order: uploading, referenced by copies, and garbage. It never
+returns to an earlier state, and its name is never used again. So any node can remove garbage at any
+time, however late, and however many nodes write meanwhile.
 
 See `state.commands` before you change a command.
 """
@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from prism_contract.image_names import split_owner
 
-#: Folders of one owner in one store that wait for their removal. Each failed upload adds one, so
-#: above this number no upload of this owner begins.
+#: Maximum number of garbage folders per owner and store. Each failed upload adds one, so at this
+#: limit the owner's new uploads are refused.
 GARBAGE_MAX: Final = 50_000
 
 
@@ -28,7 +28,7 @@ class Folder(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         store: BUCKET[/PREFIX].
-        reference: The row of the catalogue for which it is written.
+        reference: The key of the catalogue row whose data this folder holds.
     """
 
     name: str
@@ -42,12 +42,12 @@ class Folder(Struct, frozen=True, array_like=True, gc=False):
 
 
 class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
-    """The copy that an object store has of a row of the catalogue.
+    """A copy of a catalogue object in an object store.
 
     Attributes:
         needs: Names of the other folders that have some of its chunks.
-        fingerprints: Hashes of texts that related copies share, such as the ids of layers. Copies
-            with a common fingerprint probably have common chunks.
+        fingerprints: Hashes of identifiers, such as layer ids, that related copies have in common.
+            Copies with a common fingerprint probably have common chunks.
     """
 
     folder: Folder
@@ -61,9 +61,9 @@ class StoredCopy(Struct, frozen=True, array_like=True, gc=False):
 
 
 class BeginUpload(Struct, frozen=True, array_like=True, gc=False, tag=111):
-    """Reserves a new folder for a row, if that still exists. Result: Applied, or Refused.
+    """Reserves a new folder for a catalogue row, if the row still exists.
 
-    The folder of an earlier upload of the row becomes garbage.
+    The folder of an earlier upload of the row becomes garbage. Result: Applied, or Refused.
     """
 
     folder: Folder
@@ -94,7 +94,7 @@ class StoredCopies:
 
         # Derived.
         #: By store and name: the number of copies that need a folder.
-        self._users = Counter[tuple[str, str]]()
+        self._ref_counts = Counter[tuple[str, str]]()
         #: By store and owner.
         self._garbage_counts = Counter[tuple[str, str]]()
 
@@ -112,7 +112,7 @@ class StoredCopies:
         folder = copy.folder
         if self.uploads.get(folder.reference) != folder:
             return False
-        if not all(self._users[folder.store, name] for name in copy.needs):
+        if not all(self._ref_counts[folder.store, name] for name in copy.needs):
             return False
         del self.uploads[folder.reference]
         earlier = self.copies.get(folder.reference)
@@ -132,13 +132,13 @@ class StoredCopies:
         """Mark the folders that only this copy has needed as garbage."""
         store = copy.folder.store
         for name in sorted(copy.names):
-            self._users[store, name] -= 1
-            if not self._users[store, name]:
-                del self._users[store, name]
+            self._ref_counts[store, name] -= 1
+            if not self._ref_counts[store, name]:
+                del self._ref_counts[store, name]
                 self._discard(replace(copy.folder, name=name))
 
     def forget(self, names: Iterable[str]) -> None:
-        """Forget garbage."""
+        """Drop the records of garbage folders that were deleted from their store."""
         for name in names:
             if (folder := self.garbage.pop(name, None)) is not None:
                 self._garbage_counts[folder.store, folder.owner] -= 1
@@ -158,7 +158,7 @@ class StoredCopies:
 
     def _add(self, copy: StoredCopy) -> None:
         self.copies[copy.folder.reference] = copy
-        self._users.update((copy.folder.store, name) for name in copy.names)
+        self._ref_counts.update((copy.folder.store, name) for name in copy.names)
 
     def _discard(self, folder: Folder) -> None:
         self.garbage[folder.name] = folder

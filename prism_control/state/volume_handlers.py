@@ -136,7 +136,9 @@ def check_quota(
     return None
 
 
-def check_missing(tables: Tables, index: ProjectIndex, project: str, spec: Spec) -> Refused | None:
+def check_quota_for_new_volumes(
+    tables: Tables, index: ProjectIndex, project: str, spec: Spec
+) -> Refused | None:
     """Return why the quota does not allow the volumes that a new sandbox would add."""
     missing = {
         mount.name: mount.size_bytes for mount in spec.volumes if mount.name not in tables.volumes
@@ -168,7 +170,7 @@ def resolve(
     refused = (
         _check_count(tables, index, len(missing))
         or _check_node_loss(tables, spec)
-        or check_missing(tables, index, project, spec)
+        or check_quota_for_new_volumes(tables, index, project, spec)
     )
     if refused is not None:
         return refused
@@ -178,7 +180,7 @@ def resolve(
         tables.put_volume(VolumeRow(mount.name, volume_id, mount.size_bytes, tables.now_ms))
     volumes = tuple(_resolve(tables, mount) for mount in spec.volumes)
     if volumes[0].directory and not spec.reschedules:
-        # Its node must end the sandbox before another one can use the volume.
+        # The sandbox's node must stop the sandbox before another node can use the volume.
         return replace(spec, volumes=volumes, on_node_loss=OnNodeLoss.RESCHEDULE)
     return replace(spec, volumes=volumes)
 
@@ -214,7 +216,7 @@ def _resolve(tables: Tables, mount: VolumeMount) -> VolumeMount:
 
 
 def check_start(tables: Tables, row: SandboxRow) -> Refused | None:
-    """Refuse to start a STOPPED sandbox again whose network volumes have left its node."""
+    """Refuse to restart a STOPPED sandbox if its network volumes have left its node."""
     for mount in row.spec.volumes:
         volume = tables.volumes[mount.name]
         if mount.directory and (volume.node_id, volume.epoch) != (row.node_id, mount.epoch):

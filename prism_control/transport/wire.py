@@ -37,12 +37,12 @@ _FIELDS: Final[dict[type[Message], str]] = {
 }
 _TYPES: Final = {field: kind for kind, field in _FIELDS.items()}
 #: The fields of each type after sender, receiver and term.
-_NAMES: Final = {kind: [each.name for each in fields(kind)[3:]] for kind in _FIELDS}
+_PAYLOAD_FIELD_NAMES: Final = {kind: [each.name for each in fields(kind)[3:]] for kind in _FIELDS}
 
 
 def encode_message(message: Message) -> raft_pb2.RaftMessage:
     """Return the proto of any message except a SnapshotRequest, which has its own RPC."""
-    values = {name: getattr(message, name) for name in _NAMES[type(message)]}
+    values = {name: getattr(message, name) for name in _PAYLOAD_FIELD_NAMES[type(message)]}
     if isinstance(message, AppendRequest):
         values["entries"] = [entry_codec.encode(entry) for entry in message.entries]
     content: dict[str, Any] = {_FIELDS[type(message)]: values}
@@ -61,7 +61,7 @@ def decode_message(
     if field is None:
         return None
     kind, content = _TYPES[field], getattr(proto, field)
-    values = {name: getattr(content, name) for name in _NAMES[kind]}
+    values = {name: getattr(content, name) for name in _PAYLOAD_FIELD_NAMES[kind]}
     if kind is AppendRequest:
         values["entries"] = tuple(map(entry_codec.decode, content.entries))
     return kind(sender, receiver, proto.term, **values)

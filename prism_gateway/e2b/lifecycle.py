@@ -38,7 +38,7 @@ from prism_gateway.e2b.records import (
 logger = logging.getLogger(__name__)
 
 TIMEOUT_DEFAULT_S: Final = 300
-#: The shortest time that E2B keeps a paused sandbox, and the longest that Prism can.
+#: Retention of a paused sandbox: E2B's minimum and Prism's maximum.
 _RETENTION_MIN_S, _RETENTION_MAX_S = 3600, 365 * 24 * 3600
 #: Tolerance for clock skew: the TTL is extended only if it is too short by more than this.
 _CLOCK_SKEW_TOLERANCE: Final = timedelta(minutes=5)
@@ -108,7 +108,7 @@ def timeout_end_of(sandbox: pb.Sandbox) -> datetime | None:
     return end if end > ready else ready + timedelta(seconds=record.pause_s)
 
 
-async def set_end(connection: Connection, sandbox: pb.Sandbox, end: datetime) -> None:
+async def set_timeout_deadline(connection: Connection, sandbox: pb.Sandbox, end: datetime) -> None:
     """Change when the timeout of a sandbox ends."""
     if not read_record(sandbox.spec.labels).pause_s:
         await _set_expiration(connection, sandbox, end)
@@ -121,7 +121,7 @@ async def set_end(connection: Connection, sandbox: pb.Sandbox, end: datetime) ->
 async def _set_expiration(
     connection: Connection, sandbox: pb.Sandbox, end: datetime, labels: dict[str, str] | None = None
 ) -> None:
-    """Change when a sandbox is deleted, also if it is paused then. Set labels, too."""
+    """Set the expiry time and the labels. The expiry also applies to a paused sandbox."""
     ttl = to_duration(min(max((end - datetime.now(UTC)).total_seconds(), _TTL_MIN_S), TTL_S_MAX))
     request = pb.UpdateSandboxRequest(
         sandbox=sandbox.id, request_id=new_request_id(), ttl=ttl, labels=labels

@@ -61,7 +61,7 @@ def _open(address: str, role: PeerRole, node: str) -> grpc.Channel:
 
 
 class NodeSource:
-    """A `Source` that serves ChunkService.
+    """A `Source` that reads chunks from another node's ChunkService.
 
     Args:
         name: The name of the source in error messages.

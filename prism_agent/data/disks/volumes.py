@@ -29,9 +29,11 @@ from prism_agent.storage.journal import is_safe_id
 logger = logging.getLogger(__name__)
 
 _DIRECTORY: Final = "volumes"
-#: An empty file in the data directory. A launcher locks one byte for the volume that it fills.
+#: An empty file in the data directory. A launcher locks one byte of this file while it populates a
+#: volume with the image's files.
 FILL_LOCKS: Final = "fill-locks"
-#: The directory that each ext4 file system has. Databases refuse to use a directory with contents.
+#: The directory that each ext4 file system has. It is removed, because databases refuse a non-empty
+#: data directory.
 LOST_AND_FOUND: Final = "lost+found"
 #: Polling interval for network volumes that are no longer mounted.
 _INTERVAL_S: Final = 0.5
@@ -59,8 +61,8 @@ def measure_volume(data: Path, volume_id: str) -> tuple[int, int]:
     return path.stat().st_blocks * 512, blocks * BLOCK_BYTES
 
 
-def own_directory(path: str) -> str:
-    """Return the name that the directory of a sandbox's own mount has on its disk."""
+def private_mount_name(path: str) -> str:
+    """Return the directory name of a private mount on the sandbox's disk."""
     return hashlib.sha256(path.encode()).hexdigest()[:32]
 
 
@@ -81,10 +83,10 @@ class Volumes:
         self._directory = data / _DIRECTORY
         self._disks = Disks(data / "image")
 
-    def settings(
+    def mount_all(
         self,
         mounts: Iterable[sandbox_pb2.VolumeMount | sandbox_pb2.Mount],
-        add: Callable[[int], int],
+        pass_descriptor: Callable[[int], int],
         image_settings: Callable[[sandbox_pb2.Mount], Iterable[str]],
         *,
         can_fill: bool,
@@ -93,7 +95,7 @@ class Volumes:
 
         Args:
             mounts: The volumes, and its other mounts.
-            add: Passes a descriptor to the launcher, and returns its number there.
+            pass_descriptor: Passes a descriptor to the launcher, and returns its number there.
             image_settings: Returns the settings for the mount of an image, without its path.
             can_fill: Whether empty volumes get the files of the image.
 
@@ -104,17 +106,18 @@ class Volumes:
         mounts = sorted(mounts, key=lambda each: each.path)
         if mounts and can_fill:
             flags = os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC
-            yield f"fill-locks={add(os.open(self._directory.with_name(FILL_LOCKS), flags, 0o600))}"
+            fill_locks = os.open(self._directory.with_name(FILL_LOCKS), flags, 0o600)
+            yield f"fill-locks={pass_descriptor(fill_locks)}"
         for mount in mounts:
             if isinstance(mount, sandbox_pb2.VolumeMount):
-                number = add(self._mount_any(mount))
+                number = pass_descriptor(self._mount_any(mount))
                 yield f"{'read-only-' if mount.read_only else ''}volume={number}"
             elif mount.image:
                 yield from (*image_settings(mount), f"volume-at={mount.path}")
                 continue
             else:
                 kind = "sealed-file" if mount.file else "sealed" if mount.seal else "own"
-                yield f"{kind}={own_directory(mount.path)}"
+                yield f"{kind}={private_mount_name(mount.path)}"
             yield f"{'filled' if can_fill and not mount.no_copy else 'volume'}-at={mount.path}"
 
     def _mount_any(self, mount: sandbox_pb2.VolumeMount) -> int:
@@ -180,7 +183,7 @@ class Volumes:
             return [name for name in names if name.partition(".")[0] not in volume_ids]
         return []
 
-    def take_unlisted(self, volume_ids: Collection[str]) -> list[str]:
+    def rename_unlisted_for_removal(self, volume_ids: Collection[str]) -> list[str]:
         """Rename the volumes that are not in `volume_ids`. Return the new names, for `remove`.
 
         Because of the new names, a late removal cannot delete a volume that a move has brought back
@@ -198,7 +201,7 @@ class Volumes:
         return new_names
 
     def remove(self, names: Iterable[str]) -> None:
-        """Remove volumes that `take_unlisted` has returned.
+        """Remove volumes that `rename_unlisted_for_removal` has returned.
 
         If a sandbox still uses one, the kernel frees the space when that sandbox ends.
         """
@@ -231,7 +234,7 @@ async def keep_releasing(volumes: NetworkVolumes, *, until_done: bool = False) -
         await asyncio.sleep(_SHUTDOWN_INTERVAL_S if until_done else _INTERVAL_S)
 
 
-async def release_last(volumes: NetworkVolumes) -> None:
+async def release_at_shutdown(volumes: NetworkVolumes) -> None:
     """Release the volumes of deleted sandboxes, for some seconds at most.
 
     Otherwise the next node that mounts such a volume would have to copy it.

@@ -50,8 +50,8 @@ def index_layer(
     Args:
         draft: Gets the chunks and the index.
         parts: The archive, which can be compressed.
-        check: Called with the size so far from time to time, and at the end. An exception ends the
-            call.
+        check: Called periodically and at the end with the current size. It can raise to abort
+            indexing.
 
     Raises:
         WorkerError: It is not a valid layer.
@@ -80,9 +80,9 @@ def index_layer(
         for part in worker.read_frames(output, CHUNK_BYTES):
             device_layout += part
             if len(device_layout) > INDEX_BYTES_MAX // 2:
-                raise worker.WorkerError("its description is too large")
+                raise worker.WorkerError("its device layout is too large")
     if len(device_layout) % 24 != 8:
-        raise worker.WorkerError("its description is invalid")
+        raise worker.WorkerError("its device layout is invalid")
     try:
         blob_id = draft.finish(
             size_bytes, int.from_bytes(device_layout[:8], "little"), bytes(device_layout[8:])
@@ -103,7 +103,7 @@ class LayerFiles:
         directory: The directory for unpacked layers.
         chunks: The chunk store.
         fetcher: Gets missing chunks.
-        is_data_set: As for `BlobMounts`.
+        is_data_set_layer: Returns whether a layer is a data set. For None, see `BlobMounts`.
     """
 
     def __init__(
@@ -111,11 +111,11 @@ class LayerFiles:
         directory: Path,
         chunks: ChunkStore,
         fetcher: Fetcher,
-        is_data_set: Callable[[str], bool] | None = None,
+        is_data_set_layer: Callable[[str], bool] | None = None,
     ) -> None:
         #: Why layers must be unpacked; empty means that they are mounted.
-        self.problem = mounts.problem()
-        self._mounts = mounts.BlobMounts(chunks, is_data_set)
+        self.unpack_reason = mounts.problem()
+        self._mounts = mounts.BlobMounts(chunks, is_data_set_layer)
         self._fetcher = fetcher
         # Unpacked files are not synced, so they are valid only until the next reboot.
         self._directory = directory / boot_id()
@@ -130,7 +130,7 @@ class LayerFiles:
 
     def prepare(self) -> None:
         """Start the chunk server ahead of the first mount, if this node mounts layers."""
-        if not self.problem:
+        if not self.unpack_reason:
             self._mounts.prepare()
 
     def open_device(self, blob_id: str) -> int:
@@ -139,8 +139,10 @@ class LayerFiles:
         Raises:
             OSError, PrismError: Its data is missing, or this node unpacks layers.
         """
-        if self.problem:
-            raise OSError(errno.ENOTSUP, f"this node cannot make disks of layers: {self.problem}")
+        if self.unpack_reason:
+            raise OSError(
+                errno.ENOTSUP, f"this node cannot make disks of layers: {self.unpack_reason}"
+            )
         if not self._mounts.has(blob_id):
             self._fetcher.open_for_mount(blob_id)
         return self._mounts.open_device(blob_id)
@@ -151,7 +153,7 @@ class LayerFiles:
         Raises:
             OSError, PrismError: Its data is missing, or cannot be used.
         """
-        if not self.problem:
+        if not self.unpack_reason:
             if not self._mounts.has(blob_id):
                 # Fetch the metadata before taking the lock, so that other mounts do not wait.
                 self._fetcher.open_for_mount(blob_id)
@@ -181,7 +183,7 @@ class LayerFiles:
         for blob_id in blob_ids:
             self._mounts.mark_complete(blob_id)
 
-    def failed_read(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
+    def read_failure_reason(self, blobs: Iterable[str], mounted_s: float, since_s: float) -> str:
         """Return why a read of the given layers has failed; empty if none has. This does not block.
 
         Sandboxes share the page cache of a layer, so a read cannot be attributed to one sandbox.

@@ -68,7 +68,7 @@ class RegistryReader:
             address, _, path = f"{place.rstrip('/')}/{parsed.repository}".partition("/")
             yield RegistryClient(
                 address, path, self._credentials, self._registries,
-                owner=name.owner, subject=f"image {name}", timeout_s=_IDLE_TIMEOUT_S,
+                owner=name.owner, error_prefix=f"image {name}", timeout_s=_IDLE_TIMEOUT_S,
             )  # fmt: skip
 
     def find(self, name: OwnedName) -> RemoteImage:
@@ -105,7 +105,7 @@ def _find(client: RegistryClient, name: OwnedName) -> RemoteImage:
 
 
 def _read_manifest(client: RegistryClient, name: OwnedName, tag: str) -> Manifest:
-    data = client.read_any_manifest(tag)
+    data = client.read_manifest_or_index(tag)
     if data is None:
         raise ImageNotFoundError(
             f"image {name}: the registry does not have it: check the name and the tag"

@@ -132,7 +132,7 @@ async def _push(
 ) -> None:
     client = RegistryClient(
         name.registry, name.repository, store.credentials, store.settings.registries,
-        owner=owner, project_only=project_logins_only, subject=f"image {name}",
+        owner=owner, project_only=project_logins_only, error_prefix=f"image {name}",
         timeout_s=_PUSH_TIMEOUT_S,
     )  # fmt: skip
 

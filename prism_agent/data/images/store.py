@@ -79,7 +79,7 @@ class ImageStore:
         self._table = ImageTable(directory / "records")
         self.cache = ImageCache(
             directory / "spare", self.chunks, self._table, settings.disk_bytes, self._used_digests,
-            self._release, lambda: bool(self.files.problem),
+            self._release, lambda: bool(self.files.unpack_reason),
         )  # fmt: skip
         self.loader = Loader(self.chunks, self._table, self.cache, self._remote)
         self.fetcher = self.loader.fetcher
@@ -113,8 +113,8 @@ class ImageStore:
         # Measure in the background: a large store takes many seconds, and sandboxes must not wait.
         self._start(self.loader.run(self.chunks.measure))
         self._writer.open()
-        if self.files.problem and not self.problem:
-            logger.info("images are loaded completely and unpacked: %s", self.files.problem)
+        if self.files.unpack_reason and not self.problem:
+            logger.info("images are loaded completely and unpacked: %s", self.files.unpack_reason)
         return self
 
     def _recover(self) -> None:
@@ -413,18 +413,18 @@ class ImageStore:
             with storing(image.reference):
                 await self._writer.sync(record)
 
-    def failed_read(self, digest: str, mounted_s: float, since_s: float | None) -> str:
-        """Return why a read of an image's layers has failed; see `LayerFiles.failed_read`.
+    def read_failure_reason(self, digest: str, mounted_s: float, since_s: float | None) -> str:
+        """Return why a read of an image's layers has failed; see `LayerFiles.read_failure_reason`.
 
         Without `since_s`, failures count as long as this node lacks some of the image.
         """
         if (record := self._table.records.get(digest)) is None:
             return ""
         if since_s is None:
-            return self.files.failed_read(
+            return self.files.read_failure_reason(
                 () if record.is_complete else record.blobs, mounted_s, mounted_s
             )
-        return self.files.failed_read(record.blobs, mounted_s, since_s)
+        return self.files.read_failure_reason(record.blobs, mounted_s, since_s)
 
     # ── remove ──
 

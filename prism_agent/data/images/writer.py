@@ -139,7 +139,7 @@ class ImageWriter:
         # claim.
         is_witness = transfer.name.owner == SHARED and not is_object(transfer.name.name)
         checks_first = is_disputed or is_witness
-        fetches_everything = checks_first or offer.is_far or bool(self._files.problem)
+        fetches_everything = checks_first or offer.is_far or bool(self._files.unpack_reason)
         # A registry sends only whole layers.
         on_demand = config.is_data_set and not (fetches_everything or packed)
         layers = await self._loader.take(transfer, config, offer, packed, on_demand=on_demand)

@@ -264,12 +264,14 @@ class SnapshotLayers:
         """Return the given layers as an overlay needs them, the topmost first."""
         return tuple(StoredLayer(each, self.files) for each in reversed(blobs))
 
-    def failed_read(self, blobs: Sequence[str], mounted_s: float, since_s: float | None) -> str:
-        """Return why a read of a sandbox's layers has failed; see `ImageStore.failed_read`."""
+    def read_failure_reason(
+        self, blobs: Sequence[str], mounted_s: float, since_s: float | None
+    ) -> str:
+        """Return why a read of a sandbox's layers failed; see `ImageStore.read_failure_reason`."""
         if since_s is None:
             missing = [each for each in blobs if each not in self._complete_blobs]
-            return self.files.failed_read(missing, mounted_s, mounted_s) if blobs else ""
-        return self.files.failed_read(blobs, mounted_s, since_s) if blobs else ""
+            return self.files.read_failure_reason(missing, mounted_s, mounted_s) if blobs else ""
+        return self.files.read_failure_reason(blobs, mounted_s, since_s) if blobs else ""
 
     # ── read; all layers must be pinned and complete ──
 
@@ -343,7 +345,7 @@ class SnapshotLayers:
 
         with new_disk(self.disks, path, size_bytes) as disk:
             tree = self.tree(blobs)
-            fill(disk, tree if self.files.problem else files_needed_on_disk(tree), read)
+            fill(disk, tree if self.files.unpack_reason else files_needed_on_disk(tree), read)
 
     # ── save ──
 

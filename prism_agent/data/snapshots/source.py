@@ -89,17 +89,17 @@ class ImagesAndSnapshots:
         if snapshot.is_machine:
             make_disk = partial(machines.make_disk, layers.fetcher, blobs[0])
             return replace(image, saved=layers.stack(blobs), make_disk=make_disk, is_machine=True)
-        if not layers.files.problem:
+        if not layers.files.unpack_reason:
             image = replace(image, saved=layers.stack(blobs))
         if snapshot.has_disk:
-            if blobs and layers.files.problem:
+            if blobs and layers.files.unpack_reason:
                 raise SnapshotUnusableError(
                     f"snapshot {plain_name(name)}: this node cannot use its disk, because "
-                    f"{layers.files.problem}: use another node"
+                    f"{layers.files.unpack_reason}: use another node"
                 )
             return replace(image, disk=self._snapshots.disk(snapshot))
         is_sparse = snapshot.hole_bytes > _FILLED_BYTES_MAX and filling.kernel_fills_holes()
-        if snapshot.needs_disk or is_sparse or layers.files.problem:
+        if snapshot.needs_disk or is_sparse or layers.files.unpack_reason:
             return replace(image, make_disk=partial(layers.make_disk, blobs))
         return image
 

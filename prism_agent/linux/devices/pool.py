@@ -48,13 +48,13 @@ class DevicePool:
                 on_change(counts)
 
     def choose(
-        self, wanted: Mapping[str, int], had: Collection[str], in_use: Collection[str]
+        self, wanted: Mapping[str, int], previous_devices: Collection[str], in_use: Collection[str]
     ) -> tuple[str, ...]:
         """Return the names of devices for a sandbox.
 
         Args:
             wanted: The number of devices of each kind.
-            had: The devices that the sandbox had before. It gets them again if they are free.
+            previous_devices: The sandbox's earlier devices. It gets them again if they are free.
             in_use: The devices of other sandboxes.
 
         Raises:
@@ -65,7 +65,7 @@ class DevicePool:
             free = [each for each in self._devices if kind_of(each) == kind and each not in in_use]
             if len(free) < count:
                 raise StartError(f"the sandbox needs {count} {kind}, but {len(free)} are free")
-            free.sort(key=lambda name: name not in had)
+            free.sort(key=lambda name: name not in previous_devices)
             chosen += free[:count]
         return tuple(chosen)
 

@@ -8,7 +8,7 @@ import grpc.aio
 from prism.agent.v1 import downloads_pb2 as pb
 from prism.agent.v1 import downloads_pb2_grpc as stubs
 
-from prism_agent.network.downloads.store import AnswerFailedError
+from prism_agent.network.downloads.store import ResponseFailedError
 from prism_contract.errors import NodeUnreachableError
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import open_channel
@@ -71,9 +71,9 @@ class Cluster:
             raise from_rpc_error(error) from None
 
     async def read(
-        self, found: pb.FindAnswerResponse, silence_s: float
+        self, found: pb.FindAnswerResponse, idle_timeout_s: float
     ) -> AsyncGenerator[bytes, None]:
-        """Yield the messages of ReadAnswer. Raises an AnswerFailedError."""
+        """Yield the messages of ReadAnswer. Raises a ResponseFailedError."""
         source = found.source
         name = source.name if source.is_certified else ""
         stub: stubs.AnswerServiceAsyncStub
@@ -81,13 +81,13 @@ class Cluster:
         call = stub.ReadAnswer(pb.ReadAnswerRequest(ticket=found.ticket))
         try:
             while True:
-                async with asyncio.timeout(silence_s):
+                async with asyncio.timeout(idle_timeout_s):
                     response = await call.read()
                 if not isinstance(response, pb.ReadAnswerResponse):
                     return
                 yield response.data
         except (grpc.aio.AioRpcError, TimeoutError):
-            raise AnswerFailedError from None
+            raise ResponseFailedError from None
         finally:
             call.cancel()
 

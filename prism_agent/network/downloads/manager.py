@@ -20,12 +20,12 @@ from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.recording import FetchVersion, Recording
 from prism_agent.network.downloads.rules import SecretFinder
 from prism_agent.network.downloads.serving import (
-    SILENCE_S,
+    IDLE_TIMEOUT_S,
     DownloadingSandbox,
     Request,
     RequestContext,
 )
-from prism_agent.network.downloads.store import Answer, AnswerFailedError, AnswerStore
+from prism_agent.network.downloads.store import CachedResponse, ResponseFailedError, ResponseStore
 from prism_agent.network.policy import Policy
 from prism_agent.network.proxy.control_channel import Note
 from prism_agent.network.proxy.headers import HTTP_PORT, HTTPS_PORT
@@ -78,7 +78,7 @@ class DownloadManager:
 
     def __init__(
         self,
-        answers: AnswerStore,
+        answers: ResponseStore,
         images: ImageStore,
         fetch: FetchVersion,
         cluster: Cluster,
@@ -225,8 +225,8 @@ class DownloadManager:
             NotFoundError: This node does not have the response, or cannot complete it.
         """
         if (answer := self._answers.by_ticket(ticket)) is not None:
-            with contextlib.suppress(AnswerFailedError), self._answers.holding(answer):
-                yield msgspec.json.encode(await answer.wait_for_head(SILENCE_S))
+            with contextlib.suppress(ResponseFailedError), self._answers.holding(answer):
+                yield msgspec.json.encode(await answer.wait_for_head(IDLE_TIMEOUT_S))
                 async with contextlib.aclosing(answer.read(0, -1, None)) as body:
                     async for data in body:
                         yield data
@@ -258,7 +258,7 @@ class DownloadManager:
         owner = split_owner(scope)[0]
         return [each for it, each in self._recordings.items() if split_owner(it)[0] == owner]
 
-    def _add_to_recording(self, answer: Answer) -> None:
+    def _add_to_recording(self, answer: CachedResponse) -> None:
         """Add a complete response to its recording, if it is for one."""
         scope = answer.label.scope
         if scope != Downloads(Mode.CACHE, owner=answer.owner).scope:
@@ -344,7 +344,7 @@ class DownloadManager:
 async def _run_ignoring_errors(work: Callable[[], Coroutine[None, None, None]]) -> None:
     try:
         await work()
-    except (OSError, EOFError, AnswerFailedError):
+    except (OSError, EOFError, ResponseFailedError):
         pass  # the proxy tries again
     except Exception as error:  # noqa: BLE001  # sandboxes and hosts control the input
         # Log only the type, because the message could contain a secret.

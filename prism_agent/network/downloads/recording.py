@@ -16,7 +16,7 @@ from prism_agent.data.images.records import Layer
 from prism_agent.data.images.store import ImageStore
 from prism_agent.network.downloads import archive
 from prism_agent.network.downloads.archive import Item, Listing, NoRecordingError, Recorded
-from prism_agent.network.downloads.store import Answer, AnswerFailedError, AnswerStore
+from prism_agent.network.downloads.store import CachedResponse, ResponseFailedError, ResponseStore
 from prism_contract.errors import QuotaExceededError, WrongStateError
 from prism_contract.image_names import split_owner
 from prism_daemon_base.recording_gaps import FIELD, GAPS_MAX, Gap, read_gaps
@@ -48,7 +48,7 @@ class Recording:
     def __init__(
         self,
         images: ImageStore,
-        answers: AnswerStore,
+        answers: ResponseStore,
         fetch: FetchVersion,
         project_recordings: Callable[[], Iterable["Recording"]],
     ) -> None:
@@ -68,7 +68,7 @@ class Recording:
         #: this cache, each request would read them again.
         self._damaged: tuple[list[str], str] | None = None
         #: The responses that are not saved yet, by key. This object pins them.
-        self.unsaved: dict[str, Answer] = {}
+        self.unsaved: dict[str, CachedResponse] = {}
         #: Requests that could not be recorded: saved in a version, and not saved yet.
         self._gaps: set[Gap] = set()
         self.unsaved_gaps: set[Gap] = set()
@@ -80,12 +80,12 @@ class Recording:
         matches = (listing.answers.get(key) for listing in self._listings.values())
         return next(filter(None, matches), None)
 
-    def add(self, answer: Answer) -> None:
+    def add(self, answer: CachedResponse) -> None:
         """Keep a complete response until it is saved in a version."""
         if answer.label.key in self.unsaved or self.find(answer.label.key):
             self._answers.drop(answer)
         else:
-            self._answers.take(answer)
+            self._answers.acquire(answer)
             self.unsaved[answer.label.key] = answer
 
     def add_gap(self, gap: Gap) -> Gap | None:
@@ -227,7 +227,7 @@ class Recording:
                     if items or not layers:
                         write = partial(archive.write_layer, items)
                         layers.append(await store.transfers.store(transfer, write))
-                except AnswerFailedError:
+                except ResponseFailedError:
                     raise WrongStateError("an answer was damaged on the disk") from None
                 config = config_of_rootfs(layers[0].digest)
                 for each in layers[1:]:

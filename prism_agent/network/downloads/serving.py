@@ -20,11 +20,11 @@ from prism_agent.network.downloads.archive import NoRecordingError
 from prism_agent.network.downloads.cluster import Cluster
 from prism_agent.network.downloads.recording import Recording
 from prism_agent.network.downloads.store import (
-    Answer,
-    AnswerFailedError,
-    AnswerStore,
-    Label,
+    CachedResponse,
     NoRoomError,
+    ResponseFailedError,
+    ResponseLabel,
+    ResponseStore,
 )
 from prism_agent.network.policy import Policy
 from prism_agent.network.proxy import store_link
@@ -39,7 +39,7 @@ from prism_daemon_base.recording_gaps import Gap
 
 #: If the download of another sandbox makes no progress for this time, a sandbox starts its own
 #: download: the first sandbox may be paused. pip gives up after 15 seconds.
-SILENCE_S: Final = 8.0
+IDLE_TIMEOUT_S: Final = 8.0
 #: If a response could not be stored, its request goes directly to the host for this time. The
 #: second value is the maximum number of such requests that are remembered.
 _BYPASS_S, _BYPASSED_MAX = 60.0, 10_000
@@ -114,12 +114,12 @@ class RequestContext:
         passed: Until when a request bypasses the store, and why, by scope and key.
     """
 
-    answers: AnswerStore
+    answers: ResponseStore
     cluster: Cluster
     secrets: SecretStore
     logs: ConnectionLogs
     start: Callable[[Callable[[], Coroutine[None, None, None]]], None]
-    on_complete: Callable[[Answer], None]
+    on_complete: Callable[[CachedResponse], None]
     on_gap: Callable[[DownloadingSandbox, Gap], None]
     problems: dict[str, str] = field(default_factory=dict)
     passed: dict[tuple[str, str], tuple[float, str]] = field(default_factory=dict)
@@ -158,7 +158,7 @@ class Request:
         self._finder = rules.SecretFinder(())
 
     async def serve(self) -> None:
-        """Serve the request. Raises an OSError, an EOFError or an AnswerFailedError if it fails."""
+        """Serve the request. Raises OSError, EOFError or ResponseFailedError if it fails."""
         lookup = await self._proxy.receive()
         if not isinstance(lookup, Lookup):
             return
@@ -252,24 +252,26 @@ class Request:
     def _may_receive(self, head: Head) -> bool:
         return not head.address or self._policy.may_reach(head.address, self._port)
 
-    async def _follow(self, answer: Answer, *, is_own: bool = False) -> bool:
+    async def _follow(self, answer: CachedResponse, *, is_own: bool = False) -> bool:
         """Send a response as it arrives. Return False if it failed before its head arrived."""
         is_patient = self._lookup.is_patient or answer.label.sandbox_id == self._user.sandbox_id
-        silence_s, head = None if is_patient else SILENCE_S, None
+        idle_timeout_s, head = None if is_patient else IDLE_TIMEOUT_S, None
         with self._answers.holding(answer):
             try:
-                head = await answer.wait_for_head(silence_s)
-                await self._send(head, partial(answer.read, silence_s=silence_s), is_own=is_own)
-            except AnswerFailedError:
+                head = await answer.wait_for_head(idle_timeout_s)
+                await self._send(
+                    head, partial(answer.read, idle_timeout_s=idle_timeout_s), is_own=is_own
+                )
+            except ResponseFailedError:
                 self._answers.drop(answer)
                 if head is not None or is_own:
                     raise
-                if answer.is_declined and self._mode is Mode.CACHE:
+                if answer.is_uncacheable and self._mode is Mode.CACHE:
                     raise _BypassError from None
         return head is not None
 
     async def _find_head_of_get(self) -> bool:
-        """Answer HEAD from a recorded GET. Return whether there is one.
+        """Respond to HEAD from a recorded GET. Return whether there is one.
 
         uv sends HEAD only for the first file that it needs, and the order of its files is random.
         """
@@ -328,7 +330,9 @@ class Request:
                 self._stale = (
                     _StaleResponse(stale.head, stale.read(0, -1, None)) if stale.head else None
                 )
-            answer = self._answers.begin(Label(self._scope, self._key, self._user.sandbox_id))
+            answer = self._answers.begin(
+                ResponseLabel(self._scope, self._key, self._user.sandbox_id)
+            )
             stack.enter_context(self._answers.holding(answer))
             is_copied = False
             try:
@@ -342,7 +346,7 @@ class Request:
             finally:
                 if not is_copied:
                     self._answers.fail(answer)
-                    if stale is not None and not answer.is_declined:
+                    if stale is not None and not answer.is_uncacheable:
                         self._answers.restore(stale, answer)
             return await self._follow(answer)
 
@@ -357,7 +361,9 @@ class Request:
                 await self._load(await ask(user.sandbox_id))
                 user.versions_checked_s = time.monotonic()
 
-    async def _copy(self, answer: Answer, failed: str, stack: contextlib.AsyncExitStack) -> bool:
+    async def _copy(
+        self, answer: CachedResponse, failed: str, stack: contextlib.AsyncExitStack
+    ) -> bool:
         """Begin to read a response from another node. Return False if none has a fresh one.
 
         Args:
@@ -375,16 +381,16 @@ class Request:
             await self._load(found)
             if not found.ticket or (recording is not None and recording.find(self._key)):
                 return False
-            # The other node waits only `SILENCE_S` for the head, so it reports a failure first.
-            body, failed = cluster.read(found, 2 * SILENCE_S), found.ticket
-            with contextlib.suppress(AnswerFailedError, msgspec.MsgspecError, NoRoomError):
+            # The other node waits only `IDLE_TIMEOUT_S` for the head, so it fails first.
+            body, failed = cluster.read(found, 2 * IDLE_TIMEOUT_S), found.ticket
+            with contextlib.suppress(ResponseFailedError, msgspec.MsgspecError, NoRoomError):
                 head = msgspec.json.decode(await anext(body, b""), type=Head)
                 if not rules.is_plausible(head):
-                    raise AnswerFailedError
+                    raise ResponseFailedError
                 # After the first attempt, the response is newer than this request, so it is fresh.
                 if attempt or self._is_fresh(head):
                     self._answers.start(answer, head)
-                    self._answers.take(answer)
+                    self._answers.acquire(answer)
                     self._shared.start(partial(self._copy_body, answer, body))
                     return True
                 if self._stale is None or rules.conditions(self._stale.head) != rules.conditions(
@@ -394,7 +400,7 @@ class Request:
             stack.push_async_callback(body.aclose)
         return False
 
-    async def _copy_body(self, answer: Answer, body: _Body) -> None:
+    async def _copy_body(self, answer: CachedResponse, body: _Body) -> None:
         try:
             with contextlib.suppress(NoRoomError):
                 await self._store(answer, body)
@@ -402,16 +408,16 @@ class Request:
             self._answers.fail(answer)
             self._answers.release(answer)
 
-    async def _store(self, answer: Answer, body: _Body) -> None:
+    async def _store(self, answer: CachedResponse, body: _Body) -> None:
         async with contextlib.aclosing(body):
             async for data in body:
                 await self._answers.write(answer, data)
         if answer.head is None or answer.head.size not in (-1, answer.size_bytes):
-            raise AnswerFailedError
+            raise ResponseFailedError
         await self._answers.finish(answer)
         self._shared.on_complete(answer)
 
-    async def _download(self, answer: Answer) -> None:
+    async def _download(self, answer: CachedResponse) -> None:
         """Let the proxy download a response, and store it."""
         known = self._stale if self._stale and self._may_receive(self._stale.head) else None
         await self._proxy.send(
@@ -431,7 +437,7 @@ class Request:
             await self._proxy.send(store_link.Accepted(answer.label.ticket))
             await self._store(answer, body)
         except (_BypassError, NoRoomError) as error:
-            answer.is_declined, is_full = True, isinstance(error, NoRoomError)
+            answer.is_uncacheable, is_full = True, isinstance(error, NoRoomError)
             if is_full and self._mode is Mode.RECORD:
                 raise self._not_saved_error(
                     "the node has no room: raise its --download-disk"

@@ -21,9 +21,9 @@ from prism_daemon_base.cancellation import join_thread
 
 logger = logging.getLogger(__name__)
 
-#: Each response counts as at least the store's size divided by this number, because it also takes
-#: memory and files.
-_ANSWERS_MAX: Final = 50_000
+#: Maximum number of responses. Each is charged at least the store's limit divided by this number,
+#: because it also uses memory and inodes.
+_RESPONSES_MAX: Final = 50_000
 #: Disk space that the store leaves free, as the image store does: the smaller of a size and a
 #: fraction of the disk.
 _RESERVE_BYTES, _RESERVE_FRACTION = 2 << 30, 0.05
@@ -35,11 +35,11 @@ class NoRoomError(Exception):
     """The store has no room for more of a project's responses."""
 
 
-class AnswerFailedError(Exception):
+class ResponseFailedError(Exception):
     """A response will never be complete, has stalled, or cannot be read."""
 
 
-class Label(msgspec.Struct, frozen=True):
+class ResponseLabel(msgspec.Struct, frozen=True):
     """Identifies a stored response. The field names are part of the file format.
 
     Attributes:
@@ -53,10 +53,10 @@ class Label(msgspec.Struct, frozen=True):
     ticket: str = msgspec.field(default_factory=lambda: secrets.token_hex(16))
 
 
-class Answer:
+class CachedResponse:
     """A response that is on this node, or is arriving. Readers can follow it while it grows."""
 
-    def __init__(self, label: Label, chunks: ChunkStore) -> None:
+    def __init__(self, label: ResponseLabel, chunks: ChunkStore) -> None:
         self.label = label
         self.owner = split_owner(label.scope)[0]
         #: The status and headers. None until the host has responded.
@@ -64,17 +64,17 @@ class Answer:
         self.is_complete = False
         self.has_failed = False
         #: Whether the response has failed because it must not be stored.
-        self.is_declined = False
+        self.is_uncacheable = False
         #: The number of body bytes that can be read so far.
         self.size_bytes = 0
         #: The size that counts against the store's limit, and the reference count. The store's
         #: table holds one reference.
-        self.counted_bytes = self.holds = 0
+        self.counted_bytes = self.ref_count = 0
         self.draft: Draft | None = None
         self.blob_id = ""
         #: While the body arrives: the names of its stored chunks, and the data that is not stored
         #: yet.
-        self.names: list[str] = []
+        self.chunk_names: list[str] = []
         self.tail = bytearray()
         self._chunks = chunks
         self._changed = asyncio.Event()
@@ -84,23 +84,23 @@ class Answer:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def _wait(self, is_ready: Callable[[], bool], silence_s: float | None) -> None:
+    async def _wait(self, is_ready: Callable[[], bool], idle_timeout_s: float | None) -> None:
         while not is_ready():
             if self.has_failed:
-                raise AnswerFailedError
+                raise ResponseFailedError
             try:
-                async with asyncio.timeout(silence_s):
+                async with asyncio.timeout(idle_timeout_s):
                     await self._changed.wait()
             except TimeoutError:
-                raise AnswerFailedError from None
+                raise ResponseFailedError from None
 
-    async def wait_for_head(self, silence_s: float | None) -> Head:
-        """Return the head. Raises AnswerFailedError after `silence_s` without progress."""
-        await self._wait(lambda: self.head is not None and not self.has_failed, silence_s)
+    async def wait_for_head(self, idle_timeout_s: float | None) -> Head:
+        """Return the head. Raises ResponseFailedError after `idle_timeout_s` without progress."""
+        await self._wait(lambda: self.head is not None and not self.has_failed, idle_timeout_s)
         return self.head or Head(0, [])
 
     async def read(
-        self, start: int, end: int, silence_s: float | None
+        self, start: int, end: int, idle_timeout_s: float | None
     ) -> AsyncGenerator[bytes, None]:
         """Yield a part of the body; an `end` of -1 means its end.
 
@@ -110,7 +110,7 @@ class Answer:
         complete response that a recording will lack.
 
         Raises:
-            AnswerFailedError: The response has failed, or has not grown for `silence_s`.
+            ResponseFailedError: The response has failed, or has not grown for `idle_timeout_s`.
         """
 
         def limit() -> int:
@@ -118,7 +118,10 @@ class Answer:
             return min(self.size_bytes, wanted)
 
         while True:
-            await self._wait(lambda: self.is_complete or start < limit(), silence_s)  # noqa: B023
+            await self._wait(
+                lambda: self.is_complete or start < limit(),  # noqa: B023
+                idle_timeout_s,
+            )
             if start >= (stop := min(limit(), start + _IO_BATCH_BYTES)):
                 return
             in_chunks = self.size_bytes - len(self.tail)
@@ -140,12 +143,12 @@ class Answer:
                 data = None
             if data is None:
                 self.has_failed = True
-                raise AnswerFailedError
+                raise ResponseFailedError
             yield data[max(0, start - position) : end - position]
 
     def _read_chunk(self, number: int) -> bytes | None:
         # The draft can become the blob at any moment.
-        draft, names = self.draft, self.names
+        draft, names = self.draft, self.chunk_names
         if draft is not None and number < len(names):
             descriptor = open_chunk(f"{draft.directory}/{names[number]}", CHUNK_BYTES)
             if descriptor is not None:
@@ -154,7 +157,7 @@ class Answer:
         return self._chunks.open(self.blob_id).read(number)
 
 
-class AnswerStore:
+class ResponseStore:
     """An LRU cache of responses with a disk limit. Methods run on the event loop.
 
     If the store is full, it evicts the least recently used response of the project with the most
@@ -172,32 +175,32 @@ class AnswerStore:
         self.limit_bytes = limit_bytes or disk.f_blocks * disk.f_frsize // 10
         #: The responses by owner, and then by scope and key. The most recently used response is
         #: last.
-        self._tables: dict[str, OrderedDict[tuple[str, str], Answer]] = {}
-        self._by_ticket: dict[str, Answer] = {}
+        self._tables: dict[str, OrderedDict[tuple[str, str], CachedResponse]] = {}
+        self._by_ticket: dict[str, CachedResponse] = {}
         self._used = Counter[str]()
-        self._garbage = asyncio.Queue[Answer]()
+        self._garbage = asyncio.Queue[CachedResponse]()
 
-    async def recover(self) -> list[Answer]:
+    async def recover(self) -> list[CachedResponse]:
         """Load and return the responses of earlier agent processes."""
         answers = await asyncio.to_thread(self._load)
         for answer in answers:
-            self._count(answer, self._size_of(answer.size_bytes))
+            self._set_counted_bytes(answer, self._size_of(answer.size_bytes))
             self._insert(answer)
-        return [answer for answer in answers if answer.holds]
+        return [answer for answer in answers if answer.ref_count]
 
-    def _load(self) -> list[Answer]:
+    def _load(self) -> list[CachedResponse]:
         self._chunks.recover()
         loaded = []
         for blob_id in self._chunks.ids():
             try:
                 blob = self._chunks.open(blob_id)
                 description = blob.read(blob.index.count - 1) or b""
-                label, head = msgspec.json.decode(description, type=tuple[Label, Head])
+                label, head = msgspec.json.decode(description, type=tuple[ResponseLabel, Head])
                 written_s = os.stat(blob.path).st_mtime
             except (OSError, msgspec.MsgspecError):
                 self._chunks.remove(self._chunks.discard(blob_id))
                 continue
-            answer = Answer(label, self._chunks)
+            answer = CachedResponse(label, self._chunks)
             answer.head, answer.blob_id, answer.size_bytes = head, blob_id, head.size
             answer.is_complete = True
             loaded.append((written_s, answer))
@@ -212,7 +215,7 @@ class AnswerStore:
             except OSError as error:
                 logger.warning("cannot remove a download", extra={"error": str(error)})
 
-    def _remove_data(self, answer: Answer) -> None:
+    def _remove_data(self, answer: CachedResponse) -> None:
         if answer.draft is not None:
             self._chunks.remove(answer.draft.directory)
         if answer.is_complete:
@@ -220,7 +223,7 @@ class AnswerStore:
 
     # ── the table ──
 
-    def find(self, scope: str, key: str) -> Answer | None:
+    def find(self, scope: str, key: str) -> CachedResponse | None:
         """Return a response that is complete or arriving. This counts as a use."""
         table = self._tables.get(split_owner(scope)[0])
         if table is None or (answer := table.get((scope, key))) is None:
@@ -230,29 +233,29 @@ class AnswerStore:
             self.drop(answer)
         return None if answer.has_failed else answer
 
-    def by_ticket(self, ticket: str) -> Answer | None:
+    def by_ticket(self, ticket: str) -> CachedResponse | None:
         """Return the response with this ticket, if it is still referenced."""
         return self._by_ticket.get(ticket)
 
-    def begin(self, label: Label) -> Answer:
+    def begin(self, label: ResponseLabel) -> CachedResponse:
         """Return a new response, which replaces any response with the same key."""
-        answer = Answer(label, self._chunks)
+        answer = CachedResponse(label, self._chunks)
         self._insert(answer)
         return answer
 
-    def restore(self, answer: Answer, instead_of: Answer) -> None:
+    def restore(self, answer: CachedResponse, instead_of: CachedResponse) -> None:
         """Put a held response back into the table, if its replacement has failed."""
         if instead_of.has_failed and self.find(answer.label.scope, answer.label.key) is None:
             self._insert(answer)
 
-    def _insert(self, answer: Answer) -> None:
+    def _insert(self, answer: CachedResponse) -> None:
         label = answer.label
-        self.take(answer)
+        self.acquire(answer)
         if (older := self.find(label.scope, label.key)) is not None:
             self.drop(older)
         self._tables.setdefault(answer.owner, OrderedDict())[label.scope, label.key] = answer
 
-    def drop(self, answer: Answer) -> None:
+    def drop(self, answer: CachedResponse) -> None:
         """Remove a response from the table. Readers that hold a reference can continue."""
         table, key = self._tables.get(answer.owner), (answer.label.scope, answer.label.key)
         if table is not None and table.get(key) is answer:
@@ -261,24 +264,24 @@ class AnswerStore:
                 del self._tables[answer.owner]
             self.release(answer)
 
-    def take(self, answer: Answer) -> None:
+    def acquire(self, answer: CachedResponse) -> None:
         """Add a reference to a response, which keeps its data until `release`."""
-        answer.holds += 1
+        answer.ref_count += 1
         self._by_ticket[answer.label.ticket] = answer
 
-    def release(self, answer: Answer) -> None:
-        """Remove a reference that `take` has added."""
-        answer.holds -= 1
-        if not answer.holds:
+    def release(self, answer: CachedResponse) -> None:
+        """Remove a reference that `acquire` has added."""
+        answer.ref_count -= 1
+        if not answer.ref_count:
             del self._by_ticket[answer.label.ticket]
-            self._count(answer, 0)
+            self._set_counted_bytes(answer, 0)
             if answer.draft is not None or answer.is_complete:
                 self._garbage.put_nowait(answer)
 
     @contextlib.contextmanager
-    def holding(self, answer: Answer) -> Iterator[None]:
+    def holding(self, answer: CachedResponse) -> Iterator[None]:
         """Keep the data of a response during the block."""
-        self.take(answer)
+        self.acquire(answer)
         try:
             yield
         finally:
@@ -286,7 +289,7 @@ class AnswerStore:
 
     # ── writing ──
 
-    def start(self, answer: Answer, head: Head) -> None:
+    def start(self, answer: CachedResponse, head: Head) -> None:
         """Set the head of a response. Raises NoRoomError."""
         if head.size > self.limit_bytes // 2:
             raise NoRoomError
@@ -294,7 +297,7 @@ class AnswerStore:
         answer.head = head
         answer.notify()
 
-    async def write(self, answer: Answer, data: bytes) -> None:
+    async def write(self, answer: CachedResponse, data: bytes) -> None:
         """Add to the body of a response that the caller holds.
 
         Raises:
@@ -309,23 +312,23 @@ class AnswerStore:
             await self._in_thread(self._add_chunks, answer, bytes(answer.tail[:size]))
             del answer.tail[:size]
 
-    async def finish(self, answer: Answer) -> None:
+    async def finish(self, answer: CachedResponse) -> None:
         """Store a response whose body is complete. Raises the same errors as `write`."""
         head = replace(answer.head or Head(0, []), size=answer.size_bytes)
         description = msgspec.json.encode((answer.label, head))
 
-        def keep(answer: Answer, rest: bytes) -> None:
+        def keep(answer: CachedResponse, rest: bytes) -> None:
             draft = self._add_chunks(answer, rest)
             draft.add(description)
             answer.blob_id = draft.finish(head.size)
             self._chunks.keep(draft.directory, answer.blob_id)
 
         await self._in_thread(keep, answer, bytes(answer.tail))
-        answer.head, answer.draft, answer.names, answer.tail = head, None, [], bytearray()
+        answer.head, answer.draft, answer.chunk_names, answer.tail = head, None, [], bytearray()
         answer.is_complete = True
         answer.notify()
 
-    def fail(self, answer: Answer) -> None:
+    def fail(self, answer: CachedResponse) -> None:
         """Mark a response as failed and drop it, unless it is complete."""
         if not answer.is_complete:
             answer.has_failed = True
@@ -333,7 +336,7 @@ class AnswerStore:
             self.drop(answer)
 
     async def _in_thread(
-        self, work: Callable[[Answer, bytes], object], answer: Answer, data: bytes
+        self, work: Callable[[CachedResponse, bytes], object], answer: CachedResponse, data: bytes
     ) -> None:
         try:
             await join_thread(asyncio.get_running_loop().run_in_executor(None, work, answer, data))
@@ -341,24 +344,24 @@ class AnswerStore:
             logger.warning("cannot store a download", extra={"error": str(error)})
             raise NoRoomError from None
 
-    def _add_chunks(self, answer: Answer, data: bytes) -> Draft:
+    def _add_chunks(self, answer: CachedResponse, data: bytes) -> Draft:
         draft = answer.draft = answer.draft or Draft(self._chunks)
         for start in range(0, len(data), CHUNK_BYTES):
-            answer.names.append(draft.add(data[start : start + CHUNK_BYTES]))
+            answer.chunk_names.append(draft.add(data[start : start + CHUNK_BYTES]))
         return draft
 
     # ── space accounting and eviction ──
 
     def _size_of(self, size_bytes: int) -> int:
-        return max(size_bytes, self.limit_bytes // _ANSWERS_MAX, 1)
+        return max(size_bytes, self.limit_bytes // _RESPONSES_MAX, 1)
 
-    def _count(self, answer: Answer, size_bytes: int) -> None:
+    def _set_counted_bytes(self, answer: CachedResponse, size_bytes: int) -> None:
         self._used[answer.owner] += size_bytes - answer.counted_bytes
         answer.counted_bytes = size_bytes
         if not self._used[answer.owner]:
             del self._used[answer.owner]
 
-    def _make_room(self, answer: Answer, size_bytes: int) -> None:
+    def _make_room(self, answer: CachedResponse, size_bytes: int) -> None:
         """Account for the new size of a response, and evict others. Raises a NoRoomError."""
         more_bytes, owner = self._size_of(size_bytes) - answer.counted_bytes, answer.owner
         if more_bytes <= 0:
@@ -375,11 +378,11 @@ class AnswerStore:
             larger = (it for it, size in self._used.most_common() if size >= self._used[owner])
             if not any(map(self._evict, larger)):
                 raise NoRoomError
-        self._count(answer, answer.counted_bytes + more_bytes)
+        self._set_counted_bytes(answer, answer.counted_bytes + more_bytes)
 
     def _evict(self, owner: str) -> bool:
         answers = self._tables[owner].values() if owner in self._tables else ()
-        unused = next((each for each in answers if each.holds == 1 and each.is_complete), None)
+        unused = next((each for each in answers if each.ref_count == 1 and each.is_complete), None)
         if unused is not None:
             self.drop(unused)
         return unused is not None

@@ -134,16 +134,16 @@ class GvisorRuntime(CgroupRuntime):
     )
     notes = MappingProxyType(
         {
-            Capability.OWN_KERNEL: "with a network, its sockets are those of the node's kernel",
-            Capability.SHARED_LOCKS: "its kernel keeps file locks to itself",
-            Capability.DEVICES: "its kernel has no drivers for them",
+            Capability.OWN_KERNEL: "a sandbox with a network uses the node's kernel for sockets",
+            Capability.SHARED_LOCKS: "file locks are not visible to other sandboxes",
+            Capability.DEVICES: "gVisor has no drivers for the devices",
             Capability.SETUID: "use `exec --user`",
-            Capability.SPECIAL_FILES: "they exist only in its kernel",
+            Capability.SPECIAL_FILES: "these files exist only inside gVisor's kernel",
             Capability.SURVIVES_OOM: "the whole sandbox stops with `OUT_OF_MEMORY`, and keeps its "
             "files",
-            Capability.SHOWS_LIMITS: "only `free` does, with the limit at the last start",
+            Capability.SHOWS_LIMITS: "only `free` shows a limit, as it was at the last start",
             Capability.LIVE_NETWORK: "stop the sandbox first, or create it with `--network egress`",
-            Capability.LIVE_PROCESS_LIMITS: "they apply after the next start",
+            Capability.LIVE_PROCESS_LIMITS: "the new limits apply after the next start",
         }
     )
 

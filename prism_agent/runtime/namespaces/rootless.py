@@ -42,13 +42,13 @@ class RootlessRuntime(NamespaceRuntime):
         {
             Capability.PROGRAMS: "with the image `host`, `/usr` and the other system directories "
             "are read-only",
-            Capability.NETWORKS: "`ping` reaches no other machine",
+            Capability.NETWORKS: "`ping` cannot reach other machines",
             Capability.DISK: _NEEDS_ROOT,
             Capability.VOLUMES: _NEEDS_ROOT,
             Capability.READ_ONLY_FILL: _NEEDS_ROOT,
             Capability.SECRET_FILES: _NEEDS_ROOT,
-            Capability.DEVICES: "those that the user of prism-agent can open",
-            Capability.SETUID: "not with the image `host`",
+            Capability.DEVICES: "only devices that prism-agent's user can open",
+            Capability.SETUID: "except with the image `host`",
             **dict.fromkeys(NEED_CGROUPS, "only with cgroups"),
         }
     )

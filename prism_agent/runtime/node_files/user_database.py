@@ -19,7 +19,7 @@ from prism_contract.errors import InvalidArgumentError, WrongStateError
 from prism_contract.names import shorten
 from prism_formats.archive.system import system
 
-#: Maximum size that is read, because the event loop gets little CPU time during the search.
+#: Read at most this much: the regex search holds the GIL and delays the event loop.
 _FILE_BYTES_MAX: Final = 128 << 10
 #: Valid lines. A NUL byte would end a string of the exec's spec.
 _PASSWD: Final = re.compile(
@@ -34,7 +34,7 @@ _ID_MAX: Final = 65_535
 
 
 def is_root(text: str) -> bool:
-    """Return whether a text names root for `find_user`, which then reads no file."""
+    """Return whether the user string means root. `find_user` reads no file in that case."""
     return text in ("", "0", "root")
 
 
@@ -136,7 +136,7 @@ def _read_entries(root: int, path: str, pattern: re.Pattern[str]) -> list[tuple[
 def _read(root: int, path: str) -> str:
     content = b""
     try:
-        # The agent's root could also read the kernel's files in /proc, so a link there is refused.
+        # The agent runs as root and could read /proc, so symlinks into /proc are refused.
         file = open_inside(root, path, os.O_RDONLY | os.O_NONBLOCK, one_mount=True)
         try:
             if stat.S_ISREG(system.fstat(file).st_mode):

@@ -107,21 +107,25 @@ class VmRuntime(CgroupRuntime):
     )
     notes = MappingProxyType(
         {
-            Capability.PRIVATE_NETWORKS: "others reach a machine only with TCP",
-            Capability.DISK: "its snapshots start only as machines, and no others do",
-            Capability.NODE_CACHE: "a machine that is killed loses the writes of its last seconds",
-            Capability.COMMIT: "not while it is paused",
-            Capability.STEP_FILES: "its history has only commands and output; take snapshots",
-            Capability.READ_ONLY_FILL: "the start fails; use `:nocopy`, or fill it with a writer",
+            Capability.PRIVATE_NETWORKS: "other sandboxes can reach a VM only over TCP",
+            Capability.DISK: "VM snapshots start only as VMs, and other snapshots cannot "
+            "start as VMs",
+            Capability.NODE_CACHE: "a killed VM loses the writes of its last few seconds",
+            Capability.COMMIT: "except while the sandbox is paused",
+            Capability.STEP_FILES: "the history has only commands and output; take snapshots "
+            "instead",
+            Capability.READ_ONLY_FILL: "the start fails; use `:nocopy`, or first mount the "
+            "volume read-write to fill it",
             Capability.LIVE_NETWORK: "stop the sandbox first, or create it with `--network egress`",
-            Capability.SHARED_LOCKS: "its kernel keeps file locks to itself",
-            Capability.DEVICES: "a machine gets no devices of the node",
-            Capability.LIMITS: "its kernel uses a part of the memory, of which it needs 128 MiB",
-            Capability.MEMORY: "not with volumes or the image `host`",
-            Capability.PAUSED_FILES: "resume it first",
-            Capability.SHOWS_LIMITS: "`free` and `nproc` show the machine",
-            Capability.LIVE_MEMORY_LIMIT: "it applies after the next start",
-            Capability.LIVE_PROCESS_LIMITS: "they apply after the next start",
+            Capability.SHARED_LOCKS: "file locks are not visible to other sandboxes",
+            Capability.DEVICES: "a VM cannot access the node's devices",
+            Capability.LIMITS: "the guest kernel counts against the memory limit, which must be at "
+            "least 128 MiB",
+            Capability.MEMORY: "except with volumes or the image `host`",
+            Capability.PAUSED_FILES: "resume the sandbox first",
+            Capability.SHOWS_LIMITS: "`free` and `nproc` show the VM's memory and CPUs",
+            Capability.LIVE_MEMORY_LIMIT: "the new limit applies after the next start",
+            Capability.LIVE_PROCESS_LIMITS: "the new limits apply after the next start",
         }
     )
     probe_timeout_s = sum(_BOOT_TIMEOUT_S.values()) + 30.0

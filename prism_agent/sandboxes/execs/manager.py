@@ -513,7 +513,7 @@ class ExecManager(ExecControl):
         )
         exec_ = Exec(self._ring_store, record)
         exec_.ring_bytes = self._ring_store.ring_bytes(
-            each.ring_bytes for each in self._table.written()
+            each.ring_bytes for each in self._table.still_writable()
         )
         self._table.add(exec_)
         try:

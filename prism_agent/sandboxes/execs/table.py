@@ -44,7 +44,7 @@ class ExecTable:
         #: Execs in `_with_output` whose output may still grow.
         self._growing: dict[int, Exec] = {}
         #: Execs whose ring may still be written to, by themselves or by background processes.
-        self._written: dict[int, Exec] = {}
+        self._still_writable: dict[int, Exec] = {}
         #: Execs whose output was deleted. Their request id and exit status are still known.
         self._without_output: dict[int, Exec] = {}
         #: Execs whose record has changed, and could not be written.
@@ -63,7 +63,7 @@ class ExecTable:
         self._by_id[record.exec_id] = exec_
         self._by_number[record.number] = exec_
         self._by_request[record.request_id] = exec_
-        self._open[record.number] = self._written[record.number] = exec_
+        self._open[record.number] = self._still_writable[record.number] = exec_
         self.next_number = max(self.next_number, record.number + 1)
 
     def rename(self, exec_id: str, new_id: str) -> None:
@@ -85,7 +85,7 @@ class ExecTable:
         self._open.pop(number, None)
         self._with_output.pop(number, None)
         self._growing.pop(number, None)
-        self._written.pop(number, None)
+        self._still_writable.pop(number, None)
         self._without_output.pop(number, None)
         self._output_bytes -= self._sizes.pop(number, 0)
         exec_.remove()
@@ -106,16 +106,16 @@ class ExecTable:
         """Return the running execs."""
         return [exec_ for exec_ in self._open.values() if exec_.running]
 
-    def written(self) -> list[Exec]:
+    def still_writable(self) -> list[Exec]:
         """Return the execs whose ring may still grow up to its full size.
 
         This includes deleted rings that background processes can still write to, because the
         supervisor has them open: they still use space.
         """
-        for number, exec_ in list(self._written.items()):
+        for number, exec_ in list(self._still_writable.items()):
             if not exec_.running and (exec_.forgotten or exec_.lost or exec_.start_errno):
-                del self._written[number]
-        return list(self._written.values())
+                del self._still_writable[number]
+        return list(self._still_writable.values())
 
     def get(self, exec_id: str) -> Exec:
         """Return the exec with this id.

@@ -8,7 +8,7 @@ from typing import Final
 
 from prism.history.v1 import history_pb2 as pb
 
-from prism_agent.data.disks.volumes import own_directory
+from prism_agent.data.disks.volumes import private_mount_name
 from prism_agent.data.images.changes import SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.snapshots.tree import MOUNTS, UPPERS, join
 from prism_agent.guest.supervisor.protocol import ProtocolError
@@ -122,7 +122,10 @@ def shown_paths(
     names = ("", *system_directories)
     prefixes: Mapping[bytes, bytes] = {
         **{key: os.fsencode(name.strip("/")) for key, name in zip(UPPERS, names, strict=False)},
-        **{join(MOUNTS, own_directory(it).encode()): os.fsencode(it.strip("/")) for it in mounts},
+        **{
+            join(MOUNTS, private_mount_name(it).encode()): os.fsencode(it.strip("/"))
+            for it in mounts
+        },
     }
     for path in changed:
         first, second, rest = (*path.split(b"/", 2), b"", b"")[:3]

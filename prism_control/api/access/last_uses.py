@@ -42,7 +42,7 @@ class LastUses:
             if table.find(token_id) is None:
                 del self.times_s[token_id]
 
-    async def keep_saved(self) -> None:
+    async def save_periodically(self) -> None:
         """Write the file regularly, until cancelled."""
         try:
             while True:

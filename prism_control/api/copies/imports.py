@@ -90,13 +90,13 @@ class RegionImports:
 
     # ── names ──
 
-    async def look_up(self, name: str, node: NodeRow, *, is_patient: bool) -> str:
+    async def look_up(self, name: str, node: NodeRow, *, waits_for_slow_regions: bool) -> str:
         """Bind a name to the latest image or snapshot that other regions have under it, if any.
 
         Args:
             name: The short name, with its owner.
             node: The node that will probably get the data.
-            is_patient: See `OtherRegions.search`.
+            waits_for_slow_regions: See `OtherRegions.search`.
 
         Returns:
             The `note` of the search.
@@ -105,7 +105,7 @@ class RegionImports:
             WrongStateError: This region has a copy of another snapshot with this name.
             PrismError: The project's quota is full, or its data may not be in this region.
         """
-        search = await self._search(name, "", is_patient=is_patient)
+        search = await self._search(name, "", waits_for_slow_regions=waits_for_slow_regions)
         if search.found is None:
             return search.note
         found, region = search.found[0], search.found[1].region
@@ -147,7 +147,7 @@ class RegionImports:
         row = records.image_row(self._api, lease, name, image, node)
         return FinishSave(lease, (replace(row, copies=1, origin=region),))
 
-    async def _search(self, name: str, digest: str, *, is_patient: bool) -> Search:
+    async def _search(self, name: str, digest: str, *, waits_for_slow_regions: bool) -> Search:
         (owner, plain), machine = split_owner(name), self._api.machine()
         request: pb.FindImageRequest | snapshot_pb2.GetSnapshotRequest
         if plain.startswith(SNAPSHOT):
@@ -156,7 +156,9 @@ class RegionImports:
         else:
             method = "FindImage"
             request = pb.FindImageRequest(image=plain, digest=digest, shared=owner == SHARED)
-        return await self._regions.search(machine, owner, method, request, is_patient=is_patient)
+        return await self._regions.search(
+            machine, owner, method, request, waits_for_slow_regions=waits_for_slow_regions
+        )
 
     # ── data ──
 
@@ -193,7 +195,7 @@ class RegionImports:
         family = row, *self._api.machine().catalogue.children(row)
         if not (origin := next((each.origin for each in family if each.origin), "")):
             return None
-        search = await self._search(row.name, row.id, is_patient=True)
+        search = await self._search(row.name, row.id, waits_for_slow_regions=True)
         if search.found is None or _content(search.found[0]) != row.content:
             nodes = records.holders(self._api.machine(), row)
             if row.origin and not search.note and all(it.state is NodeState.LOST for it in nodes):

@@ -99,7 +99,13 @@ class OtherRegions:
         ]
 
     async def search(
-        self, machine: Machine, owner: str, method: str, request: Message, *, is_patient: bool
+        self,
+        machine: Machine,
+        owner: str,
+        method: str,
+        request: Message,
+        *,
+        waits_for_slow_regions: bool,
     ) -> Search:
         """Ask all regions at the same time.
 
@@ -108,8 +114,8 @@ class OtherRegions:
             owner: The owner of the image or snapshot in this region.
             method: FindImage or GetSnapshot.
             request: Its request, without the owner.
-            is_patient: Also wait for slow and silent regions, as long as no other region has the
-                object.
+            waits_for_slow_regions: Also wait for slow and silent regions, as long as no other
+                region has the object.
 
         Raises:
             PrismError: Another region has the object, but the project's data may not be stored in
@@ -121,7 +127,7 @@ class OtherRegions:
                 row.name: tasks.create_task(self._ask(row, project, method, request))
                 for row in self.to_ask(machine, owner)
             }
-            await self._wait(calls, is_patient=is_patient)
+            await self._wait(calls, waits_for_slow_regions=waits_for_slow_regions)
             late = [name for name, call in calls.items() if call.cancel()]
         for name in late if time.monotonic() - began_s >= _RESPONSE_TIMEOUT_S else ():
             self._record_unreachable(name)
@@ -133,14 +139,16 @@ class OtherRegions:
             return Search(max(found, key=lambda each: each[0].create_time.ToNanoseconds()))
         return Search(note=_explain(answers))
 
-    async def _wait(self, calls: dict[str, "asyncio.Task[Any]"], *, is_patient: bool) -> None:
+    async def _wait(
+        self, calls: dict[str, "asyncio.Task[Any]"], *, waits_for_slow_regions: bool
+    ) -> None:
         began_s = time.monotonic()
         expected = [
             call for name, call in calls.items() if self._silent_until_s.get(name, 0.0) <= began_s
         ]
         if expected:
             await asyncio.wait(expected, timeout=_RESPONSE_TIMEOUT_S)
-        while is_patient and not _has_found(calls.values()):
+        while waits_for_slow_regions and not _has_found(calls.values()):
             left_s = began_s + _LONG_TIMEOUT_S - time.monotonic()
             running = [call for call in calls.values() if not call.done()]
             if not running or left_s <= 0:

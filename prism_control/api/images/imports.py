@@ -124,7 +124,7 @@ class ImportHandler:
                     images = await self._send(node, requests, context)
             await self._check_not_stopping(node, context)
             for row in self._imported_rows(images, first, node):
-                rows.append(await self._pulls.keep_equal(row, node, context))
+                rows.append(await self._pulls.reuse_identical_image(row, node, context))
             return list(map(as_saved, images, rows))
 
         async with records.leased(self._api) as lease:

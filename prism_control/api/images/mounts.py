@@ -66,17 +66,23 @@ class MountPins:
         if request.has_pulled:
             await self._pin_pulled(reader, PinMounts(waiting, name, request.digest))
             return
-        await self._look_up(reader, name, request.digest, is_patient=request.after_registry)
+        await self._look_up(
+            reader, name, request.digest, waits_for_slow_regions=request.after_registry
+        )
         await commit(self._api, PinMounts(waiting), 64 * len(waiting))
 
-    async def _look_up(self, reader: NodeRow, name: str, digest: str, *, is_patient: bool) -> None:
+    async def _look_up(
+        self, reader: NodeRow, name: str, digest: str, *, waits_for_slow_regions: bool
+    ) -> None:
         """Create an object from a step, or import it from another region. Raises as `pin` does."""
         api, note = self._api, ""
         if is_snapshot := name.startswith(SNAPSHOT):
             await save_step(api, name, self._copies.pulling)
         if not api.machine().catalogue.to_mount(name, digest):
             imports = self._copies.imports
-            note = await imports.look_up(name, reader, is_patient=is_patient or is_snapshot)
+            note = await imports.look_up(
+                name, reader, waits_for_slow_regions=waits_for_slow_regions or is_snapshot
+            )
         catalogue = api.machine().catalogue
         if catalogue.to_mount(name, digest):
             return

@@ -52,7 +52,7 @@ _PULL: Final = "/prism.image.v1.ImageService/PullImage"
 _PULLS_MAX: Final = 16
 #: Maximum nodes that are asked to confirm a shared image. The next is asked only after a failure.
 _WITNESSES_MAX: Final = 3
-#: The error reasons of a registry that does not have a name.
+#: Error reasons that mean that the image is not in the registry.
 _NOT_IN_REGISTRY: Final = ("IMAGE_NOT_FOUND", "IMAGE_DENIED")
 #: How often another region is asked while it computes the digest of a snapshot.
 _POLL_INTERVAL_S: Final = 0.25
@@ -69,7 +69,7 @@ class PullHandler:
     async def serve(
         self, request: pb.PullImageRequest, machine: Machine, owner: str, context: Context
     ) -> None:
-        """Pull an image or a snapshot of an owner, and write the progress of each node."""
+        """Pull an owner's image or snapshot, and stream each node's progress to the client."""
         if request.node and request.all_nodes:
             raise InvalidArgumentError("node: must be empty with all_nodes", field="node")
         # Only the leader serves this: the nodes may ask it for data, so the leader must know that
@@ -88,7 +88,7 @@ class PullHandler:
         if not nodes:
             return
         has_no_registry = request.image.startswith((SNAPSHOT, "localhost/"))
-        row, note = await self._look_up(name, nodes[0], is_patient=has_no_registry)
+        row, note = await self._look_up(name, nodes[0], waits_for_slow_regions=has_no_registry)
         if request.shared and (row is None or row.kind is Kind.PULLED):
             row = await self._share(name, nodes[0], context, is_trusted=bool(request.node))
             nodes = [
@@ -104,7 +104,7 @@ class PullHandler:
             except PrismError as error:
                 # The registry has failed, so it is now worth waiting for a slow region.
                 if note and not has_no_registry:
-                    row, note = await self._look_up(name, nodes[0], is_patient=True)
+                    row, note = await self._look_up(name, nodes[0], waits_for_slow_regions=True)
                 if row is None:
                     if error.reason in _NOT_IN_REGISTRY and (
                         similar := nearest_name(machine, name)
@@ -117,14 +117,14 @@ class PullHandler:
             await self._pull(wanted, name, nodes, RemainingQuota(), context, request.all_nodes)
 
     async def _look_up(
-        self, name: str, node: NodeRow, *, is_patient: bool
+        self, name: str, node: NodeRow, *, waits_for_slow_regions: bool
     ) -> tuple[SavedRow | None, str]:
-        """Return the latest object with a name, also of another region, and the `Search.note`."""
+        """Return the latest object with this name in any region, and a note for error messages."""
         row = self._api.machine().catalogue.resolve(name)
         while row is None or (row.origin and row.name == name):
             try:
-                waits = is_patient or row is not None
-                note = await self._copies.imports.look_up(name, node, is_patient=waits)
+                waits = waits_for_slow_regions or row is not None
+                note = await self._copies.imports.look_up(name, node, waits_for_slow_regions=waits)
                 return self._api.machine().catalogue.resolve(name), note
             except PrismError as error:
                 if error.reason != CopyInProgressError.reason:
@@ -136,14 +136,20 @@ class PullHandler:
         self, request: pb.PullImageRequest, name: str, nodes: list[NodeRow], context: Context
     ) -> None:
         """Let nodes get an image from its registry, for their caches."""
-        async with self._quota.image(self._api.machine(), current_project(), request.image) as room:
+        async with self._quota.image(
+            self._api.machine(), current_project(), request.image
+        ) as remaining_quota:
             wanted = pb.PullImageRequest(
-                image=name, accept_cached=request.accept_cached, size_bytes_max=room.bytes_max
+                image=name,
+                accept_cached=request.accept_cached,
+                size_bytes_max=remaining_quota.bytes_max,
             )
-            pulled = await self._pull(wanted, name, nodes, room, context, request.all_nodes)
+            pulled = await self._pull(
+                wanted, name, nodes, remaining_quota, context, request.all_nodes
+            )
         # If the registry fails later, other nodes can get the image from the nodes that have pulled
         # it.
-        if len(room.pulled) == 1:
+        if len(remaining_quota.pulled) == 1:
             image, node = pulled[0]
             records.check_ids(node.name, image.digest)
             self._copies.first_pulls.note(node, name, image.digest)
@@ -180,8 +186,10 @@ class PullHandler:
         finally:
             await ask_some((node, *witnesses), lambda each: records.drop_copy(api, each, name))
 
-    async def keep_equal(self, row: SavedRow, node: NodeRow, context: Context) -> SavedRow:
-        """Return the row of a new image, with `previous` set if an equal image has its name.
+    async def reuse_identical_image(
+        self, row: SavedRow, node: NodeRow, context: Context
+    ) -> SavedRow:
+        """Return the new image's row. Set `previous` if an identical image has the same name.
 
         In that case, the node creates a replica of the existing object from its own data. Replacing
         the object would leave a single replica for a while.
@@ -253,7 +261,7 @@ class PullHandler:
         request: pb.PullImageRequest,
         name: str,
         nodes: list[NodeRow],
-        room: RemainingQuota,
+        remaining_quota: RemainingQuota,
         context: Context,
         reports_failures: bool,
     ) -> list[tuple[pb.Image, NodeRow]]:
@@ -274,7 +282,7 @@ class PullHandler:
                 async for response in pass_on(call, node.name):
                     await check_answer(response, node.name)
                     if response.HasField("image"):
-                        room.pulled.add(response.image.digest)
+                        remaining_quota.pulled.add(response.image.digest)
                         pulled[node.id] = response.image, node
                         confirm(self._api.machine(), response.image)
                         response.image.references[:] = {*response.image.references, shown}

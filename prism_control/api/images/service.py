@@ -355,7 +355,7 @@ class ImageServicer(image_pb2_grpc.ImageServiceServicer):
             with known_as(name):
                 image: image_pb2.Image = await call_agent(call, node.name)
             saved = records.image_row(self._api, lease, name, image, node)
-            saved = await self._pulls.keep_equal(saved, node, context)
+            saved = await self._pulls.reuse_identical_image(saved, node, context)
             await self._quota.record(FinishSave(lease, (saved,)))
         return as_saved(image, saved)
 

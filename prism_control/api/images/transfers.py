@@ -103,8 +103,10 @@ class ImageTransferServicer(
                 await save_step(self._api, name, self._copies.pulling)
             if not self._api.machine().catalogue.reference_of(name):
                 # If the node will try a registry next, do not delay it by waiting for slow regions.
-                is_patient = after_registry or name.startswith(SNAPSHOT)
-                note = await self._copies.imports.look_up(name, reader, is_patient=is_patient)
+                waits_for_slow_regions = after_registry or name.startswith(SNAPSHOT)
+                note = await self._copies.imports.look_up(
+                    name, reader, waits_for_slow_regions=waits_for_slow_regions
+                )
             if not self._api.machine().catalogue.reference_of(name):
                 error = sources.not_found(name, note)
                 if after_registry and (similar := nearest_name(machine, name)):

@@ -179,7 +179,9 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         if request.here_only:
             raise not_found(name)
         wanted = pb.GetSnapshotRequest(name=request.name)
-        search = await self._regions.search(machine, owner, "GetSnapshot", wanted, is_patient=True)
+        search = await self._regions.search(
+            machine, owner, "GetSnapshot", wanted, waits_for_slow_regions=True
+        )
         if search.found is None:
             raise not_found(name, search.note)
         return without_owners(search.found[0])

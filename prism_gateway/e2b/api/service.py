@@ -37,8 +37,8 @@ from prism_gateway.e2b.lifecycle import (
     TIMEOUT_DEFAULT_S,
     get_retention,
     pause,
-    set_end,
     set_retention,
+    set_timeout_deadline,
     timeout_end_of,
 )
 from prism_gateway.e2b.records import read_record, timeout_labels
@@ -180,7 +180,7 @@ class SandboxApi:
             await handle.start()
         end = datetime.now(UTC) + timedelta(seconds=timeout_s)
         if not is_running or (timeout_end_of(sandbox) or end) < end:
-            await set_end(connection, sandbox, end)
+            await set_timeout_deadline(connection, sandbox, end)
         return JSONResponse(
             await describe_access(connection, sandbox, self._settings), 200 if is_running else 201
         )
@@ -192,7 +192,9 @@ class SandboxApi:
         if timeout_s is None:
             raise RefusedError(400, "timeout: missing")
         sandbox = await get_sandbox(connection, request.path_params["id"])
-        await set_end(connection, sandbox, datetime.now(UTC) + timedelta(seconds=timeout_s))
+        await set_timeout_deadline(
+            connection, sandbox, datetime.now(UTC) + timedelta(seconds=timeout_s)
+        )
         return Response(status_code=204)
 
     async def _refresh(self, request: Request) -> Response:
@@ -203,7 +205,7 @@ class SandboxApi:
         sandbox = await get_sandbox(connection, request.path_params["id"])
         end = datetime.now(UTC) + timedelta(seconds=duration_s)
         if (timeout_end_of(sandbox) or end) < end:
-            await set_end(connection, sandbox, end)
+            await set_timeout_deadline(connection, sandbox, end)
         return Response(status_code=204)
 
     async def _pause(self, request: Request) -> Response:

@@ -15,7 +15,7 @@ from prism_contract.names import shorten
 from prism_gateway.e2b.envd import bodies
 from prism_gateway.e2b.envd.call import SandboxCall
 from prism_gateway.e2b.envd.filesystem import METADATA
-from prism_gateway.e2b.envd.owners import give_to_user, make_directories, may_write
+from prism_gateway.e2b.envd.owners import chown_to_user, make_directories, may_write
 from prism_gateway.e2b.file_streams import send_file, write_file
 from prism_gateway.hosts import Headers
 from prism_gateway.responses import Receive, RefusedError, Send, read_chunks, send_response
@@ -104,7 +104,7 @@ async def _write(
     )
     info = await write_file(call.connection, first, chunks)
     if needs_root:
-        await give_to_user(call, info.path)
+        await chown_to_user(call, info.path)
     written = {"path": info.path, "name": posixpath.basename(info.path), "type": "file"}
     return {**written, "metadata": metadata} if metadata else written
 

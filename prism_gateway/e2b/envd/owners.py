@@ -25,11 +25,12 @@ async def make_directories(call: SandboxCall, path: str) -> pb.FileInfo:
     """Create a directory with its parents, unless it exists. The new ones belong to the user.
 
     Args:
-        call: The call.
+        call: The E2B request, with its sandbox, user and connection.
         path: The path, as `resolve` has returned it.
     """
     info: pb.FileInfo
-    # Usually the directory exists, and a call that writes would be a step in the history.
+    # Stat first: the directory usually exists, and a write would add a step to the sandbox's
+    # history.
     stat_request = pb.StatFileRequest(sandbox=call.sandbox, path=path, user=call.user)
     try:
         info = await call.connection.call(lambda stubs: stubs.sandboxes.StatFile, stat_request)
@@ -55,7 +56,7 @@ async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> boo
     """Return whether the user is certainly allowed to create or replace a file.
 
     Args:
-        call: The call.
+        call: The E2B request, with its sandbox, user and connection.
         path: The file.
         directory: The directory that contains it.
     """
@@ -77,7 +78,7 @@ async def may_write(call: SandboxCall, path: str, directory: pb.FileInfo) -> boo
     return bool(found.owner == call.user)
 
 
-async def give_to_user(call: SandboxCall, path: str) -> None:
+async def chown_to_user(call: SandboxCall, path: str) -> None:
     """Change the owner of a file to the user."""
     await _run_as_root(call, "chown", "-h", "--", _owner(call.user), path, check=True)
 

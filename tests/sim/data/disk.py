@@ -173,7 +173,7 @@ def index_layer(draft: Draft, archive: Iterable[bytes], check: Callable[[int], N
 class Mounts:
     """Replaces `LayerFiles`. A mounted layer is the id of its blob."""
 
-    problem = ""
+    unpack_reason = ""
 
     def __init__(self, *_: object) -> None:
         pass

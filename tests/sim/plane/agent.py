@@ -91,7 +91,7 @@ class _Volumes:
     def find_unlisted(self, _volume_ids: set[str]) -> list[str]:
         return []
 
-    take_unlisted = find_unlisted
+    rename_unlisted_for_removal = find_unlisted
 
 
 class SimAgent:

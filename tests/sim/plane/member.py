@@ -112,7 +112,7 @@ class SimMember:
     @property
     def is_leader(self) -> bool:
         """Whether the member is the leader and serves requests."""
-        return self.is_running and self.driver is not None and self.driver.leads
+        return self.is_running and self.driver is not None and self.driver.is_ready_leader
 
     # ── Start and stop ───────────────────────────────────────────────────────────────────────
 

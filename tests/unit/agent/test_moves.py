@@ -108,7 +108,10 @@ async def test_a_late_removal_does_not_hit_a_volume_that_has_arrived_again(tmp_p
         volumes.path("vol-1").parent.mkdir()
         volumes.path("vol-1").write_bytes(b"of a move that was cancelled")
         # The thread for the first list is still busy with a large file.
-        first, second = volumes.take_unlisted(()), volumes.take_unlisted(())
+        first, second = (
+            volumes.rename_unlisted_for_removal(()),
+            volumes.rename_unlisted_for_removal(()),
+        )
         volumes.remove(second)
         request.volume_bytes["vol-1"] = 65 * MIB
         await moves.receive(request)

@@ -58,7 +58,7 @@ _Body: TypeAlias = bytes | Iterator[bytes] | None
 
 
 class RegistryClient:
-    """A repository. Methods block, and can run in any thread.
+    """A client for one repository of a registry. Methods block, and can run in any thread.
 
     Args:
         address: The registry, as HOST or HOST:PORT.
@@ -67,7 +67,7 @@ class RegistryClient:
         registries: The node's registry settings.
         owner: The project whose credentials to use first, as in `OwnedName`.
         project_only: Whether to use only the project's credentials.
-        subject: Prefix of error messages; empty means the name of the repository.
+        error_prefix: Prefix of error messages; empty means the name of the repository.
         timeout_s: Time without a response after which the registry counts as unreachable.
     """
 
@@ -80,11 +80,11 @@ class RegistryClient:
         *,
         owner: str = "",
         project_only: bool = False,
-        subject: str = "",
+        error_prefix: str = "",
         timeout_s: float = _TIMEOUT_S,
     ) -> None:
         self.name = f"{address}/{repository}"
-        self._subject = subject or f"registry {self.name}"
+        self._error_prefix = error_prefix or f"registry {self.name}"
         self._timeout_s = timeout_s
         self._address = address
         self._repository = repository
@@ -206,7 +206,7 @@ class RegistryClient:
                     return
             raise ConnectionResetError
 
-    def read_any_manifest(self, tag: str) -> bytes | None:
+    def read_manifest_or_index(self, tag: str) -> bytes | None:
         """Return the manifest or the index with a tag or a digest; None if there is none.
 
         Raises:
@@ -301,7 +301,8 @@ class RegistryClient:
             address = urllib.parse.urljoin(f"{origin}v2/{self._repository}/", path)
             if "/manifests/" in address:
                 headers = {**headers, "Accept": _ACCEPTED_MANIFEST_TYPES}
-            # A stream cannot be sent again. The request that began its upload has logged in.
+            # A stream cannot be sent again. The earlier POST that started the upload has already
+            # authenticated.
             for may_log_in in (not isinstance(data, Iterator), False):
                 if self._authorization and address.startswith(origin):
                     headers = {**headers, "Authorization": self._authorization}
@@ -384,14 +385,14 @@ class RegistryClient:
             )
         if response.status_code == 429:
             return RegistryError(
-                f"{self._subject}: the registry limits the number of pulls: wait, or log in with "
-                "`prismctl image login`",
+                f"{self._error_prefix}: the registry limits the number of pulls: wait, or log in "
+                "with `prismctl image login`",
                 reason="REGISTRY_BUSY",
             )
         # After a redirect, another server can have written the text. So the text is only logged.
         text = _read(response, 200).decode(errors="replace")
         logger.info("a registry refuses", extra={"registry": self.name, "answer": text})
-        message = f"{self._subject}: the registry responds with status {response.status_code}"
+        message = f"{self._error_prefix}: the registry responds with status {response.status_code}"
         if response.status_code >= 500:
             return RegistryError(f"{message}: try again", retry_after_s=_RETRY_S)
         return ImageError(message)
@@ -400,7 +401,7 @@ class RegistryClient:
         """Return the error for a failed connection, without anything that a server has sent."""
         logger.info("a registry cannot be used", extra={"registry": self.name, "error": str(cause)})
         if isinstance(cause, ConnectionResetError | BrokenPipeError | ssl.SSLEOFError):
-            text = f"{self._subject}: the connection to the registry broke: try again"
+            text = f"{self._error_prefix}: the connection to the registry broke: try again"
             return RegistryError(text, retry_after_s=_RETRY_S)
         if isinstance(cause, ssl.SSLCertVerificationError):
             text = (
@@ -422,7 +423,7 @@ class RegistryClient:
         return self._error(text, RegistryError)
 
     def _error(self, text: str, kind: type[ImageError]) -> ImageError:
-        return kind(f"{self._subject}: {text}")
+        return kind(f"{self._error_prefix}: {text}")
 
 
 def _read(response: "Response", size_max: int) -> bytes:

@@ -24,7 +24,7 @@ from prism_agent.reconciler.actions import (
     Save,
     Start,
     Stop,
-    Update,
+    UpdateRecord,
 )
 from prism_agent.reconciler.core import Reconciler
 from prism_agent.reconciler.model import BUSY, UP, Desired, Phase, Sandbox, WantedSandbox
@@ -365,5 +365,5 @@ def test_projects_start_their_sandboxes_in_turn() -> None:
 def test_a_sandbox_without_processes_gets_its_new_deadline(desired: Desired) -> None:
     reconciler = ready(replace(assignment(), expire_time_s=100.0))
     later = replace(assignment(desired=desired), expire_time_s=900.0)
-    assert Update("a") in reconciler.assign(1, [later], False)
+    assert UpdateRecord("a") in reconciler.assign(1, [later], False)
     assert reconciler.sandboxes["a"].wanted.expire_time_s == 900.0

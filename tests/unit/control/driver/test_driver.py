@@ -116,7 +116,7 @@ class Node:
             self.store.close()
 
     async def until_leader(self) -> None:
-        while not self.driver.leads:
+        while not self.driver.is_ready_leader:
             await self.driver.changed.wait()
 
     async def elect(self) -> None:
@@ -291,7 +291,7 @@ async def test_losing_leadership_fails_pending_writes_as_unknown(tmp_path: Path)
         with pytest.raises(OutcomeUnknownError) as caught:
             await waiting
         assert caught.value.retry_after_s
-        assert not driver.leads
+        assert not driver.is_ready_leader
         with pytest.raises(NotLeaderError):
             await node.create("b")
 
@@ -304,6 +304,6 @@ async def test_leader_with_a_hanging_disk_stops_serving(tmp_path: Path) -> None:
         node.disk.responds.clear()
         with pytest.raises(OutcomeUnknownError, match="disk does not respond"):
             await node.create("a")
-        assert not driver.leads
+        assert not driver.is_ready_leader
         node.disk.responds.set()
         await until(lambda: not driver.stalled)

@@ -159,7 +159,7 @@ async def test_chunks_stay_while_the_leader_knows_no_replica(
         with pytest.raises(OSError, match=os.strerror(errno.EIO)):
             await check_files(image, "mnop")
         assert before <= chunk_names(node, image)
-        assert "more space" in node.store.failed_read(image.digest, time.time(), 0)
+        assert "more space" in node.store.read_failure_reason(image.digest, time.time(), 0)
         leader.has_replica = True
         await check_files(image, "mnop")
 

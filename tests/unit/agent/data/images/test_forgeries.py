@@ -80,7 +80,7 @@ async def test_a_node_that_loads_whole_images_takes_the_layers_of_the_registry_i
 ) -> None:
     forge(store, "a file")
     async with run_node(tmp_path, other, store.settings) as node:
-        hooks, node.store.files.problem = watch(node.store), "a test"
+        hooks, node.store.files.unpack_reason = watch(node.store), "a test"
         image = await node.store.pull(registry.push(tmp_path / "layout", "lazy:1"))
         assert await read_file(image, "a") == FILES["a"]
         assert node.store.record(image).is_complete

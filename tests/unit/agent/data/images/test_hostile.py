@@ -58,7 +58,7 @@ def outside(tmp_path: Path) -> Path:
 async def test_layer_cannot_reach_files_of_the_host(
     store: ImageStore, push: Push, outside: Path, *, is_unpacked: bool
 ) -> None:
-    secret, store.files.problem = outside / "secret", "a test" * is_unpacked
+    secret, store.files.unpack_reason = outside / "secret", "a test" * is_unpacked
     for name, members in attacks(outside).items():
         with contextlib.suppress(ImageUnusableError):
             assert read(await store.pull(push(*members)), "mine") is None, name

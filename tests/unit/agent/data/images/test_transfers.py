@@ -403,7 +403,7 @@ async def test_node_that_cannot_mount_gets_all_and_unpacks_it(
     other: OtherNode, tmp_path: Path
 ) -> None:
     async with run_node(tmp_path, other) as node:
-        node.store.files.problem = "a test"
+        node.store.files.unpack_reason = "a test"
         image, other.fault = await node.fetch(), "fail"
         assert {name: await read_file(image, name) for name in FILES} == FILES
         assert not servers(tmp_path)

@@ -17,7 +17,7 @@ from prism.agent.v1 import downloads_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.network.downloads import archive, manager, recording
-from prism_agent.network.downloads.store import AnswerStore
+from prism_agent.network.downloads.store import ResponseStore
 from prism_agent.network.policy import Policy
 from prism_agent.network.proxy import host_sniffing, store_link
 from prism_agent.network.proxy.store_link import Head, Link
@@ -56,7 +56,7 @@ class Node:
         self.cluster, self.logs = AsyncMock(), MagicMock()
         self.cluster.find.return_value = pb.FindAnswerResponse()
         self.logs.read = AsyncMock(return_value=sandbox_pb2.ListConnectionsResponse())
-        self.answers = AnswerStore(directory, 1 << 20)
+        self.answers = ResponseStore(directory, 1 << 20)
         images = images_with(lambda: archive.Listing({}, 2))
         self.downloads = manager.DownloadManager(
             self.answers, images, AsyncMock(), self.cluster, SecretStore(), self.logs

@@ -5,19 +5,19 @@ from pathlib import Path
 import pytest
 
 from prism_agent.network.downloads.store import (
-    Answer,
-    AnswerFailedError,
-    AnswerStore,
-    Label,
+    CachedResponse,
     NoRoomError,
+    ResponseFailedError,
+    ResponseLabel,
+    ResponseStore,
 )
 from prism_agent.network.proxy.store_link import Head
 
 LIMIT = 100_000
 
 
-async def put(store: AnswerStore, owner: str, key: str, size: int = 10_000) -> Answer:
-    answer = store.begin(Label(f"{owner}//cache", key, "sb-1"))
+async def put(store: ResponseStore, owner: str, key: str, size: int = 10_000) -> CachedResponse:
+    answer = store.begin(ResponseLabel(f"{owner}//cache", key, "sb-1"))
     with store.holding(answer):
         try:
             store.start(answer, Head(200, []))
@@ -28,14 +28,14 @@ async def put(store: AnswerStore, owner: str, key: str, size: int = 10_000) -> A
     return answer
 
 
-def kept(store: AnswerStore, owner: str) -> str:
+def kept(store: ResponseStore, owner: str) -> str:
     return "".join(key for key in "abcdefghij" if store.find(f"{owner}//cache", key))
 
 
 async def test_a_project_gets_half_of_the_store_and_pushes_out_only_larger_ones(
     tmp_path: Path,
 ) -> None:
-    store = AnswerStore(tmp_path, LIMIT)
+    store = ResponseStore(tmp_path, LIMIT)
     for owner, keys in (("small", "ab"), ("greedy", "abcdefghij"), ("late", "abcdefghij")):
         for key in keys:
             await put(store, owner, key)
@@ -47,7 +47,7 @@ async def test_a_project_gets_half_of_the_store_and_pushes_out_only_larger_ones(
 
 
 async def test_answers_in_use_stay_and_count(tmp_path: Path) -> None:
-    store = AnswerStore(tmp_path, LIMIT)
+    store = ResponseStore(tmp_path, LIMIT)
     first = await put(store, "team", "a", 45_000)
     with store.holding(first):
         store.drop(first)
@@ -58,26 +58,26 @@ async def test_answers_in_use_stay_and_count(tmp_path: Path) -> None:
 
 
 async def test_the_next_agent_has_only_complete_answers(tmp_path: Path) -> None:
-    store = AnswerStore(tmp_path, 100 * LIMIT)
+    store = ResponseStore(tmp_path, 100 * LIMIT)
     await put(store, "team", "a", 600_000)
-    half = store.begin(Label("team//cache", "b", "sb-1"))
+    half = store.begin(ResponseLabel("team//cache", "b", "sb-1"))
     store.start(half, Head(200, []))
     await store.write(half, b"b" * 2_000_000)
 
-    store = AnswerStore(tmp_path, 100 * LIMIT)
+    store = ResponseStore(tmp_path, 100 * LIMIT)
     (answer,) = await store.recover()
     assert b"".join([each async for each in answer.read(0, -1, None)]) == b"a".ljust(600_000)
     # A power failure has damaged a chunk.
     for path in tmp_path.glob("pool/*/*"):  # noqa: ASYNC240  # a few files
         path.write_bytes(b"x" * path.stat().st_size)
-    with pytest.raises(AnswerFailedError):
+    with pytest.raises(ResponseFailedError):
         await anext(answer.read(0, -1, None))
     assert kept(store, "team") == ""
 
 
 async def test_a_reader_gets_the_last_byte_only_when_the_answer_is_stored(tmp_path: Path) -> None:
-    store = AnswerStore(tmp_path, LIMIT)
-    answer = store.begin(Label("cache", "a", "sb-1"))
+    store = ResponseStore(tmp_path, LIMIT)
+    answer = store.begin(ResponseLabel("cache", "a", "sb-1"))
     store.start(answer, Head(200, [], 4))
     await store.write(answer, b"abcd")
     body = answer.read(0, 4, None)

@@ -137,7 +137,7 @@ async def test_last_uses_outlast_a_restart_and_a_damaged_file_does_no_harm(tmp_p
     uses = bench.authority.last_uses
     uses.forget_removed(bench.table)
     async with asyncio.TaskGroup() as tasks:
-        saving = tasks.create_task(uses.keep_saved())
+        saving = tasks.create_task(uses.save_periodically())
         await asyncio.sleep(0)  # it has begun
         saving.cancel()
     assert uses.times_s.keys() == {"id-root"}

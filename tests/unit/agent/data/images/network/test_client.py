@@ -39,7 +39,7 @@ def test_a_redirect_gets_neither_the_token_nor_cookies() -> None:
                 self.answer(401, WWW_Authenticate=realm)
 
     with run_server(Storage) as storage, run_server(Registry) as registry:
-        assert client_of(registry, storage).read_any_manifest("1") == b"manifest"
+        assert client_of(registry, storage).read_manifest_or_index("1") == b"manifest"
     assert not {"authorization", "cookie"} & {*received}
     assert "transfer-encoding" not in received  # S3 refuses that
 
@@ -50,7 +50,7 @@ def test_endless_redirects_end() -> None:
             self.answer(307, Location=self.path)
 
     with run_server(Circle) as registry, pytest.raises(ImageError, match="status 307"):
-        client_of(registry).read_any_manifest("1")
+        client_of(registry).read_manifest_or_index("1")
 
 
 def test_an_answer_is_not_decompressed() -> None:
@@ -62,7 +62,7 @@ def test_an_answer_is_not_decompressed() -> None:
             self.wfile.write(head % len(packed) + packed)
 
     with run_server(Bomb) as registry:
-        assert client_of(registry).read_any_manifest("1") == packed
+        assert client_of(registry).read_manifest_or_index("1") == packed
 
 
 def test_an_endless_answer_is_refused() -> None:
@@ -74,7 +74,7 @@ def test_an_endless_answer_is_refused() -> None:
                     self.wfile.write(bytes(1 << 16))
 
     with run_server(Endless) as registry, pytest.raises(ImageError, match="too large"):
-        client_of(registry).read_any_manifest("1")
+        client_of(registry).read_manifest_or_index("1")
 
 
 def test_the_agent_starts_without_the_http_client() -> None:
