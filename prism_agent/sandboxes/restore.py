@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import threading
 from pathlib import Path
 from typing import Final
 
@@ -178,12 +179,18 @@ class RestoreHandler:
         with contextlib.ExitStack() as stack:
             disk = self._state.journal.directory(record.sandbox_id) / DISK
             if disk.is_file():
-                descriptor = os.open(disk, os.O_RDONLY | os.O_CLOEXEC)
-                loop = asyncio.get_running_loop()
-                stack.callback(
-                    loop.call_later, _FREE_AFTER_S, loop.run_in_executor, None, os.close, descriptor
-                )
+                stack.callback(close_later, os.open(disk, os.O_RDONLY | os.O_CLOEXEC))
             await asyncio.to_thread(_remove_durably, disk)
+
+
+def close_later(descriptor: int) -> None:
+    """Close the descriptor of a removed disk after a delay, in a thread that does not delay exit.
+
+    This uses no timer of the event loop, which could fire after the loop's executor has shut down.
+    """
+    timer = threading.Timer(_FREE_AFTER_S, os.close, (descriptor,))
+    timer.daemon = True
+    timer.start()
 
 
 def _forget_files(record: Record) -> None:
