@@ -16,14 +16,13 @@ import pytest
 from tests.promises.table import ROOT, Promise
 
 FOUND: Final = "found"
-_NOT_COPIED: Final = shutil.ignore_patterns(".*", "node_modules", "build", "dist")
 
 
 def check(promises: Sequence[Promise]) -> Iterator[tuple[Promise, str]]:
     """Yield each promise with `FOUND`, or with the reason why its test does not guard it."""
     with tempfile.TemporaryDirectory(prefix="prism-mutants-") as directory:
         tree = Path(directory)
-        shutil.copytree(ROOT, tree, symlinks=True, ignore=_NOT_COPIED, dirs_exist_ok=True)
+        shutil.copytree(ROOT, tree, symlinks=True, ignore=_not_copied, dirs_exist_ok=True)
         # A test that fails anyway proves nothing. This also compiles the modules of the copy.
         before = _run(tree, *dict.fromkeys(each.test for each in promises))
         for promise in promises:
@@ -37,6 +36,12 @@ def check(promises: Sequence[Promise]) -> Iterator[tuple[Promise, str]]:
                 yield promise, "DOES NOT RUN HERE"
             else:
                 yield promise, _break(tree, promise, variables)
+
+
+def _not_copied(directory: str, names: list[str]) -> set[str]:
+    # Below the top, folders with these names are source: the gateway serves `console/dist`.
+    outputs = ("build", "dist") if Path(directory) == ROOT else ()
+    return shutil.ignore_patterns(".*", "node_modules", *outputs)(directory, names)
 
 
 def _break(tree: Path, promise: Promise, variables: dict[str, str]) -> str:
