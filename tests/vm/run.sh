@@ -114,7 +114,7 @@ else
     -virtfs "local,path=$scratch,mount_tag=scratch,security_model=none" \
     -nic none -display none -monitor none -serial stdio -no-reboot
 fi
-timeout --kill-after=10 "${TIMEOUT_S:-3600}" nice "$@" </dev/null &
+timeout --kill-after=10 "${TIMEOUT_S:-3600}" "$@" </dev/null &
 running=$!
 wait "$running" || true
 running=""
