@@ -1,6 +1,7 @@
 """Downloads in builds and with gVisor, and recordings that grow for long or lose their nodes."""
 
 import asyncio
+import contextlib
 import re
 import tarfile
 from collections.abc import Awaitable
@@ -79,9 +80,11 @@ async def test_a_recording_grows_by_more_saves_than_it_has_layers(world: World) 
         assert await curl(sandbox, *urls) == "".join(f"1{number}" for number in range(20))
 
     async def names() -> int:
-        records = (world.agents["one"].data_dir / "images/records").glob("*.json")
-        found = (re.findall(r'recordings/many:[^"]*":', each.read_text()) for each in records)
-        return sum(map(len, found))
+        count = 0
+        for file in (world.agents["one"].data_dir / "images/records").glob("*.json"):
+            with contextlib.suppress(FileNotFoundError):  # garbage collection has just removed it
+                count += len(re.findall(r'recordings/many:[^"]*":', file.read_text()))
+        return count
 
     await until_result(names, lambda count: count == 1)
 
