@@ -280,13 +280,14 @@ def _check_directory(
     for name in (path.rpartition(b"/")[2], *origin, *directory.files):
         if name in (b"", b".", b"..") or b"/" in name or 0 in name or len(name) > _NAME_BYTES_MAX:
             raise ValueError("a file has an invalid name")
+    # `_check_file` comes first: the functions of `stat` raise OverflowError for an invalid mode.
+    _check_file(directory.properties, is_allowed)
     if not stat.S_ISDIR(directory.properties.mode):
         raise ValueError("a directory has another type")
-    _check_file(directory.properties, is_allowed)
     for file in directory.files.values():
-        if stat.S_IFMT(file.mode & 0xFFFF) not in _KINDS and file != WHITEOUT:
-            raise ValueError("a file has an unknown type")
         _check_file(file, is_allowed)
+        if stat.S_IFMT(file.mode) not in _KINDS and file != WHITEOUT:
+            raise ValueError("a file has an unknown type")
 
 
 def _check_file(file: File, is_allowed: Callable[[bytes], bool]) -> None:
@@ -297,7 +298,7 @@ def _check_file(file: File, is_allowed: Callable[[bytes], bool]) -> None:
         and 0 <= file.size < 1 << 63
         and -(1 << 63) <= file.modified_ns < 1 << 64
         and file.link >= 0
-        and (stat.S_ISREG(file.mode & 0xFFFF) or not file.pieces)
+        and (stat.S_ISREG(file.mode) or not file.pieces)
         and 0 not in file.target
         and all(is_allowed(name) and 0 not in name for name, _ in file.attributes)
     )
