@@ -2,7 +2,7 @@
 
 import asyncio
 import contextlib
-import re
+import json
 import tarfile
 from collections.abc import Awaitable
 from pathlib import Path
@@ -75,18 +75,21 @@ async def test_a_recording_grows_by_more_saves_than_it_has_layers(world: World) 
             await sandbox.stop()
             await sandbox.delete()
 
+    def stored_objects() -> set[str]:
+        found = set[str]()
+        for agent in world.agents.values():
+            for file in (agent.data_dir / "images/records").glob("*.json"):
+                with contextlib.suppress(FileNotFoundError):  # garbage collection was faster
+                    found.update(json.loads(file.read_text()).get("names", ()))
+        return found
+
+    earlier = stored_objects()
     await asyncio.gather(record("one", urls[::2]), record("two", urls[1::2]))
     async with await world.create("replay:many") as sandbox:
         assert await curl(sandbox, *urls) == "".join(f"1{number}" for number in range(20))
 
-    async def names() -> int:
-        count = 0
-        for file in (world.agents["one"].data_dir / "images/records").glob("*.json"):
-            with contextlib.suppress(FileNotFoundError):  # garbage collection has just removed it
-                count += len(re.findall(r'recordings/many:[^"]*":', file.read_text()))
-        return count
-
-    await until_result(names, lambda count: count == 1)
+    # Of the 20 versions, the nodes keep only the last one.
+    await wait_until(lambda: len(stored_objects() - earlier) == 1)
 
 
 async def test_a_drain_keeps_what_a_sandbox_has_just_recorded(world: World) -> None:

@@ -271,8 +271,12 @@ async def test_a_sandbox_whose_snapshot_is_gone_loads_only_its_own_image(leader:
     other = leader.save("b.2//app:1", "n2", id=f"sha256:{'0' * 64}")
     row = leader.save("snapshot://a.1/gone", base=DIGEST)
     leader.hold("n2", row.parent)
+    leader.hold("n1", row.reference)
     leader.create_in_state(SandboxState.READY, image=row.name, project="a")
     leader.remove(row)
+    rows = leader.machine.catalogue.rows
+    assert row.reference not in rows
+    assert row.parent in rows  # otherwise, garbage collection would remove it from the nodes
     assert await read(leader, row.parent) == [b"chunk"]
     with pytest.raises(PermissionDeniedError):
         await read(leader, other.reference, other.id)
