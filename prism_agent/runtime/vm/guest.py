@@ -256,7 +256,6 @@ class VmGuest(ProcessGuest):
                 sync_guest(self._directory)
                 cgroups.freeze(name)
                 stack.callback(cgroups.thaw, name)
-            restore_header(self._location.disk)
             yield
 
 
