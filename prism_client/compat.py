@@ -28,6 +28,8 @@ async def wait_for(awaitable: Awaitable[Result], timeout_s: float | None) -> Res
         asyncio.TimeoutError: The time is up.
     """
     work = asyncio.ensure_future(awaitable)  # noqa: TID251  (it ends before this function)
+    # If the caller is cancelled or the time is up, nobody reads an error, and asyncio would log it.
+    work.add_done_callback(lambda _: work.cancelled() or work.exception())
     try:
         done, _ = await asyncio.wait((work,), timeout=timeout_s)
     finally:
