@@ -37,6 +37,10 @@ class Round:
     #: slowed the benchmark.
     load_average: float = 0.0
 
+    def __post_init__(self) -> None:
+        # `dataclasses.asdict` would turn the items of a Counter into its keys.
+        self.errors = dict(self.errors)
+
 
 @dataclass(slots=True)
 class Outcome:

@@ -1,7 +1,9 @@
 """Tests of the benchmark's statistics and reports."""
 
+from collections import Counter
+
 from prism_cli.bench.figures import Bar, Outcome, Round, percentile
-from prism_cli.bench.report import markdown, rows
+from prism_cli.bench.report import as_data, markdown, rows
 
 BARS = (Bar("created_per_s", "at least", 1800),)
 
@@ -37,3 +39,8 @@ def test_one_lost_sandbox_in_one_round_fails_the_run() -> None:
 def test_results_are_invalid_if_the_benchmark_used_too_much_cpu() -> None:
     one = outcome(Round({"created_per_s": 10}, client_cpu=0.95))
     assert rows(one)[1].figure == "invalid"
+
+
+def test_the_results_of_a_failed_round_have_the_number_of_each_error() -> None:
+    outcome = Outcome("overload", "", rounds=[Round({}, Counter(LOST=2))])
+    assert as_data({}, [outcome])["workloads"][0]["rounds"][0]["errors"] == {"LOST": 2}
