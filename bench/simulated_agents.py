@@ -32,7 +32,7 @@ from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
 from prism_agent.cluster.registration import registration_messages
-from prism_agent.cluster.session import WELCOME_TIMEOUT_S, Session
+from prism_agent.cluster.session import ACCEPT_TIMEOUT_S, WELCOME_TIMEOUT_S, Session
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.metrics import AgentMetrics
@@ -148,7 +148,9 @@ class ThinAgent:
                         stack.push_async_callback(channel.close)
                         call = agent_pb2_grpc.AgentGatewayStub(channel).Session()
                         stack.callback(call.cancel)
-                        first = await self._join(call)
+                        await self._join(call)
+                    async with asyncio.timeout(WELCOME_TIMEOUT_S):
+                        first = await call.read()
                     if first is not grpc.aio.EOF:
                         await self._serve(call, first.welcome)
                 except grpc.aio.AioRpcError as error:
@@ -161,13 +163,13 @@ class ThinAgent:
             if leader and leader != address:
                 candidates = [leader, *(each for each in candidates if each != leader)]
 
-    async def _join(self, call: Any) -> Any:
+    async def _join(self, call: Any) -> None:
         register = agent_pb2.Register(sandboxes=self._ready.values())
         register.MergeFrom(self._register)
-        async with asyncio.timeout(WELCOME_TIMEOUT_S):
+        async with asyncio.timeout(ACCEPT_TIMEOUT_S):
             for message in registration_messages(register):
                 await call.write(message)
-            return await call.read()
+            await call.initial_metadata()
 
     async def _serve(self, call: Any, welcome: agent_pb2.Welcome) -> None:
         self.is_connected = True

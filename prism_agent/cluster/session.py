@@ -48,8 +48,11 @@ from prism_daemon_base.cancellation import raise_if_cancelled
 
 logger = logging.getLogger(__name__)
 
-#: A control node that accepts the connection must send its welcome within this time.
-WELCOME_TIMEOUT_S: Final = 5.0
+#: A control node must accept or refuse a registration within this time.
+ACCEPT_TIMEOUT_S: Final = 5.0
+#: How long an accepted registration may wait for its welcome. After a change of leader, all agents
+#: register at once. One that gives up loses its place in the queue, and the leader works twice.
+WELCOME_TIMEOUT_S: Final = 60.0
 #: Maximum number of control node addresses that a leader can add.
 _ADDRESSES_MAX: Final = 32
 #: Heartbeats without an answer whose send times are kept.
@@ -231,10 +234,12 @@ class Session:
         call = stub.Session()
         try:
             sent_s = time.monotonic()
-            async with asyncio.timeout(WELCOME_TIMEOUT_S):
+            async with asyncio.timeout(ACCEPT_TIMEOUT_S):
                 devices = dict(self._node.capacity.devices)
                 for message in registration_messages(self._registration()):
                     await call.write(message)
+                await call.initial_metadata()
+            async with asyncio.timeout(WELCOME_TIMEOUT_S):
                 first = await _read(call)
             self._handle_welcome(first, address, sent_s)
             self._reports.resend()

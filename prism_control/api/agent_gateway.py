@@ -102,6 +102,8 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
             _validate(register)
             self._check_leads()
             self._authenticate(register, context)
+            # Tells the agent that it has found the leader, and should wait for its turn.
+            await context.send_initial_metadata(())
             await self._sessions.serve(register, request_iterator, context.write)
 
     @contextmanager

@@ -50,7 +50,6 @@ from prism_control.state.events import (
     SecretChanged,
     VolumeRemoved,
 )
-from prism_control.state.nodes import Inventory
 from prism_control.state.project_handlers import PROJECTS_MAX
 from prism_control.state.results import Refused
 
@@ -218,16 +217,12 @@ class Dispatcher:
                 f"node {register.name} exceeds its rate limit", retry_after_s=wait_s
             )
         self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
-        await self._admission.admit_registration(len(register.sandboxes))
-        self._check_leads(context)
-        # End the old session now, so that none of its inventory changes is proposed after this
-        # complete inventory.
-        if (previous := self._sessions.get(register.node_id)) is not None:
-            previous.end(WrongStateError(f"node {register.name} has opened another session"))
-        heartbeat_ms, lease_ms = context.liveness.intervals()
         inventory = InventoryTracker()
-        inventory.update(register.inventory)
-        await self._register(context, register, inventory.take_changes()[0], heartbeat_ms, lease_ms)
+        context.liveness.registration_started(register.node_id)
+        try:
+            heartbeat_ms, lease_ms = await self._register(context, register, inventory)
+        finally:
+            context.liveness.registration_ended(register.node_id, _monotonic_ms())
         session = self._open_session(context, register)
         session.inventory = inventory
         session.images = parse_images(agent_pb2.NodeImages(images=register.images))
@@ -244,13 +239,17 @@ class Dispatcher:
             raise session.error
 
     async def _register(
-        self,
-        context: LeaderContext,
-        register: agent_pb2.Register,
-        inventory: Inventory,
-        heartbeat_ms: int,
-        lease_ms: int,
-    ) -> None:
+        self, context: LeaderContext, register: agent_pb2.Register, inventory: InventoryTracker
+    ) -> tuple[int, int]:
+        """Commit a registration when it is its turn; return the node's (heartbeat_ms, lease_ms)."""
+        await self._admission.admit_registration(len(register.sandboxes))
+        self._check_leads(context)
+        # End the old session now, so that none of its inventory changes is proposed after this
+        # complete inventory.
+        if (previous := self._sessions.get(register.node_id)) is not None:
+            previous.end(WrongStateError(f"node {register.name} has opened another session"))
+        heartbeat_ms, lease_ms = context.liveness.intervals()
+        inventory.update(register.inventory)
         command = commands.RegisterNode(
             node_id=register.node_id,
             name=register.name,
@@ -263,15 +262,14 @@ class Dispatcher:
             lease_ms=lease_ms,
             heartbeat_ms=heartbeat_ms,
             reports=parse_reports(register.sandboxes),
-            inventory=inventory,
+            inventory=inventory.take_changes()[0],
         )
-        size = register.ByteSize()
-        context.liveness.registration_started(register.node_id, _monotonic_ms())
         async with asyncio.timeout(_REGISTER_TIMEOUT_S):
-            result = await context.submit(command, size)
+            result = await context.submit(command, register.ByteSize())
         if isinstance(result, Refused):
             raise result.error()
         context.liveness.registration_committed(register.node_id, _monotonic_ms())
+        return heartbeat_ms, lease_ms
 
     def _check_leads(self, context: LeaderContext) -> None:
         if self._context is not context:

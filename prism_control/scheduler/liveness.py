@@ -8,10 +8,14 @@ not run twice. The agent counts the lease from when it *sent* the heartbeat, and
 when it received it, which is later. A margin covers clocks that run at different speeds and the
 time that the agent needs to stop its sandboxes. The lease that counts is the one that was sent to
 the node and is stored in its row, not the one that this leader would send now.
+
+Time that the leader itself causes is not silence of a node: neither a stall of the leader, nor the
+time in which the node's registration waits for it.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
@@ -99,6 +103,8 @@ class Liveness:
         self.config = config or LivenessConfig()
         self._tick_ms = now_ms
         self._watched: dict[str, _WatchedNode] = {}
+        #: Node id → number of its registrations that have started and not ended.
+        self._registering: Counter[str] = Counter()
         for row in nodes:
             if row.state is not NodeState.LOST:
                 self._watched[row.id] = _WatchedNode(row, now_ms, None)
@@ -120,11 +126,19 @@ class Liveness:
         watched.silent_since_ms = max(watched.silent_since_ms, now_ms)
         return True
 
-    def registration_started(self, node_id: str, now_ms: int) -> None:
-        """Record that a registration is about to be proposed, so that no loss is proposed after it.
+    def registration_started(self, node_id: str) -> None:
+        """Record that a registration has arrived. Until it ends, the node keeps its state.
 
-        If the registration takes longer than a lease, the lease that it grants has already expired.
+        After a change of leader, it may wait for longer than a lease. And a loss that is proposed
+        after the registration would leave the agent with a lease on a LOST node.
         """
+        self._registering[node_id] += 1
+
+    def registration_ended(self, node_id: str, now_ms: int) -> None:
+        """Record that a registration is over, committed or not. Silence is counted from now on."""
+        self._registering[node_id] -= 1
+        if not self._registering[node_id]:
+            del self._registering[node_id]
         watched = self._watched.get(node_id)
         if watched is not None and not watched.loss_proposed:
             watched.silent_since_ms = max(watched.silent_since_ms, now_ms)
@@ -186,6 +200,8 @@ class Liveness:
 
     def _next_command(self, watched: _WatchedNode, now_ms: int) -> type[LivenessCommand] | None:
         row, silence_ms = watched.row, now_ms - watched.silent_since_ms
+        if row.id in self._registering:
+            return None
         suspect_ms = self.config.suspect_heartbeats * row.heartbeat_ms
         if silence_ms >= row.lease_ms + row.lease_ms // 10 + self.config.margin_ms:
             return LoseNode

@@ -70,6 +70,7 @@ class SessionCall:
         self._down = _Pipe(plane, member.name, agent.name)
         self._failure: grpc.aio.AioRpcError | None = None
         self._ended = asyncio.Event()
+        self._answered = asyncio.Event()
         self._server: asyncio.Task[None] | None = None
         self._is_started = False
         if not member.is_running:
@@ -119,7 +120,8 @@ class SessionCall:
         return self._failure.code()
 
     async def initial_metadata(self) -> Any:
-        """Return empty metadata."""
+        """Wait until the member has accepted the registration, or the call has ended."""
+        await self._answered.wait()
         return grpc.aio.Metadata()
 
     async def trailing_metadata(self) -> Any:
@@ -168,6 +170,7 @@ class SessionCall:
                 code, nothing, nothing if metadata is None else metadata, details=text
             )
             self._ended.set()
+            self._answered.set()
 
     # ── the member's side ────────────────────────────────────────────────────────────────────
 
@@ -189,6 +192,7 @@ class SessionCall:
 
         names = f"{self._agent.name}-{self._member.name}"
         self._plane.trace("register", names, len(first.register.sandboxes))
+        self._answered.set()
         try:
             await dispatcher.serve(first.register, requests(), write)
         except* (PrismError, TimeoutError) as group:

@@ -48,6 +48,9 @@ class AgentGatewayServicer(object):
 
         Only the leader accepts sessions. A follower ends the call with UNAVAILABLE and the reason
         NOT_LEADER; the ErrorInfo metadata "leader" has the API address of the leader.
+
+        The leader sends its initial metadata when it has accepted the registration. The welcome follows
+        when it is the agent's turn, which can take many seconds after a change of leader.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

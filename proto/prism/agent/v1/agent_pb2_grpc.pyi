@@ -46,6 +46,9 @@ class AgentGatewayStub:
 
     Only the leader accepts sessions. A follower ends the call with UNAVAILABLE and the reason
     NOT_LEADER; the ErrorInfo metadata "leader" has the API address of the leader.
+
+    The leader sends its initial metadata when it has accepted the registration. The welcome follows
+    when it is the agent's turn, which can take many seconds after a change of leader.
     """
     RenewCertificate: _grpc.UnaryUnaryMultiCallable[_agent_pb2.RenewCertificateRequest, _agent_pb2.RenewCertificateResponse]
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
@@ -70,6 +73,9 @@ class AgentGatewayAsyncStub(AgentGatewayStub):
 
     Only the leader accepts sessions. A follower ends the call with UNAVAILABLE and the reason
     NOT_LEADER; the ErrorInfo metadata "leader" has the API address of the leader.
+
+    The leader sends its initial metadata when it has accepted the registration. The welcome follows
+    when it is the agent's turn, which can take many seconds after a change of leader.
     """
     RenewCertificate: _aio.UnaryUnaryMultiCallable[_agent_pb2.RenewCertificateRequest, _agent_pb2.RenewCertificateResponse]  # type: ignore[assignment]
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
@@ -97,6 +103,9 @@ class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
 
         Only the leader accepts sessions. A follower ends the call with UNAVAILABLE and the reason
         NOT_LEADER; the ErrorInfo metadata "leader" has the API address of the leader.
+
+        The leader sends its initial metadata when it has accepted the registration. The welcome follows
+        when it is the agent's turn, which can take many seconds after a change of leader.
         """
 
     @_abc_1.abstractmethod

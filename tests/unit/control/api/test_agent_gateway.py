@@ -1,20 +1,26 @@
 """AgentGateway over gRPC: registration, authentication, and redirects to the leader."""
 
+import asyncio
+import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc.aio
 import pytest
 from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
 from prism_agent.cluster.registration import registration_messages
+from prism_agent.cluster.session import Session
+from prism_agent.storage.directory import DataDirectory
 from prism_contract import limits
 from prism_contract.errors import PrismError
 from prism_contract.rpc import channels, tls
 from prism_contract.rpc.tls import PeerRole
 from prism_control.api.agent_gateway import GatewayServicer
+from prism_control.batching.admission import AdmissionControl
 from prism_control.encoding.rows import node_proto
 from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_control.state.specs import ResourceAmounts
@@ -107,6 +113,39 @@ async def test_registration_with_many_sandboxes_arrives_in_parts(
     call.cancel()
     states = [control.machine.sandbox(key).state.name for key in ("first", "last", "gone")]
     assert states == ["READY", "READY", "LOST"]
+
+
+async def test_an_agent_keeps_its_place_in_the_queue_of_a_busy_leader_and_its_node_is_not_lost(
+    control: Control, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a change of leader, the registrations of all agents can take longer than a lease."""
+    arrivals = asyncio.Queue[None]()
+
+    async def wait_for_turn(*_: object) -> None:
+        arrivals.put_nowait(None)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(AdmissionControl, "admit_registration", wait_for_turn)
+    monkeypatch.setattr("prism_agent.cluster.session.ACCEPT_TIMEOUT_S", 0.3)
+    control.run(node_of(register()))
+    sandboxes = Mock(started=AsyncMock(), reports=list, reconciler=Mock(term=0))
+    with closing(DataDirectory(tmp_path)) as data:
+        async with _served(control) as address, asyncio.TaskGroup() as group:
+            session = Session([address], data, sandboxes, *(Mock() for _ in range(6)))
+            agent = group.create_task(session.run(register()))
+            await arrivals.get()
+            # On a busy machine, the leader may accept a first attempt too late.
+            for _ in range(4):
+                try:
+                    await asyncio.wait_for(arrivals.get(), 0.3 + limits.RECONNECT_MAX_S + 0.2)
+                except TimeoutError:
+                    break
+            else:
+                pytest.fail("the agent gives up again and again")
+            now_ms = int(1000 * time.monotonic())
+            ticks = range(now_ms, now_ms + 60_000, 500)
+            assert not any(control.liveness.tick(at_ms, 0) for at_ms in ticks)
+            agent.cancel()
 
 
 async def test_session_must_begin_soon_with_a_registration_of_limited_size(

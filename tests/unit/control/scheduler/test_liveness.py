@@ -112,11 +112,14 @@ def test_no_loss_is_proposed_after_a_registration_started():
     """Otherwise both would be committed, and the agent would have a lease on a LOST node."""
     leader = Leader()
     leader.until(LOSE_MS - 500)
-    leader.liveness.registration_started("n1", LOSE_MS - 10)
-    assert leader.liveness.tick(LOSE_MS, WALL) == []
+    leader.liveness.registration_started("n1")
+    leader.liveness.registration_started("n1")
+    leader.liveness.registration_ended("n1", leader.now_ms)
+    assert leader.until(4 * LOSE_MS) == [], "one registration still waits"
+    leader.liveness.registration_ended("n1", leader.now_ms)
     # If the loss was proposed first, heartbeats are refused until the registration is committed.
-    times = range(LOSE_MS + 500, 3 * LOSE_MS, 500)
+    times = range(4 * LOSE_MS, 6 * LOSE_MS, 500)
     now_ms = next(at for at in times if leader.liveness.tick(at, WALL))
-    assert now_ms >= 2 * LOSE_MS - 500
-    leader.liveness.registration_started("n1", now_ms)
+    assert now_ms == 5 * LOSE_MS
+    leader.liveness.registration_started("n1")
     assert not leader.liveness.record_heartbeat("n1", "i1", now_ms)
