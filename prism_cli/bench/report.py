@@ -15,8 +15,11 @@ from prism_cli.bench.figures import Bar, Outcome
 from prism_cli.files import errors_of, write_atomically
 from prism_contract import __version__
 
-#: Suffixes of figure names, and the units that are printed instead. `_per_s` also ends with `_s`.
-_UNITS: Final = {"_per_s": "/s", "_cores": " cores", "_ms": " ms", "_mb": " MB", "_s": " s"}
+#: Suffixes of figure names, and the units that are printed instead. The first match counts.
+_UNITS: Final = {
+    "_mb_per_s": " MB/s", "_per_s": "/s", "_ms": " ms", "_s": " s", "_cores": " cores",
+    "_percent": " %", "_kb": " kB", "_mb": " MB", "_mib": " MiB", "_gib": " GiB",
+}  # fmt: skip
 _FSYNC_SAMPLES: Final = 50
 _BLOCK: Final = b"x" * 4096
 
