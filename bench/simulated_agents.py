@@ -32,7 +32,12 @@ from prism.node.v1 import node_pb2
 from prometheus_client import CollectorRegistry
 
 from prism_agent.cluster.registration import registration_messages
-from prism_agent.cluster.session import ACCEPT_TIMEOUT_S, WELCOME_TIMEOUT_S, Session
+from prism_agent.cluster.session import (
+    ACCEPT_TIMEOUT_S,
+    SESSION_CHANNEL_OPTIONS,
+    WELCOME_TIMEOUT_S,
+    Session,
+)
 from prism_agent.data.disks.volumes import Volumes
 from prism_agent.data.images.credentials import Credentials
 from prism_agent.metrics import AgentMetrics
@@ -44,7 +49,7 @@ from prism_agent.storage.directory import DataDirectory
 from prism_agent.storage.journal import Journal
 from prism_contract.limits import RECONNECT_MAX_S, RECONNECT_MIN_S
 from prism_contract.names import generate_id
-from prism_contract.rpc.channels import CHANNEL_OPTIONS, open_channel
+from prism_contract.rpc.channels import open_channel
 from prism_contract.rpc.status import from_rpc_error
 from prism_daemon_base import process
 
@@ -62,7 +67,7 @@ CAPACITY = node_pb2.ResourceAmounts(
 )  # fmt: skip
 RUNTIME = node_pb2.RuntimeStatus(name="fake", ready=True, message=MESSAGE, version="1")
 #: As on real nodes. Otherwise, all agents of this process would share one.
-OWN_CONNECTION = (*CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
+OWN_CONNECTION = (*SESSION_CHANNEL_OPTIONS, ("grpc.use_local_subchannel_pool", 1))
 #: Number of agents that may connect at the same time. With more, the process is so busy that the
 #: agents miss the deadline of their registration.
 JOINING_MAX = 100

@@ -21,6 +21,11 @@ class NodeLease:
         self._lease_until_s: float | None = None
         self._fenced = False
 
+    @property
+    def has_expired(self) -> bool:
+        """Whether the node had a lease, and it was not renewed in time."""
+        return self._lease_until_s is not None and time.monotonic() >= self._lease_until_s
+
     def begin(self, lease_s: float, sent_s: float) -> None:
         """Start the lease of a new session, whose registration was sent at `sent_s`."""
         self._lease_s, self._lease_until_s = lease_s, None
@@ -52,7 +57,7 @@ class NodeLease:
         """Stop sandboxes each time the lease expires."""
         while True:
             now_s = time.monotonic()
-            if self._lease_until_s is not None and now_s >= self._lease_until_s:
+            if self.has_expired:
                 if not self._fenced:
                     self._fenced = True
                     logger.warning("the lease has expired: no answer from the leader")

@@ -41,7 +41,7 @@ from prism_contract import limits as common_limits
 from prism_contract.addresses import parse_address
 from prism_contract.errors import NodeLockedOutError, PrismError
 from prism_contract.rpc import tls
-from prism_contract.rpc.channels import open_channel
+from prism_contract.rpc.channels import CHANNEL_OPTIONS, open_channel
 from prism_contract.rpc.status import from_rpc_error
 from prism_daemon_base import tracing
 from prism_daemon_base.cancellation import raise_if_cancelled
@@ -53,6 +53,10 @@ ACCEPT_TIMEOUT_S: Final = 5.0
 #: How long an accepted registration may wait for its welcome. After a change of leader, all agents
 #: register at once. One that gives up loses its place in the queue, and the leader works twice.
 WELCOME_TIMEOUT_S: Final = 60.0
+#: The kernel of a frozen leader keeps the connection open. With these pings, the agent gives it up
+#: within 9 s, which leaves time to register with the next leader before the lease expires.
+_PING_OPTIONS: Final = {"grpc.keepalive_time_ms": 4000, "grpc.http2.ping_timeout_ms": 5000}
+SESSION_CHANNEL_OPTIONS: Final = tuple((dict(CHANNEL_OPTIONS) | _PING_OPTIONS).items())
 #: Maximum number of control node addresses that a leader can add.
 _ADDRESSES_MAX: Final = 32
 #: Heartbeats without an answer whose send times are kept.
@@ -188,7 +192,7 @@ class Session:
 
     async def _connect(self, address: str) -> bool:
         """Run a session with one control node; return whether it was the leader."""
-        channel = open_channel(address)
+        channel = open_channel(address, options=SESSION_CHANNEL_OPTIONS)
         self._certificate = tls.current_certificate()
         self.connected_to = ""
         failure: BaseException | None = None
@@ -212,6 +216,9 @@ class Session:
             text = remote.message or remote.reason
             leader = remote.metadata.get("leader", "")
             self.is_locked_out |= remote.reason == NodeLockedOutError.reason
+            if remote.reason == "UNAVAILABLE":
+                # Try it last: a control node that is frozen or cut off costs seconds each time.
+                self._candidates.sort(key=lambda each: each == address)
             if remote.reason == "UNAVAILABLE" and "Socket closed" in text and not tls.is_enabled():
                 text += "; if the cluster uses TLS, use the command of `prismctl invite agent`"
         elif isinstance(failure, TimeoutError):
@@ -395,6 +402,9 @@ class Session:
                 # it.
                 self.report_images()
         self._sandboxes.assign(batch.term, assignments, batch.complete)
+        if self._lease.has_expired:
+            # The batch may be older than the loss of this node.
+            self._sandboxes.lease_expired()
 
     async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
         """Send heartbeats until the node's devices or its certificate change."""

@@ -18,6 +18,8 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.max_send_message_length", limits.MESSAGE_BYTES_MAX),
     ("grpc.http2.max_frame_size", limits.FRAME_BYTES_MAX),
     ("grpc.keepalive_time_ms", limits.KEEPALIVE_S * 1000),
+    # In gRPC 1.76, this only limits the wait for TCP's acknowledgements. The answer to a ping may
+    # take a minute, which leaves time for a ping that is queued behind an upload on a slow link.
     ("grpc.keepalive_timeout_ms", 5000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),

@@ -14,6 +14,7 @@ from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
 from prism_contract.errors import (
+    AlreadyExistsError,
     InvalidArgumentError,
     NotLeaderError,
     PrismError,
@@ -217,12 +218,16 @@ class Dispatcher:
                 f"node {register.name} exceeds its rate limit", retry_after_s=wait_s
             )
         self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
-        inventory = InventoryTracker()
+        inventory, is_refused = InventoryTracker(), False
         context.liveness.registration_started(register.node_id)
         try:
             heartbeat_ms, lease_ms = await self._register(context, register, inventory)
+        except (AlreadyExistsError, WrongStateError):
+            is_refused = True
+            raise
         finally:
-            context.liveness.registration_ended(register.node_id, _monotonic_ms())
+            now_ms = _monotonic_ms()
+            context.liveness.registration_ended(register.node_id, now_ms, is_refused=is_refused)
         session = self._open_session(context, register)
         session.inventory = inventory
         session.images = parse_images(agent_pb2.NodeImages(images=register.images))
@@ -248,7 +253,7 @@ class Dispatcher:
         # complete inventory.
         if (previous := self._sessions.get(register.node_id)) is not None:
             previous.end(WrongStateError(f"node {register.name} has opened another session"))
-        heartbeat_ms, lease_ms = context.liveness.intervals()
+        heartbeat_ms, lease_ms = context.liveness.intervals(register.node_id)
         inventory.update(register.inventory)
         command = commands.RegisterNode(
             node_id=register.node_id,

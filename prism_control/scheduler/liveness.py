@@ -109,10 +109,16 @@ class Liveness:
             if row.state is not NodeState.LOST:
                 self._watched[row.id] = _WatchedNode(row, now_ms, None)
 
-    def intervals(self) -> tuple[int, int]:
-        """Return (heartbeat_ms, lease_ms) for the next agent that registers."""
+    def intervals(self, node_id: str) -> tuple[int, int]:
+        """Return (heartbeat_ms, lease_ms) for a node that registers now.
+
+        The lease of a node that is not LOST never becomes shorter, also if the cluster has shrunk:
+        an agent that does not receive its welcome still counts with its earlier lease.
+        """
         heartbeat_ms = self.config.heartbeat_ms(len(self._watched) + 1)
-        return heartbeat_ms, self.config.lease_ms(heartbeat_ms)
+        watched = self._watched.get(node_id)
+        earlier_ms = 0 if watched is None else watched.row.lease_ms
+        return heartbeat_ms, max(self.config.lease_ms(heartbeat_ms), earlier_ms)
 
     def record_heartbeat(self, node_id: str, incarnation: str, now_ms: int) -> bool:
         """Record a heartbeat. Return False if the node is unknown, LOST or has another incarnation.
@@ -134,13 +140,16 @@ class Liveness:
         """
         self._registering[node_id] += 1
 
-    def registration_ended(self, node_id: str, now_ms: int) -> None:
-        """Record that a registration is over, committed or not. Silence is counted from now on."""
+    def registration_ended(self, node_id: str, now_ms: int, *, is_refused: bool = False) -> None:
+        """Record that a registration is over, committed or not. Silence is counted from now on.
+
+        A refused registration does not end the silence, or the node could never become LOST.
+        """
         self._registering[node_id] -= 1
         if not self._registering[node_id]:
             del self._registering[node_id]
         watched = self._watched.get(node_id)
-        if watched is not None and not watched.loss_proposed:
+        if watched is not None and not watched.loss_proposed and not is_refused:
             watched.silent_since_ms = max(watched.silent_since_ms, now_ms)
 
     def registration_committed(self, node_id: str, now_ms: int) -> None:

@@ -30,6 +30,8 @@ from tests.ports import free_port
 _TESTS: Final = "tests/integration/agent/recovery"
 #: Long enough that connections break, but shorter than the lease of a node.
 _NODE_CUT_OFF_S: Final = 12.0
+#: Longer than a new leader waits before it declares a node lost.
+_LEADER_FROZEN_S: Final = 25.0
 #: A hundred times longer than on a hard disk under load.
 _SLOW_SYNC_S: Final = 4.0
 #: The other node has so many more sandboxes that new ones would start on the slow one.
@@ -159,6 +161,32 @@ async def node(cluster: ChaosCluster) -> float:
         await wait_until("the other sandbox continues", is_back)
         assert (await kept.exec("cat /opt/file")).stdout == "kept\n"
         await stub.DeleteSandbox(pb.DeleteSandboxRequest(sandbox=moved.id, request_id="end"))
+        return took_s
+
+
+@scenario("leader-stays-frozen", "until a new sandbox runs", 15)
+async def leader_stays_frozen(cluster: ChaosCluster) -> float:
+    """Freeze the leader for longer than a lease. Its kernel keeps the agents' connections open."""
+    await cluster.workers()
+    async with cluster.prism.create(on_node_loss="reschedule") as sandbox:
+        await sandbox.exec("echo kept > /opt/file", check=True)
+        stub, leader = cluster.sandboxes(cluster.followers()[0]), cluster.leader()
+        leader.signal(signal.SIGSTOP)
+        begin = time.monotonic()
+
+        async def has_new_leader() -> bool:
+            followers = [host for host in cluster.hosts.all if host is not leader]
+            return await asyncio.to_thread(lambda: any(host.leads for host in followers))
+
+        await wait_until("another control node leads", has_new_leader)
+        request = pb.CreateSandboxRequest(request_id="frozen", wait_until=pb.WAIT_UNTIL_READY)
+        new = await stub.CreateSandbox(request, timeout=60)
+        took_s = time.monotonic() - begin
+        await asyncio.sleep(_LEADER_FROZEN_S - took_s)
+        assert leader.is_stopped, "no effect"
+        await cluster.heal()
+        assert (await sandbox.exec("cat /opt/file")).stdout == "kept\n", "it has started again"
+        await stub.DeleteSandbox(pb.DeleteSandboxRequest(sandbox=new.id, request_id="thawed"))
         return took_s
 
 
@@ -385,6 +413,7 @@ SCENARIOS: Final = (
     agent,
     supervisor,
     node,
+    leader_stays_frozen,
     majority,
     _node_partition("node-cut-off", to_leader=True, to_node=True),
     _node_partition("node-hears-nothing", to_leader=False, to_node=True),

@@ -147,7 +147,7 @@ class Plane:
             mock.patch("prism_control.node.leader.Liveness", partial(Liveness, config=LIVENESS)),
             mock.patch(
                 "prism_agent.cluster.session.open_channel",
-                lambda address: SessionChannel(self, current_agent.get(), address),
+                lambda address, **_: SessionChannel(self, current_agent.get(), address),
             ),
             mock.patch("prism_agent.limits.LEASE_GRACE_S", SUPERVISORS_GRACE_S),
             # `SimMember` checks the version of each member instead.

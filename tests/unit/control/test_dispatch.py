@@ -5,6 +5,7 @@ import math
 
 import pytest
 from google.protobuf.timestamp_pb2 import Timestamp
+from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
@@ -31,6 +32,7 @@ from tests.unit.control.sessions import (
     Agent,
     Control,
     joined,
+    node_of,
     register,
 )
 from tests.unit.control.state.builders import create
@@ -308,3 +310,22 @@ async def test_a_node_may_send_so_much_per_second(
     for _ in range(100 * messages):
         pace.count("node", kind, items, size)
     assert 80 < pace.wait_s("node") < 91, "it may be ten seconds ahead"
+
+
+async def test_a_registration_does_not_shorten_the_lease_of_a_live_node(control: Control) -> None:
+    """The agent counts with its earlier lease if the welcome is lost."""
+    control.run(replace(node_of(register()), lease_ms=60_000))
+    assert (await Agent(control, register()).get("welcome")).lease.ToSeconds() == 60
+    control.run(commands.LoseNode(NODE_ID, "i1", 0))
+    assert (await Agent(control, register()).get("welcome")).lease.ToSeconds() == 15
+
+
+async def test_a_node_whose_registrations_are_refused_is_lost(control: Control) -> None:
+    other = node_of(register())
+    control.run(other)
+    control.run(replace(other, node_id="nd-00000000000000000002", name="other"))
+    renamed = register()
+    renamed.name = "other"
+    assert (await Agent(control, renamed).failure()).reason == "ALREADY_EXISTS"
+    due = [each for at_ms in range(0, 20_000, 500) for each in control.liveness.tick(at_ms, 0)]
+    assert NODE_ID in {each.node_id for each in due if isinstance(each, commands.LoseNode)}

@@ -170,6 +170,9 @@ async def test_lease_ends_only_sandboxes_that_may_be_rescheduled(
         await control_plane.create("sb-later", spec=moves)
         control_plane.acknowledges = False
         assert (await control_plane.wait_for("sb-later", FAILED)).reason == "LEASE_EXPIRED"
+        # It also stops one that is assigned after the end of the lease.
+        control_plane.assign("sb-too-late", spec=moves)
+        assert (await control_plane.wait_for("sb-too-late", FAILED)).reason == "LEASE_EXPIRED"
         assert await agent.sh("sb-stays", "echo on") == "on"
 
 
