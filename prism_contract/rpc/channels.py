@@ -18,9 +18,12 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
     ("grpc.max_send_message_length", limits.MESSAGE_BYTES_MAX),
     ("grpc.http2.max_frame_size", limits.FRAME_BYTES_MAX),
     ("grpc.keepalive_time_ms", limits.KEEPALIVE_S * 1000),
-    # In gRPC 1.76, this only limits the wait for TCP's acknowledgements. The answer to a ping may
-    # take a minute, which leaves time for a ping that is queued behind an upload on a slow link.
+    # In gRPC 1.76, this only limits the wait for TCP's acknowledgements, which the kernel of a
+    # frozen peer still sends.
     ("grpc.keepalive_timeout_ms", 5000),
+    # Long enough for a ping that is queued behind data on a slow link. Short enough that a client
+    # leaves a frozen control node before its command is killed (`DISCONNECT_GRACE_S`).
+    ("grpc.http2.ping_timeout_ms", 20_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.initial_reconnect_backoff_ms", int(limits.RECONNECT_MIN_S * 1000)),

@@ -14,6 +14,7 @@ import grpc.aio
 import pytest
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
+from prism_client import AsyncPrism
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import from_rpc_error
 from tests.chaos.cluster import SILENT_REGISTRY, ChaosCluster
@@ -188,6 +189,26 @@ async def leader_stays_frozen(cluster: ChaosCluster) -> float:
         assert (await sandbox.exec("cat /opt/file")).stdout == "kept\n", "it has started again"
         await stub.DeleteSandbox(pb.DeleteSandboxRequest(sandbox=new.id, request_id="thawed"))
         return took_s
+
+
+@scenario("command-through-frozen", "pause in the output of a command", 35)
+async def command_through_frozen(cluster: ChaosCluster) -> float:
+    """Freeze the control node through which a client follows a command.
+
+    The client must leave it before the node kills commands that have no client.
+    """
+    await cluster.workers()
+    victim = cluster.followers()[0]
+    async with (
+        AsyncPrism(",".join([victim.api, cluster.leader().api])) as prism,
+        prism.create() as sandbox,
+        counting(sandbox) as counter,
+    ):
+        victim.signal(signal.SIGSTOP)
+        await counter.wait_for_more(90)
+        assert victim.is_stopped and counter.gap_s > 1, "no effect"
+        await cluster.heal()
+        return counter.gap_s
 
 
 @scenario("majority", "until a create is refused", 10)
@@ -414,6 +435,7 @@ SCENARIOS: Final = (
     supervisor,
     node,
     leader_stays_frozen,
+    command_through_frozen,
     majority,
     _node_partition("node-cut-off", to_leader=True, to_node=True),
     _node_partition("node-hears-nothing", to_leader=False, to_node=True),
