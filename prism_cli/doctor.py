@@ -143,13 +143,12 @@ def _image_check() -> Check:
     modules = _read(f"/lib/modules/{os.uname().release}/modules.dep")
     missing = [it for it in ("erofs", "fuse") if it not in loaded and f"/{it}.ko" not in modules]
     if os.geteuid() != 0:
-        return Check("images", "OK", "without root, they are loaded completely and unpacked")
+        return Check("images", "OK", "without root, images are downloaded in full and unpacked")
     if missing:
-        message = (
-            f"the kernel has no {' and no '.join(missing)}: they are loaded completely and unpacked"
-        )
+        absent = " and ".join(missing)
+        message = f"the kernel lacks {absent}, so images are downloaded in full and unpacked"
         return Check("images", "WARNING", message)
-    return Check("images", "OK", "they are loaded on demand")
+    return Check("images", "OK", "images are loaded on demand")
 
 
 def _network_check() -> Check:
@@ -236,7 +235,7 @@ def _listens(program: str, port: int) -> bool:
 
 
 def _processes_of(program: str) -> set[int]:
-    """Return the ids of the processes of a program. An interpreter can come before its name."""
+    """Return the process ids of a program. Its name may be argv[1], after an interpreter."""
     return {
         each.pid
         for each in psutil.process_iter(["cmdline"])
@@ -264,7 +263,7 @@ def _unused_vm_check() -> Check:
     qemu = "QEMU" if shutil.which("qemu-system-x86_64") else "no QEMU"
     kvm = "a /dev/kvm, which is not tested" if os.path.exists("/dev/kvm") else "no /dev/kvm"
     advice = "to offer it, see --vm-accelerator of prism-agent"
-    return Check("runtime vm", "OK", f"not asked for; this machine has {qemu} and {kvm}; {advice}")
+    return Check("runtime vm", "OK", f"not enabled; this machine has {qemu} and {kvm}; {advice}")
 
 
 def _find_own_node(settings: Settings) -> node_pb2.Node | None:

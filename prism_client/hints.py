@@ -163,7 +163,7 @@ class _HintedType(ABCMeta):
             return type.__getattribute__(cls, name)  # raises the usual error
 
 
-class Hinted(metaclass=_HintedType):
+class HintsMixin(metaclass=_HintedType):
     """Base of the classes that `HINTS` names."""
 
     __slots__ = ()

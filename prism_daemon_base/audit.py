@@ -146,7 +146,7 @@ class AuditRecord:
         self._request_id = caller.request_id.get()
         self._client = caller.client.get()
         self._peer = str(context.peer())
-        self._http_client = caller.http_client()
+        self._http_client = caller.forwarded_for_addresses()
         names = context.auth_context().get("x509_common_name", ())
         self._certificate = b" ".join(names).decode(errors="replace")
 

@@ -33,7 +33,7 @@ REQUEST_ID: Final = "x-request-id"
 FORWARDED_FOR: Final = "x-forwarded-for"
 #: Metadata key of a control node's call to an agent. Its value is the name of the identity that
 #: makes the original call.
-NAME: Final = "prism-caller"
+CALLER_NAME: Final = "prism-caller"
 _LENGTH_MAX: Final = 128
 #: Clients may send the ids of other systems, such as UUIDs and trace ids. The characters are
 #: restricted, because the ids are written to logs and headers.
@@ -47,7 +47,7 @@ VALID_ADDRESSES: Final = re.compile(r"[0-9A-Za-z:., _-]{1,100}")
 _NAMES: Final = "x509_subject_alternative_name"
 #: Certificates that the cluster issues are also valid for ID.admission.prism. The cluster uses this
 #: admission id to refuse the certificate of a removed node.
-ADMISSIONS: Final = "admission.prism"
+ADMISSION_DOMAIN: Final = "admission.prism"
 
 
 class Role(enum.IntEnum):
@@ -123,7 +123,7 @@ def accept_known_recoveries(text: str) -> str:
 
 
 def known_recoveries() -> str:
-    """Return how many recoveries of its sandbox the current call knows; empty: not sent."""
+    """Return the sandbox's recovery count that the client sent; empty if it sent none."""
     return accept_known_recoveries(metadata_text(metadata.get(), KNOWN_RECOVERIES))
 
 
@@ -133,15 +133,15 @@ def agent_metadata() -> tuple[tuple[str, str], ...]:
     pairs = (
         (ORIGIN, client.get()),
         (REQUEST_ID, request_id.get()),
-        (NAME, current.name),
+        (CALLER_NAME, current.name),
         (PROJECT, current.project),
-        (FORWARDED_FOR, http_client()),
+        (FORWARDED_FOR, forwarded_for_addresses()),
         (KNOWN_RECOVERIES, known_recoveries()),
     )
     return (*(pair for pair in pairs if pair[1]), *trace_context.metadata())
 
 
-def http_client() -> str:
+def forwarded_for_addresses() -> str:
     """Return the unverified addresses of the HTTP client and its proxies; empty if unknown."""
     text = metadata_text(metadata.get(), FORWARDED_FOR)
     return text if VALID_ADDRESSES.fullmatch(text) else ""
@@ -195,8 +195,8 @@ def certified_nodes(context: grpc.aio.ServicerContext[Any, Any]) -> list[str]:
 
 
 def certified_admission(context: grpc.aio.ServicerContext[Any, Any]) -> str:
-    """Return the admission id in the caller's certificate; empty if an operator issued it."""
-    return next(iter(_names_below(context, ADMISSIONS)), "")
+    """Return the admission id in the caller's certificate; empty for operator-issued ones."""
+    return next(iter(_names_below(context, ADMISSION_DOMAIN)), "")
 
 
 def _names_below(context: grpc.aio.ServicerContext[Any, Any], domain: str) -> list[str]:

@@ -86,7 +86,7 @@ def needed_capabilities(
 
 
 def can_resume(node_machine: str, saved_machine: str) -> bool:
-    """Return whether a runtime can resume a saved VM. Both values come from `Runtime.machine`."""
+    """Return whether a runtime can resume a saved VM. Both values are `Runtime.memory_format`."""
     return bool(saved_machine) and node_machine == saved_machine
 
 

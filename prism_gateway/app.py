@@ -18,7 +18,7 @@ from prism_gateway.cluster import Cluster
 from prism_gateway.e2b.api.service import SandboxApi
 from prism_gateway.e2b.envd import connect
 from prism_gateway.e2b.envd.service import Envd
-from prism_gateway.e2b.guard import Guard
+from prism_gateway.e2b.guard import SandboxGuard
 from prism_gateway.e2b.interpreter import start as interpreter
 from prism_gateway.e2b.lifecycle import Pauser
 from prism_gateway.e2b.settings import Settings
@@ -87,7 +87,7 @@ class GatewayApp:
         self._domain = domain
         self._keys = e2b.keys
         self._console = ConsolePages(domain)
-        guard = Guard(e2b.access, e2b.keys)
+        guard = SandboxGuard(e2b.access, e2b.keys)
         self._envd = Envd(cluster, e2b, guard)
         self._builds = Builds(e2b.image, builds_max)
         self._e2b_api = SandboxApi(cluster, e2b, self._builds).router()
@@ -222,7 +222,7 @@ class GatewayApp:
 
 
 def _begin_request(scope: Scope) -> str:
-    """Return the id of a request. Its log lines and its calls to the cluster get it too."""
+    """Return the request id, and add it to the request's log lines and calls to the cluster."""
     headers = Headers(scope["headers"])
     request_id = caller.accept_request_id(headers.get(caller.REQUEST_ID))
     client = scope["client"][0] if scope.get("client") else ""
@@ -235,7 +235,7 @@ def _begin_request(scope: Scope) -> str:
     metadata = [(caller.REQUEST_ID, request_id), (caller.FORWARDED_FOR, addresses)]
     if known := caller.accept_known_recoveries(headers.get(KNOWN_RECOVERIES)):
         metadata.append((KNOWN_RECOVERIES, known))
-    channels.additional.set(tuple(metadata))
+    channels.extra_metadata.set(tuple(metadata))
     return request_id
 
 

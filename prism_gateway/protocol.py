@@ -10,7 +10,7 @@ from wsproto import WSConnection
 from wsproto.events import BytesMessage, CloseConnection, Ping, TextMessage
 
 from prism_contract.limits import KIB
-from prism_gateway.stored_data import StoredData
+from prism_gateway.request_buffers import RequestBufferCounter
 from prism_gateway.websocket_turns import PAUSE_S, TurnSocket
 
 #: Maximum size of the request line and the headers.
@@ -77,7 +77,7 @@ class LimitedProtocol(_BlockedProtocol, HttpToolsProtocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Expect the first request."""
         super().connection_made(transport)
-        self._stored = StoredData(transport.abort)
+        self._stored = RequestBufferCounter(transport.abort)
         self._start_timer()
         if self.limit_concurrency is not None and len(self.connections) >= self.limit_concurrency:
             self._evict_idle(self.limit_concurrency)
@@ -224,7 +224,7 @@ class SmallSocketProtocol(_BlockedProtocol, WSProtocol):
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self._stored = StoredData(self._refuse)
+        self._stored = RequestBufferCounter(self._refuse)
         self._has_message = False
 
     def handle_message(self, event: TextMessage | BytesMessage) -> None:

@@ -11,7 +11,7 @@ import grpc
 from prism_contract.errors import PrismError
 from prism_contract.limits import KIB, MIB
 from prism_contract.rpc.status import RemoteError, code_of
-from prism_gateway.stored_data import StoredData
+from prism_gateway.request_buffers import RequestBufferCounter
 
 #: Timeout for a request body of up to a few megabytes. Slow clients must not use up the
 #: connections.
@@ -137,19 +137,19 @@ async def read_chunks(receive: Receive) -> AsyncIterator[bytes]:
             return
 
 
-async def read_body(receive: Receive, limit: int, *, is_known: bool = False) -> bytes:
+async def read_body(receive: Receive, limit: int, *, is_authenticated: bool = False) -> bytes:
     """Return the body of a request.
 
     Args:
         receive: Returns the next event of the request.
         limit: The largest size to accept, in bytes.
-        is_known: Whether the client is already authenticated.
+        is_authenticated: Whether the client is already authenticated.
 
     Raises:
         RefusedError: The body is larger, does not arrive in time, or there is no memory for it.
     """
     body, timeout = bytearray(), asyncio.timeout(_BODY_TIMEOUT_S)
-    stored = StoredData(lambda: timeout.reschedule(0))
+    stored = RequestBufferCounter(lambda: timeout.reschedule(0))
     try:
         with BodyMemory() as memory:
             async with timeout:
@@ -157,11 +157,11 @@ async def read_body(receive: Receive, limit: int, *, is_known: bool = False) -> 
                     body += chunk
                     if len(body) > limit:
                         raise RefusedError(413, f"the request has more than {limit} bytes")
-                    if not is_known and stored.set(len(body)):
+                    if not is_authenticated and stored.set(len(body)):
                         raise TimeoutError
                     memory.resize(len(body))
     except TimeoutError:
-        if stored.is_refused:
+        if stored.is_evicted:
             raise RefusedError(
                 503, "too many requests arrive at the same time; retry later"
             ) from None

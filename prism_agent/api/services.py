@@ -140,7 +140,7 @@ class CallerCheck:
 def _original_caller() -> Caller:
     """Return the user on whose behalf a control node makes the call. Used only for logs."""
     metadata = caller.metadata.get()
-    name = caller.metadata_text(metadata, caller.NAME)
+    name = caller.metadata_text(metadata, caller.CALLER_NAME)
     if not name:
         return _CONTROL_NODE
     return Caller(name, project=caller.metadata_text(metadata, caller.PROJECT))

@@ -32,7 +32,7 @@ from prism_agent.storage.record import Record
 from prism_contract.egress import MEMBERS_MAX
 
 #: The port of `listen_on_all_ports`. The relay and the proxy use the ports below it.
-_ALL_PORTS: Final = 4
+_TPROXY_PORT: Final = 4
 _BACKLOG: Final = 512
 
 #: Runs a blocking function in the network namespace of a sandbox.
@@ -87,7 +87,7 @@ class PrivateNetworks:
         """Choose the address of a sandbox, and set it in its record. Call this before `join`.
 
         Raises:
-            StartError: The network is full, or this node has none.
+            StartError: The network is full, or this node does not support private networks.
         """
         if self.problem:
             raise StartError(f"this node has no private networks: {self.problem}")
@@ -163,8 +163,8 @@ class PrivateNetworks:
 def listen_on_all_ports(namespace_path: Path) -> int:
     """Return a socket that gets all TCP connections to a sandbox in a private network. Blocking.
 
-    It is for sandboxes whose programs are not in their network namespace. The local address of each
-    connection has the port that the other sandbox has asked for.
+    Use this for sandboxes whose programs run outside the sandbox's network namespace. The local
+    address of each connection has the port that the other sandbox has asked for.
 
     Raises:
         OSError: The kernel refused the socket or the rule.
@@ -177,11 +177,11 @@ def listen_on_all_ports(namespace_path: Path) -> int:
         tools.nft(
             "add table ip all_ports\n"
             "add chain ip all_ports new { type filter hook prerouting priority mangle; }\n"
-            f"add rule ip all_ports new {match} tproxy to :{_ALL_PORTS}\n"
+            f"add rule ip all_ports new {match} tproxy to :{_TPROXY_PORT}\n"
         )
         with socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK) as listener:
             listener.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
-            listener.bind(("", _ALL_PORTS))
+            listener.bind(("", _TPROXY_PORT))
             listener.listen(_BACKLOG)
             return listener.detach()
 
@@ -224,16 +224,19 @@ def _connect(own: IPv4Address, peer: IPv4Address, peer_namespace: int) -> None:
         tools.ip(f"link delete dev {device}\n")
     path = f"/proc/{os.getpid()}/fd/{peer_namespace}"
     tools.ip(
-        f"link add {device} type veth peer name {_device(own)} netns {path}\n" + _enable(own, peer)
+        f"link add {device} type veth peer name {_device(own)} netns {path}\n"
+        + _link_up_commands(own, peer)
     )
 
 
 def _enable_all(own: IPv4Address, peers: list[IPv4Address]) -> None:
     # Add the address to loopback too, so that a sandbox without peers can reach its own name.
-    tools.ip(f"addr replace {own}/32 dev lo\n" + "".join(_enable(own, peer) for peer in peers))
+    tools.ip(
+        f"addr replace {own}/32 dev lo\n" + "".join(_link_up_commands(own, peer) for peer in peers)
+    )
 
 
-def _enable(own: IPv4Address, peer: IPv4Address) -> str:
+def _link_up_commands(own: IPv4Address, peer: IPv4Address) -> str:
     """Return the commands that enable the device to a sandbox, without an IPv6 address."""
     device = _device(peer)
     return (

@@ -19,7 +19,7 @@ from prism_agent.node.settings import Settings
 from prism_agent.storage.directory import DataDirectory
 from prism_contract.errors import PrismError, StartupError
 from prism_contract.rpc import tls, trust
-from prism_contract.rpc.channels import open_channel, open_without_certificate
+from prism_contract.rpc.channels import open_channel, open_without_client_certificate
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.rpc.tls import CertificateFiles, PeerRole
 from prism_contract.tokens import split_token
@@ -208,7 +208,7 @@ async def _request_join(
     """Verify a control node with the token's fingerprint, and then send it the join token."""
     async with asyncio.timeout(_CONNECT_TIMEOUT_S):
         authority = await trust.fetch_authority(address, split_token(request.token)[1])
-    async with open_without_certificate(address, authority) as channel:
+    async with open_without_client_certificate(address, authority) as channel:
         stub: join_pb2_grpc.JoinServiceAsyncStub = join_pb2_grpc.JoinServiceStub(channel)
         try:
             return await stub.JoinAgent(request, timeout=_TIMEOUT_S)

@@ -263,9 +263,9 @@ class Reconciler(Transitions):
         if (restore := sandbox.wanted.restore) is not None:
             # Until the leader knows the outcome, the sandbox neither starts nor resumes.
             start_count = sandbox.wanted.start_count
-            if not sandbox.awaits_restore or sandbox.preparing_start == start_count:
+            if not sandbox.awaits_restore or sandbox.preparing_start_count == start_count:
                 return []
-            sandbox.preparing_start, sandbox.restore_failure = start_count, ""
+            sandbox.preparing_start_count, sandbox.restore_failure = start_count, ""
             return [PrepareRestore(sandbox.sandbox_id, start_count, restore)]
         if sandbox.wanted.start_count <= sandbox.start_count:
             paused = sandbox.phase is Phase.PAUSED and sandbox.wanted.desired is Desired.RUNNING

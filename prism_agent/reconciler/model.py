@@ -28,7 +28,7 @@ class Phase(StrEnum):
     PAUSING = "pausing"
     PAUSED = "paused"
     RESUMING = "resuming"
-    #: Its programs are being saved. Afterwards it is STOPPED, with `has_memory`.
+    #: The sandbox's memory is being saved. Afterwards the sandbox is STOPPED, with `has_memory`.
     SAVING = "saving"
     #: Its programs and files are being removed. Then it starts from the snapshot in its pin.
     RESTORING = "restoring"
@@ -153,7 +153,7 @@ class RecordedState(msgspec.Struct):
     #: The format of its saved memory, which a node must support to resume it; empty means that it
     #: cannot be saved.
     memory_format: str = ""
-    #: Its disk has saved programs.
+    #: The sandbox's disk holds a memory snapshot.
     has_memory: bool = False
     #: The `start_count` of the last restore that has taken effect, or 0 if there was none.
     restored_start: int = 0
@@ -192,7 +192,7 @@ class Sandbox(RecordedState):
     #: The limits have changed during the start, so they must be set after it.
     resize_due: bool = False
     #: The `start_count` of the last `PrepareRestore` of this process.
-    preparing_start: int = 0
+    preparing_start_count: int = 0
 
     @property
     def awaits_restore(self) -> bool:

@@ -31,7 +31,7 @@ class SandboxDisks:
 
     Attributes:
         image: The sandbox's image, which is read-only.
-        own: The sandbox's writable disk. The runtime creates it if it is missing.
+        writable_disk: The sandbox's writable disk. The runtime creates it if it is missing.
         volumes: Its volumes.
         secrets: Paths and contents of files in `SECRETS_DIRECTORY`. They must stay in memory.
         mounts: Other images, directories on its own disk, and read-only files.
@@ -40,7 +40,7 @@ class SandboxDisks:
     """
 
     image: Image
-    own: Path
+    writable_disk: Path
     volumes: Sequence[sandbox_pb2.VolumeMount] = ()
     secrets: Sequence[tuple[str, str]] = field(default=(), repr=False)
     mounts: Sequence[sandbox_pb2.Mount] = ()
@@ -48,7 +48,7 @@ class SandboxDisks:
     may_resume: bool = False
 
     @property
-    def may_fill(self) -> bool:
+    def may_populate_mounts(self) -> bool:
         """Whether the start may copy files of the image, which can take minutes."""
         if not self.image.digest:
             return False
@@ -59,7 +59,7 @@ class SandboxDisks:
     @property
     def start_timeout_s(self) -> float:
         """How long the start may take."""
-        return FILL_TIMEOUT_S if self.may_fill else START_TIMEOUT_S
+        return FILL_TIMEOUT_S if self.may_populate_mounts else START_TIMEOUT_S
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,12 +78,12 @@ class VmSettings:
     Attributes:
         kernel: The kernel of the virtual machines; if None, search for one.
         accelerators: The accelerators to try. The first one with which a machine boots is used.
-        is_wanted: Whether --runtime=auto includes the runtime `vm`.
+        include_in_auto: Whether --runtime=auto includes the runtime `vm`.
     """
 
     kernel: Path | None = None
     accelerators: tuple[str, ...] = ("kvm",)
-    is_wanted: bool = False
+    include_in_auto: bool = False
 
 
 class Runtime(Protocol):
@@ -103,7 +103,7 @@ class Runtime(Protocol):
     probe_timeout_s: float = 30.0
 
     @property
-    def machine(self) -> str:
+    def memory_format(self) -> str:
         """The format of saved machines, for `can_resume`.
 
         Set by `probe` if the runtime has `MEMORY`.
@@ -146,11 +146,11 @@ class Runtime(Protocol):
     async def kill(self, record: Record) -> None:
         """Kill all processes of a sandbox, and wait until they have ended. Raises OSError."""
 
-    async def mark_disk(self, record: Record) -> bool:
+    async def check_and_mark_guest_disk(self, record: Record) -> bool:
         """Return whether the node must never mount the disk of a sandbox. Call it before a copy.
 
-        If so, and the sandbox does not run, this call ensures that the disk's header marks it as a
-        guest's disk. Raises OSError.
+        If the disk must not be mounted and the sandbox is not running, also mark the disk as a
+        guest's disk in its header. Raises OSError.
         """
         del record
         return False

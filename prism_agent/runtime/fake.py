@@ -126,7 +126,7 @@ class FakeRuntime:
 
     name = "fake"
     capabilities: frozenset[Capability] = frozenset({Capability.MEMORY, Capability.STEP_FILES})
-    machine = "fake"
+    memory_format = "fake"
     probe_timeout_s = 30.0
     notes: Mapping[Capability, str] = MappingProxyType({Capability.PROGRAMS: MESSAGE})
 
@@ -141,13 +141,17 @@ class FakeRuntime:
         """Return a guest without processes."""
         del devices
         is_new = record.start_count == 1 and not spec.image.startswith(SNAPSHOT)
-        if saved := (None if is_new and not record.wanted.resumes else find_saved(disks.own)):
-            if not disks.may_resume or not can_resume(self.machine, saved.machine):
+        if saved := (
+            None if is_new and not record.wanted.resumes else find_saved(disks.writable_disk)
+        ):
+            if not disks.may_resume or not can_resume(self.memory_format, saved.machine):
                 raise StartError(f"the saved machine ({saved.machine}) cannot resume here")
-            forget_memory(disks.own)
-        record.runtime_state["disk"] = str(disks.own)
+            forget_memory(disks.writable_disk)
+        record.runtime_state["disk"] = str(disks.writable_disk)
         guest = FakeGuest()
-        guest.memory = FakeMemory(disks.own, self.machine, is_resumed=saved is not None)
+        guest.memory = FakeMemory(
+            disks.writable_disk, self.memory_format, is_resumed=saved is not None
+        )
         return guest
 
     def limit_cpu(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
@@ -164,7 +168,7 @@ class FakeRuntime:
         if disk := str(record.runtime_state.get("disk", "")):
             if find_saved(Path(disk)):
                 return None
-            guest.memory = FakeMemory(Path(disk), self.machine)
+            guest.memory = FakeMemory(Path(disk), self.memory_format)
         return guest
 
     async def resize(self, record: Record, spec: sandbox_pb2.SandboxSpec) -> None:
@@ -173,7 +177,7 @@ class FakeRuntime:
     async def kill(self, record: Record) -> None:
         """Do nothing."""
 
-    async def mark_disk(self, record: Record) -> bool:
+    async def check_and_mark_guest_disk(self, record: Record) -> bool:
         """Return False, because no guest writes to the disk."""
         del record
         return False

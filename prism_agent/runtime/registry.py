@@ -96,7 +96,7 @@ def vm_settings(requested: str, kernel: str, accelerator: str) -> VmSettings:
     return VmSettings(
         Path(kernel).absolute() if kernel else None,
         allowed if accelerator == AUTO else (accelerator,),
-        is_wanted=bool(kernel) or accelerator != AUTO,
+        include_in_auto=bool(kernel) or accelerator != AUTO,
     )
 
 
@@ -105,7 +105,7 @@ def candidates(requested: str, vm: VmSettings = _NO_VM) -> list[str]:
     if requested != AUTO:
         return [requested]
     # The probe of `vm` takes seconds, so a node offers it only if one of the --vm flags is set.
-    return [name for name in names_with_programs() if name != VmRuntime.name or vm.is_wanted]
+    return [name for name in names_with_programs() if name != VmRuntime.name or vm.include_in_auto]
 
 
 def names_with_programs() -> list[str]:
@@ -199,5 +199,5 @@ async def _probe(runtime: Runtime, image: Image) -> node_pb2.RuntimeStatus:
         message=result.message,
         version=result.version,
         capabilities=[each.value for each in Capability if each in runtime.capabilities],
-        memory_format=runtime.machine if result.ready else "",
+        memory_format=runtime.memory_format if result.ready else "",
     )

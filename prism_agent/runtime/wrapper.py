@@ -23,9 +23,9 @@ class RuntimeWrapper(Runtime):
         self.notes = {**inner.notes, **getattr(self, "notes", {})}
 
     @property
-    def machine(self) -> str:
+    def memory_format(self) -> str:
         """The format of saved machines of the wrapped runtime."""
-        return self._inner.machine
+        return self._inner.memory_format
 
     async def probe(self, image: Image) -> Probe:
         """Test the wrapped runtime."""
@@ -61,9 +61,9 @@ class RuntimeWrapper(Runtime):
         """Kill all processes of a sandbox."""
         await self._inner.kill(record)
 
-    async def mark_disk(self, record: Record) -> bool:
+    async def check_and_mark_guest_disk(self, record: Record) -> bool:
         """Return whether the node must never mount the disk of a sandbox."""
-        return await self._inner.mark_disk(record)
+        return await self._inner.check_and_mark_guest_disk(record)
 
     async def prepare_delete(self, record: Record) -> None:
         """Announce that a running sandbox will be deleted."""

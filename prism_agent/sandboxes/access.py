@@ -278,7 +278,7 @@ class SandboxAccess:
         """
         runtime = self._state.runtimes.get(handle.record.runtime)
         try:
-            return runtime is not None and await runtime.mark_disk(handle.record)
+            return runtime is not None and await runtime.check_and_mark_guest_disk(handle.record)
         except OSError as error:
             raise WrongStateError(f"the sandbox's disk cannot be copied: {error}") from None
 

@@ -99,7 +99,7 @@ class RestoreHandler:
             return
         # Taking the lock also waits for a snapshot that is in progress.
         async with handle.disk:
-            is_machine = await runtime.mark_disk(handle.record)
+            is_machine = await runtime.check_and_mark_guest_disk(handle.record)
         if is_machine != image.is_machine:
             kind = "not " * is_machine + "of a virtual machine"
             raise StartError(

@@ -224,13 +224,15 @@ class StartHandler:
         handle.failed_read = ""
         with tracing.span("launch"):
             async with (
-                self._while_filling_volumes(handle, runtime) if disks.may_fill else nullcontext()
+                self._while_filling_volumes(handle, runtime)
+                if disks.may_populate_mounts
+                else nullcontext()
             ):
                 guest = await runtime.start(record, spec, disks, devices)
         handle.has_processes = True
         handle.may_be_frozen = guest.memory is not None  # a save or a resume can leave it frozen
         can_save = guest.memory is not None and not guest.memory.obstacle
-        record.memory_format = runtime.machine if can_save else ""
+        record.memory_format = runtime.memory_format if can_save else ""
         record.mounted_s = time.time() if record.image or record.mounted else 0.0
         return RunningSandbox(guest, image.config, devices)
 

@@ -32,10 +32,10 @@ _LDCONFIG_S: Final = 10
 
 
 async def start(handle: SandboxHandle, directory: Path) -> None:
-    """Create the directories of the image, and start its command if the sandbox runs it.
+    """Create the image's directories, and run the start command if the spec has one.
 
-    If the command cannot run, the first start fails, but a later start succeeds. A failed sandbox
-    would lose its files, which may show why the command cannot run.
+    A command that cannot run fails only the first start; on a restart the error is only logged. A
+    failed sandbox would lose its files, which may show why the command cannot run.
 
     Args:
         handle: The sandbox.

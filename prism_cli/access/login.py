@@ -12,7 +12,7 @@ from prism_cli.command import command
 from prism_cli.settings import Settings
 from prism_cli.terminal.errors import CliError
 from prism_cli.terminal.local import has_desktop
-from prism_cli.terminal.output import Column, format_time, write_for_programs, write_one
+from prism_cli.terminal.output import Column, format_time, write_one, write_unless_table
 from prism_client.config import ClientConfig, load_config, store_default_api
 from prism_client.credentials import Renewal, find_token, redirect_path, store_token
 from prism_client.enums import enum_name
@@ -118,7 +118,7 @@ def logout(settings: Settings) -> None:
     if token:
         _end_login(replace(config, token=token, fingerprint=split_token(token)[1]))
     result = {"addresses": list(config.addresses), "had_token": bool(token)}
-    write_for_programs(settings.format, result, ",".join(config.addresses))
+    write_unless_table(settings.format, result, ",".join(config.addresses))
 
 
 @command("whoami", examples=["prismctl whoami", "prismctl whoami -o name"])
@@ -205,7 +205,7 @@ def _print_login_result(settings: Settings, me: access_pb2.Token | access_pb2.Ca
     where = f" of project {me.project}" if me.project else ""
     sys.stderr.write(f"Logged in as {name}, {_role_name(me.role)}{where}.\n")
     role = enum_name(access_pb2.Role.DESCRIPTOR, me.role)
-    write_for_programs(settings.format, {"name": name, "role": role, "project": me.project}, name)
+    write_unless_table(settings.format, {"name": name, "role": role, "project": me.project}, name)
 
 
 def _role_name(role: int) -> str:

@@ -11,7 +11,7 @@ from prism_cli.cluster.views import info_rows
 from prism_cli.command import command
 from prism_cli.files import errors_of, write_atomically
 from prism_cli.settings import Settings
-from prism_cli.terminal.output import write_facts, write_for_programs
+from prism_cli.terminal.output import write_details, write_unless_table
 from prism_cli.terminal.quantities import format_bytes
 from prism_client.sync.client import Client
 
@@ -24,7 +24,7 @@ def info(settings: Settings) -> None:
     """
     request = cluster_pb2.GetClusterRequest()
     cluster = call(settings, lambda stubs: stubs.cluster.GetCluster, request)
-    write_facts(settings.format, cluster, cluster.id, info_rows(cluster))
+    write_details(settings.format, cluster, cluster.id, info_rows(cluster))
 
 
 @command("backup", examples=["prismctl backup prism.backup"])
@@ -57,4 +57,4 @@ def backup(
             f"{contents.in_object_store} of the snapshots and images; the rest is only on nodes.",
             err=True,
         )
-    write_for_programs(settings.format, {"file": str(file), "size_bytes": size}, str(file))
+    write_unless_table(settings.format, {"file": str(file), "size_bytes": size}, str(file))

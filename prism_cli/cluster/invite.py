@@ -12,7 +12,7 @@ from prism_cli.command import command
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import CliError
-from prism_cli.terminal.output import format_time, write_change, write_for_programs
+from prism_cli.terminal.output import format_time, write_change, write_unless_table
 from prism_client.sync.client import Client
 from prism_contract.addresses import is_local
 
@@ -65,7 +65,7 @@ def revoke(settings: Settings) -> None:
     with Client(settings.client_config()) as client:
         request = join_pb2.RevokeJoinTokensRequest()
         client.call(lambda stubs: stubs.joining.RevokeJoinTokens, request)
-    write_for_programs(settings.format, {}, "")
+    write_unless_table(settings.format, {}, "")
 
 
 def _invite(settings: Settings, ttl: float | None, *, for_control_nodes: bool) -> None:

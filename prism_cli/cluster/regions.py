@@ -13,7 +13,7 @@ from prism_cli.terminal.output import (
     format_age,
     format_time,
     write_change,
-    write_facts,
+    write_details,
     write_list,
     write_removed,
 )
@@ -100,7 +100,7 @@ def info(settings: Settings, name: Name) -> None:
         ("Tokens", tokens),
         ("API", ",".join(region.api_addresses)),
     ]
-    write_facts(settings.format, region, name, lines)
+    write_details(settings.format, region, name, lines)
 
 
 @command("leave", examples=["prismctl region leave", "prismctl --region west region leave"])

@@ -229,7 +229,7 @@ class Box:
                     )
         return problems
 
-    async def pull_last(self) -> list[str]:
+    async def pull_mounts_at_exit(self) -> list[str]:
         """Like `pull`, at the end of a run. After a failure, stop the sandbox and retry."""
         if not await self.pull():
             return []

@@ -353,7 +353,7 @@ class Container:
             forwarder.stop()
         await forwarding
         async with self._lock:
-            for problem in await box.pull_last():
+            for problem in await box.pull_mounts_at_exit():
                 await self._record_lost_files(problem)
             if not self.settings.is_auto_removed and not self._is_removing:
                 await box.measure()

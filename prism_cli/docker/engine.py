@@ -90,13 +90,15 @@ class Exec:
 
 
 class Engine:
-    """Serves Docker's Engine API with sandboxes. Its containers and networks end with it.
+    """Serves Docker's Engine API with sandboxes.
+
+    Containers and networks are deleted when the engine closes.
 
     Args:
         connection: The connection to the cluster.
         template: The request for a sandbox, with the defaults of all containers.
         build_options: The same defaults as options of the SDK, for builds.
-        say: Shows a line to the user.
+        print_line: Shows a line to the user.
         lease_s: See `LEASE_S`.
 
     Attributes:
@@ -111,11 +113,11 @@ class Engine:
         connection: Connection,
         template: pb.CreateSandboxRequest,
         build_options: Mapping[str, Any],
-        say: Callable[[str], None],
+        print_line: Callable[[str], None],
         lease_s: float = LEASE_S,
     ) -> None:
         self.id = new_id()[:12]
-        self.connection, self.template, self._print_line = connection, template, say
+        self.connection, self.template, self._print_line = connection, template, print_line
         self.build_options, self._lease_s = build_options, lease_s
         template.spec.labels[ENGINE_LABEL] = self.id
         template.spec.ttl.FromNanoseconds(round(lease_s * 1e9))
@@ -177,7 +179,7 @@ class Engine:
         if call.text("platform") and not allows_platform(call, await self.architecture()):
             self.warn(f"Prism ignores the platform {call.text('platform')}: nodes use their own")
 
-    def ignore(self, call: Call, action: str, names: str) -> None:
+    def warn_ignored_parameters(self, call: Call, action: str, names: str) -> None:
         """Warn of each of these parameters that a request sets."""
         for name in names.split():
             if call.flag(name) and call.text(name) not in ("null", "[]", "{}"):
@@ -247,7 +249,7 @@ class Engine:
             volume.close()
         boxes = [each.box for each in self.containers.values() if each.box]
         running = (each.box for each in self.containers.values() if each.box and each.is_running)
-        for problems in await asyncio.gather(*(box.pull_last() for box in running)):
+        for problems in await asyncio.gather(*(box.pull_mounts_at_exit() for box in running)):
             self.warn(*problems)
         # The list also has the sandboxes of builds, and sandboxes whose creation was just
         # interrupted.

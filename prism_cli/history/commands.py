@@ -21,7 +21,7 @@ from prism_cli.terminal.output import (
     message_to_dict,
     spinner,
     write_change,
-    write_facts,
+    write_details,
     write_fields,
     write_list,
     write_record,
@@ -190,7 +190,7 @@ def info(settings: Settings, name: options.Name) -> None:
     """Show the size of a history, whether it is replicated, and when it expires."""
     request = pb.GetHistoryRequest(sandbox=name)
     history = call(settings, lambda stubs: stubs.histories.GetHistory, request)
-    write_facts(settings.format, history, history.sandbox_id, views.history_facts(history))
+    write_details(settings.format, history, history.sandbox_id, views.history_facts(history))
 
 
 @command(

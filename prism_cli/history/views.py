@@ -9,7 +9,7 @@ from typing import Final
 from prism.history.v1 import history_pb2 as pb
 
 from prism_cli.signals import signal_name
-from prism_cli.terminal.output import Column, format_age, format_time, listed
+from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_duration
 from prism_client.aio.histories import command_of
 
@@ -49,7 +49,7 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
     return [
         ("Sandbox", f"{history.sandbox_name} ({history.sandbox_id})"),
         ("Image", history.image or "host"),
-        *listed("Labels", _labels(history)),
+        *titled_lines("Labels", _labels(history)),
         ("Last step", str(history.last_step)),
         ("Commands", f"{history.commands}, of which {history.failed_commands} failed"),
         ("Last exit", _last_status(history) or "-"),
@@ -151,7 +151,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
     cpu_s = usage.cpu_time.ToNanoseconds() / 1e9
     lines = [
         ("Step", str(step.number)),
-        *listed("Command", command_of(step).splitlines()),
+        *titled_lines("Command", command_of(step).splitlines()),
         ("Message", step.message),
         ("Started", format_time(step.start_time)),
         ("Took", _duration(step)),
@@ -163,7 +163,7 @@ def step_facts(step: pb.Step) -> list[tuple[str, str]]:
         ("Gap", step.gap),
         ("Snapshot", step.snapshot),
         ("Before it", step.previous_snapshot),
-        *listed("Changed", [*step.changed_paths, *([f"and {more:,} more"] * (more > 0))]),
+        *titled_lines("Changed", [*step.changed_paths, *([f"and {more:,} more"] * (more > 0))]),
     ]
     return [(title, text) for title, text in lines if text]
 

@@ -21,8 +21,8 @@ from prism_cli.settings import Settings
 from prism_cli.terminal.errors import fail_if_any, print_message
 from prism_cli.terminal.output import (
     write_change,
+    write_details,
     write_each,
-    write_facts,
     write_list,
 )
 from prism_cli.terminal.progress import progress
@@ -148,7 +148,7 @@ def info(settings: Settings, image: Image) -> None:
     details = call(
         settings, lambda stubs: stubs.images.GetImage, image_pb2.GetImageRequest(image=image)
     )
-    write_facts(settings.format, details, name_of(details), info_rows(details))
+    write_details(settings.format, details, name_of(details), info_rows(details))
 
 
 @command(

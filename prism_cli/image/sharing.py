@@ -15,7 +15,7 @@ from prism_cli.image.views import name_of
 from prism_cli.option_kinds import node_option
 from prism_cli.sandbox.options import Name
 from prism_cli.settings import Settings
-from prism_cli.terminal.output import spinner, write_change, write_for_programs
+from prism_cli.terminal.output import spinner, write_change, write_unless_table
 from prism_cli.terminal.progress import progress
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import commit_sandbox, export_image, push_image
@@ -101,7 +101,7 @@ def receive_file(
             size += target.write(data)
             advance(len(data))
     if file != "-":
-        write_for_programs(settings.format, {"file": file, "size_bytes": size}, file)
+        write_unless_table(settings.format, {"file": file, "size_bytes": size}, file)
 
 
 @command(

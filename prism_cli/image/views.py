@@ -7,7 +7,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from prism.image.v1 import image_pb2 as pb
 
 from prism_cli.image.copies import COPIES, describe_copies, node_of
-from prism_cli.terminal.output import Column, format_age, format_time, listed
+from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes
 from prism_contract.image_names import short_name
 
@@ -46,12 +46,14 @@ COLUMNS: Final = (
 def info_rows(image: pb.Image) -> list[tuple[str, str]]:
     """Return the lines of `image info` as titles and texts. An empty title continues a list."""
     config = image.config
-    lines = listed("Image", image.references)
+    lines = titled_lines("Image", image.references)
     lines += [("Digest", image.digest), ("Size", format_bytes(image.size_bytes))]
-    lines += listed("Shared with all projects", image.shared_references)
-    lines += listed("Copies", [describe_copies(image)] if image.HasField("redundancy") else [])
+    lines += titled_lines("Shared with all projects", image.shared_references)
+    lines += titled_lines(
+        "Copies", [describe_copies(image)] if image.HasField("redundancy") else []
+    )
     if not image.HasField("config"):  # no node has answered
-        return lines + listed("Nodes", list(map(node_of, image.copies)))
+        return lines + titled_lines("Nodes", list(map(node_of, image.copies)))
     command = shlex.join([*config.entrypoint, *config.command])
     lines += [
         ("Command", command or "none"),
@@ -63,7 +65,7 @@ def info_rows(image: pb.Image) -> list[tuple[str, str]]:
         ("Volumes", sorted(config.volumes)),
         ("Nodes", [_describe_copy(copy) for copy in image.copies]),
     ):
-        lines += listed(title, texts)
+        lines += titled_lines(title, texts)
     return lines
 
 

@@ -36,10 +36,10 @@ from prism_cli.terminal.output import (
     message_to_dict,
     name_order,
     write_change,
-    write_facts,
+    write_details,
     write_list,
+    write_live_tables,
     write_removed,
-    write_rounds,
 )
 from prism_client.aio.options import to_duration
 from prism_client.failures import Deadline
@@ -93,7 +93,7 @@ def info(settings: Settings, node: Node) -> None:
                 lines += health_facts(health)
             except PrismError as error:
                 lines.append(("Health", f"unknown: {error.message}"))
-    write_facts(settings.format, details, details.name, lines)
+    write_details(settings.format, details, details.name, lines)
 
 
 @command(
@@ -117,7 +117,7 @@ def top(
 
     with Client(settings.client_config()) as client:
         if watch:
-            write_rounds(settings.format, rounds(client), TOP_COLUMNS, itemgetter("node_name"))
+            write_live_tables(settings.format, rounds(client), TOP_COLUMNS, itemgetter("node_name"))
         else:
             write_list(settings.format, measure(client), TOP_COLUMNS, itemgetter("node_name"))
 

@@ -12,7 +12,7 @@ from prism_cli.node.draining import being_copied, only_copy_of
 from prism_cli.option_kinds import time_option
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.output import Column, format_age, write_facts, write_list, write_removed
+from prism_cli.terminal.output import Column, format_age, write_details, write_list, write_removed
 from prism_client.enums import enum_name
 
 #: Number of recent decisions that `info` shows. The API returns more.
@@ -256,4 +256,4 @@ def _write(settings: Settings, group: pb.NodeGroup) -> None:
     for note in decided[-_DECISIONS_SHOWN:]:
         text = "; ".join(note.decisions)
         lines.append((f"{format_age(note.time)} ago", f"{text} ({note.waiting} waiting)"))
-    write_facts(settings.format, group, group.name, [line for line in lines if line[1]])
+    write_details(settings.format, group, group.name, [line for line in lines if line[1]])

@@ -9,7 +9,7 @@ from prism.node.v1 import node_pb2 as pb
 
 from prism_cli.node.draining import being_copied
 from prism_cli.sandbox.views import runtime_name
-from prism_cli.terminal.output import Column, format_age, format_time, listed
+from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_cpu
 from prism_client.aio.connection import Connection
 from prism_client.enums import enum_name
@@ -115,12 +115,14 @@ def info_rows(node: pb.Node) -> list[tuple[str, str]]:
             lines.append(("", f"  can: {', '.join(one.capabilities)}"))
     if node.HasField("egress"):
         lines.append(("Networks", "ready" if node.egress.ready else f"none: {node.egress.message}"))
-    lines += listed("Only copy of", node.only_copies)
-    lines += listed("Cannot move", node.staying)
-    lines += listed("Moving", [being_copied(node.moving)] if node.moving else [])
+    lines += titled_lines("Only copy of", node.only_copies)
+    lines += titled_lines("Cannot move", node.staying)
+    lines += titled_lines("Moving", [being_copied(node.moving)] if node.moving else [])
     if node.images:
         lines.append(("Images", ", ".join(("host", *node.images))))
-    return lines + listed("Labels", (f"{key}={node.labels[key]}" for key in sorted(node.labels)))
+    return lines + titled_lines(
+        "Labels", (f"{key}={node.labels[key]}" for key in sorted(node.labels))
+    )
 
 
 def health_facts(health: pb.GetHealthResponse) -> list[tuple[str, str]]:

@@ -17,7 +17,7 @@ from prism_cli.project.usage import DAY, USAGE_COLUMNS, add_up, fetch, thirty_da
 from prism_cli.project.views import COLUMNS, info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import print_message
-from prism_cli.terminal.output import write_change, write_facts, write_list, write_removed
+from prism_cli.terminal.output import write_change, write_details, write_list, write_removed
 from prism_client.aio.options import to_duration
 from prism_client.sync.client import Client
 
@@ -183,7 +183,7 @@ def info(settings: Settings, name: _Name) -> None:
     """Show a project with its limits and what its sandboxes use of them."""
     request = project_pb2.GetProjectRequest(name=name)
     project = call(settings, lambda stubs: stubs.projects.GetProject, request)
-    write_facts(settings.format, project, project.name, info_rows(project))
+    write_details(settings.format, project, project.name, info_rows(project))
 
 
 @command("rm", examples=["prismctl project rm evals"])

@@ -25,8 +25,8 @@ from prism_cli.terminal.output import (
     Column,
     format_age,
     write_change,
-    write_for_programs,
     write_list,
+    write_unless_table,
 )
 from prism_client.aio.options import new_request_id, to_duration
 from prism_client.aio.results import Usage
@@ -342,7 +342,7 @@ def kill(
         sandbox=name, exec_id=exec_id, signal=signal_number or SIGKILL
     )
     call(settings, lambda stubs: stubs.sandboxes.KillExec, request)
-    write_for_programs(settings.format, {"exec_id": exec_id, "signal": request.signal}, exec_id)
+    write_unless_table(settings.format, {"exec_id": exec_id, "signal": request.signal}, exec_id)
 
 
 def local_terminal(tty: bool) -> LocalTerminal | None:

@@ -12,7 +12,7 @@ from prism_cli.sandbox.options import AllRegions, Name, Selector, Stale
 from prism_cli.sandbox.views import consistency, info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.output import Column, write_facts, write_lines, write_one, write_table
+from prism_cli.terminal.output import Column, write_details, write_lines, write_one, write_table
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
 from prism_contract.errors import PrismError
@@ -104,7 +104,7 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
         sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
         main = _find_main(client, sandbox) if settings.format is Format.TABLE else None
     lines = info_rows(sandbox, main)
-    write_facts(settings.format, sandbox, sandbox.name, lines)
+    write_details(settings.format, sandbox, sandbox.name, lines)
 
 
 @command(

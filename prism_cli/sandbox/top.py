@@ -12,7 +12,7 @@ from prism_cli.sandbox.options import AllRegions, Selector
 from prism_cli.sandbox.usage import COLUMNS, Meter
 from prism_cli.settings import Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.output import write_list, write_rounds
+from prism_cli.terminal.output import write_list, write_live_tables
 from prism_client.sync.client import Client
 from prism_client.sync.event_loop import iterate, run
 from prism_contract.regions import tag_of_sandbox
@@ -70,7 +70,7 @@ def top(
             if names:
                 run(meter.check_names())
             rounds = iterate(meter.watch(every or _EVERY_S_DEFAULT))
-            write_rounds(settings.format, rounds, COLUMNS, attrgetter("name"))
+            write_live_tables(settings.format, rounds, COLUMNS, attrgetter("name"))
         else:
             measurements = run(meter.measure())
             write_list(

@@ -11,7 +11,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_cli.signals import signal_name
 from prism_cli.terminal.errors import print_message
-from prism_cli.terminal.output import Column, format_age, format_time, listed, name_order
+from prism_cli.terminal.output import Column, format_age, format_time, name_order, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_cpu, format_duration
 from prism_client.aio.regions import describe_unreachable
 from prism_client.aio.watching import PULLING_IMAGE
@@ -147,16 +147,16 @@ def info_rows(sandbox: pb.Sandbox, main: pb.ExecInfo | None = None) -> list[tupl
         ("Environment", spec.env),
         ("Node selector", spec.node_selector),
     ):
-        lines += listed(title, (f"{key}={_value(pairs[key])}" for key in sorted(pairs)))
-    lines += listed("Volumes", map(describe_mount, spec.volumes))
-    lines += listed("Mounts", map(describe_mount, spec.mounts))
+        lines += titled_lines(title, (f"{key}={_value(pairs[key])}" for key in sorted(pairs)))
+    lines += titled_lines("Volumes", map(describe_mount, spec.volumes))
+    lines += titled_lines("Mounts", map(describe_mount, spec.mounts))
     for position, use in enumerate(spec.secrets):
         hosts = f" (only for {', '.join(use.hosts)})" if use.hosts else ""
         lines.append(("" if position else "Secrets", describe_secret(use) + hosts))
     if spec.devices:
         lines.append(("Devices", ", ".join(f"{spec.devices[k]} {k}" for k in sorted(spec.devices))))
     if spec.network.mode == pb.NETWORK_MODE_EGRESS:
-        lines += listed("Allowed network", describe_network(spec.network))
+        lines += titled_lines("Allowed network", describe_network(spec.network))
     elif not spec.network.HasField("private"):
         lines.append(("Network", "none"))
     if spec.on_node_loss == pb.ON_NODE_LOSS_RESCHEDULE:
@@ -204,7 +204,7 @@ def _placement(sandbox: pb.Sandbox) -> list[tuple[str, str]]:
     if not sandbox.placement:
         return [("Waits for", "a node; see prismctl node ls")]
     refusals = (f"{each.node_name or each.node_id}: {each.reason}" for each in sandbox.placement)
-    return listed("Waits for", refusals)
+    return titled_lines("Waits for", refusals)
 
 
 def _limits(limits: pb.Limits, in_force: pb.Limits) -> str:

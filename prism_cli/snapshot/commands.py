@@ -13,7 +13,7 @@ from prism_cli.image.commands import AllNodes, PullNode, pull_on_nodes
 from prism_cli.settings import Settings
 from prism_cli.snapshot.views import COLUMNS, info_rows
 from prism_cli.terminal.errors import fail_if_any
-from prism_cli.terminal.output import write_facts, write_list
+from prism_cli.terminal.output import write_details, write_list
 from prism_cli.terminal.quantities import parse_selector
 from prism_client.aio.images import delete_snapshot, get_snapshot, list_snapshots
 from prism_client.sync.client import Client
@@ -73,7 +73,7 @@ def info(
     """Show a snapshot with its sandbox, image, limits and nodes."""
     with Client(settings.client_config()) as client:
         snapshot = run(get_snapshot(client.connection, name))
-    write_facts(settings.format, snapshot, snapshot.name, info_rows(snapshot))
+    write_details(settings.format, snapshot, snapshot.name, info_rows(snapshot))
 
 
 @command(

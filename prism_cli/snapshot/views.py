@@ -5,7 +5,7 @@ from typing import Final
 from prism.snapshot.v1 import snapshot_pb2 as pb
 
 from prism_cli.image.copies import COPIES, describe_copies, node_of
-from prism_cli.terminal.output import Column, format_age, format_time, listed
+from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes
 
 
@@ -52,7 +52,7 @@ def info_rows(snapshot: pb.Snapshot) -> list[tuple[str, str]]:
         ("Copies", [describe_copies(snapshot)] if snapshot.HasField("redundancy") else []),
         ("Nodes", list(map(node_of, snapshot.copies))),
     ):
-        lines += listed(title, texts)
+        lines += titled_lines(title, texts)
     return lines
 
 

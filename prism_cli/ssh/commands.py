@@ -7,7 +7,7 @@ import typer
 from prism_cli.command import command
 from prism_cli.settings import Format, Settings
 from prism_cli.systems import require_unix
-from prism_cli.terminal.output import write_for_programs, write_lines
+from prism_cli.terminal.output import write_lines, write_unless_table
 
 
 @command(
@@ -73,7 +73,7 @@ def setup(
 def _write(settings: Settings, result: dict[str, Any], lines: list[str]) -> None:
     if settings.format is Format.TABLE:
         write_lines(lines)
-    write_for_programs(settings.format, result, result["file"])
+    write_unless_table(settings.format, result, result["file"])
 
 
 @command("proxy", examples=["prismctl ssh proxy web.prism"])

@@ -72,7 +72,7 @@ class FileCalls:
         timeout_s = self._connection.timeout_s
         return read_ahead(
             self._connection.stream(
-                lambda stubs: stubs.sandboxes.ReadFile, request, silence_s=timeout_s
+                lambda stubs: stubs.sandboxes.ReadFile, request, idle_timeout_s=timeout_s
             )
         )
 

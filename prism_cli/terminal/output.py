@@ -172,19 +172,19 @@ def name_order(name: str) -> list[tuple[int, str]]:
 
 def write_one(output: Format, item: Any, name: str, columns: Sequence[Column]) -> None:
     """Write one result; the format TABLE has a line for each column."""
-    write_facts(output, item, name, [(column.title, column.value(item)) for column in columns])
+    write_details(output, item, name, [(column.title, column.value(item)) for column in columns])
 
 
-def write_facts(output: Format, item: Any, name: str, lines: Sequence[tuple[str, str]]) -> None:
-    """Write one result; the format TABLE has these titles and texts."""
+def write_details(output: Format, item: Any, name: str, lines: Sequence[tuple[str, str]]) -> None:
+    """Write one result; the format TABLE shows `lines`, which are pairs of title and value."""
     if output is Format.TABLE:
         write_fields(lines)
     else:
         write_change(output, item, name)
 
 
-def listed(title: str, texts: Iterable[str]) -> list[tuple[str, str]]:
-    """Return lines for `write_facts`, of which only the first has the title."""
+def titled_lines(title: str, texts: Iterable[str]) -> list[tuple[str, str]]:
+    """Return lines for `write_details`, of which only the first has the title."""
     return [("" if number else title, text) for number, text in enumerate(texts)]
 
 
@@ -196,7 +196,7 @@ def write_change(output: Format, item: Any, name: str) -> None:
         write_data(output, as_data(item))
 
 
-def write_for_programs(output: Format, item: Any, name: str) -> None:
+def write_unless_table(output: Format, item: Any, name: str) -> None:
     """Write the result of a command that has nothing to show in the format TABLE."""
     if output is not Format.TABLE:
         write_change(output, item, name)
@@ -382,7 +382,7 @@ def spinner(text: str) -> Iterator[Callable[[str], None]]:
         yield lambda new: status.update(printable(new))
 
 
-def write_rounds(
+def write_live_tables(
     output: Format,
     rounds: Iterable[Sequence[Any]],
     columns: Sequence[Column],

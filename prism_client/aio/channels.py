@@ -15,7 +15,7 @@ from prism_contract.addresses import parse_address
 from prism_contract.rpc.channels import (
     CHANNEL_OPTIONS,
     ChannelWithMetadata,
-    open_without_certificate,
+    open_without_client_certificate,
 )
 from prism_contract.rpc.trust import Authorities, UntrustedError, fetch_authority
 
@@ -129,7 +129,7 @@ def open_channel(
     if authorities is None or is_socket:
         channel = grpc.aio.insecure_channel(address, options=options)
     else:
-        channel = open_without_certificate(address, authorities, options)
+        channel = open_without_client_certificate(address, authorities, options)
     # The permission to open the Unix socket replaces the token.
     if is_socket:
         metadata = tuple(pair for pair in metadata if pair[0] != "authorization")

@@ -44,7 +44,7 @@ from prism_contract.addresses import is_local
 from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import OverloadedError, PrismError
 from prism_contract.regions import HERE, is_region_pattern
-from prism_contract.rpc.channels import additional
+from prism_contract.rpc.channels import extra_metadata
 from prism_contract.rpc.status import RemoteError
 from prism_contract.rpc.trust import Authorities, UntrustedError
 
@@ -275,7 +275,7 @@ class Connection:
         method: Callable[[Stubs], Callable[..., Any]],
         request: Any,
         timeout_s: float | None = None,
-        silence_s: float | None = None,
+        idle_timeout_s: float | None = None,
     ) -> AsyncIterator[Any]:
         """Make a server-streaming call, and yield its responses. There is no retry.
 
@@ -283,19 +283,19 @@ class Connection:
             method: Returns the method to call.
             request: The request.
             timeout_s: Timeout for the whole call. None means no timeout.
-            silence_s: Timeout for each response. The time that the caller spends between responses
-                does not count.
+            idle_timeout_s: Timeout for each response. The time that the caller spends between
+                responses does not count.
 
         Raises:
             RemoteError: The server reported an error, or the stream broke.
             UnreachableError: No control node accepts a connection.
-            ClientError: No response arrived within `silence_s`; the reason is STALLED.
+            ClientError: No response arrived within `idle_timeout_s`; the reason is STALLED.
         """
         link = await self.connect(Deadline(self.timeout_s))
         call = method(link.stubs)(request, timeout=timeout_s)
         try:
             while True:
-                response = await wait_for(call.read(), silence_s)
+                response = await wait_for(call.read(), idle_timeout_s)
                 if response is grpc.aio.EOF:
                     return
                 yield response
@@ -307,7 +307,7 @@ class Connection:
             raise error from None
         except asyncio.TimeoutError:
             raise ClientError(
-                f"{link.address} sent nothing for {silence_s:g} s", reason="STALLED"
+                f"{link.address} sent nothing for {idle_timeout_s:g} s", reason="STALLED"
             ) from None
         finally:
             call.cancel()
@@ -531,20 +531,20 @@ _shared: WeakKeyDictionary[asyncio.AbstractEventLoop, Connection] = WeakKeyDicti
 
 
 @contextmanager
-def knowing(recoveries: int | None) -> Iterator[None]:
+def send_known_recoveries(recoveries: int | None) -> Iterator[None]:
     """Let the calls in the block fail if their sandbox has had more than `recoveries` recoveries.
 
     The outermost block decides. So retries send the same number, even if another task has received
     the error in the meantime. None sends no number.
     """
-    metadata = additional.get()
+    metadata = extra_metadata.get()
     if recoveries is not None and KNOWN_RECOVERIES not in dict(metadata):
         metadata = (*metadata, (KNOWN_RECOVERIES, str(recoveries)))
-    token = additional.set(metadata)
+    token = extra_metadata.set(metadata)
     try:
         yield
     finally:
-        additional.reset(token)
+        extra_metadata.reset(token)
 
 
 async def complete(cleanup: Callable[[], Awaitable[object]]) -> None:

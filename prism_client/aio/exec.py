@@ -13,7 +13,7 @@ from prism_client.aio.results import Output, Result, Usage
 from prism_client.aio.streams.execs import ExecStream
 from prism_client.compat import wait_for
 from prism_client.errors import ClientError
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_contract.errors import PrismError, SandboxGoneError, SandboxRestoredError
 from prism_contract.limits import MIB
 
@@ -25,7 +25,7 @@ _KILL_TIMEOUT_S: Final = 5.0
 _SIGKILL: Final = 9
 
 
-class AsyncExec(Hinted):
+class AsyncExec(HintsMixin):
     """A command that runs in a sandbox.
 
     Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the

@@ -8,16 +8,16 @@ from typing import Any, Final
 import grpc
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, Stubs, knowing
+from prism_client.aio.connection import Connection, Reconnection, Stubs, send_known_recoveries
 from prism_client.aio.copying import CopyError, CopyResult, run_copy
 from prism_client.aio.file_watch import AsyncFileWatch, FileEventStream
 from prism_client.aio.models import FileInfo
-from prism_client.aio.opening import opening
+from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import check_text, encode_text
 from prism_client.aio.streams.requests import RequestStream
 from prism_client.errors import ClientError
 from prism_client.failures import Deadline
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_contract.errors import NotFoundError, PrismError
 from prism_contract.limits import CHUNK_BYTES_MAX
 from prism_contract.rpc.status import RemoteError
@@ -26,7 +26,7 @@ from prism_contract.rpc.status import RemoteError
 _WRITE_ATTEMPTS: Final = 5
 
 
-class AsyncFiles(Hinted):
+class AsyncFiles(HintsMixin):
     """The files of a sandbox. Relative paths start in the default working directory of commands.
 
     Methods raise `NotFoundError` if the file does not exist. For other failures they raise
@@ -70,7 +70,7 @@ class AsyncFiles(Hinted):
             ClientError: The file is larger than `limit`; the reason is FILE_TOO_LARGE.
         """
         request = pb.ReadFileRequest(sandbox=self._sandbox, path=check_text("path", path))
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             return await self._read(request, limit)
 
     async def _read(self, request: pb.ReadFileRequest, limit: int | None) -> bytes:
@@ -82,7 +82,7 @@ class AsyncFiles(Hinted):
                 async for response in self._connection.stream(
                     lambda stubs: stubs.sandboxes.ReadFile,
                     request,
-                    silence_s=self._connection.timeout_s,
+                    idle_timeout_s=self._connection.timeout_s,
                 ):
                     parts.append(response.data)
                     size += len(response.data)
@@ -108,7 +108,7 @@ class AsyncFiles(Hinted):
                 0644.
         """
         contents = encode_text("data", data) if isinstance(data, str) else data
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             try:
                 await self._write(path, contents, mode)
             except NotFoundError:
@@ -151,7 +151,7 @@ class AsyncFiles(Hinted):
         raise error
 
     async def _call(self, method: Callable[[Stubs], Any], request: Any) -> Any:
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             return await self._connection.call(method, request)
 
     async def list(self, path: str) -> list[FileInfo]:
@@ -201,7 +201,7 @@ class AsyncFiles(Hinted):
         )
         await self._call(lambda stubs: stubs.sandboxes.RemoveFile, request)
 
-    @opening
+    @awaitable_context_manager
     async def watch(self, path: str, *, recursive: bool = False) -> AsyncFileWatch:
         """Watch a directory for changes. All changes after this call are reported.
 
@@ -249,7 +249,7 @@ class AsyncFiles(Hinted):
         copy = partial(
             run_copy, self._connection, lambda it: it.upload(os.fspath(source), self._sandbox, path)
         )
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             try:
                 result = await copy()
             except NotFoundError:
@@ -282,7 +282,7 @@ class AsyncFiles(Hinted):
             NotFoundError: There is nothing to copy.
             CopyError: Some files could not be copied; `error.result` lists them.
         """
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             result = await run_copy(
                 self._connection,
                 lambda it: it.download(self._sandbox, path, os.fspath(destination)),

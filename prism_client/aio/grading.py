@@ -264,9 +264,9 @@ class _FileReader:
 
     def end(self) -> None:
         entry, data = self._entry, self._data
-        if entry.areas is not None:
+        if entry.extents is not None:
             data, at = bytearray(entry.size), 0
-            for offset, size in zip(entry.areas[::2], entry.areas[1::2], strict=True):
+            for offset, size in zip(entry.extents[::2], entry.extents[1::2], strict=True):
                 data[offset : offset + size] = self._data[at : at + size]
                 at += size
         self._files_by_name[entry.path] = file = SubmittedFile(

@@ -45,7 +45,7 @@ class Opening(Generic[Opened]):
             await self._opened.__aexit__(*error)
 
 
-def opening(
+def awaitable_context_manager(
     method: Callable[Parameters, Coroutine[Any, Any, Opened]],
 ) -> Callable[Parameters, Opening[Opened]]:
     """Let the result of a method be used with `await` and with `async with`."""

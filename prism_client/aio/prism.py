@@ -19,7 +19,7 @@ from prism_client.aio.histories import AsyncHistories, AsyncStep, read_history
 from prism_client.aio.images import new_request
 from prism_client.aio.lifecycle import create_sandbox, find_sandbox
 from prism_client.aio.models import RegionInfo, SandboxInfo
-from prism_client.aio.opening import opening
+from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import (
     SandboxOptions,
     StageOptions,
@@ -36,12 +36,12 @@ from prism_client.aio.volumes import AsyncVolumes
 from prism_client.aio.watching import list_sandboxes
 from prism_client.compose.reader import read_project
 from prism_client.config import load_config
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 
 logger = logging.getLogger(__name__)
 
 
-class AsyncPrism(Hinted):
+class AsyncPrism(HintsMixin):
     """A connection to a cluster, for any number of sandboxes at the same time.
 
     Example:
@@ -100,12 +100,12 @@ class AsyncPrism(Hinted):
         """Close the connection. The sandboxes stay."""
         await self._connection.close()
 
-    @opening
+    @awaitable_context_manager
     async def create(self, image: str = "host", **options: Unpack[SandboxOptions]) -> AsyncSandbox:
         """Create a sandbox, as `AsyncSandbox.create` does."""
         return AsyncSandbox(*await create_sandbox(self._connection, image, options))
 
-    @opening
+    @awaitable_context_manager
     async def create_grader(
         self, submission: Submission, **options: Unpack[SandboxOptions]
     ) -> AsyncSandbox:
@@ -162,7 +162,7 @@ class AsyncPrism(Hinted):
         for error in await delete_all(self._connection, (each.id for each in sandboxes)):
             raise error
 
-    @opening
+    @awaitable_context_manager
     async def connect(self, name: str) -> AsyncSandbox:
         """Return an existing sandbox, as `AsyncSandbox.connect` does."""
         return AsyncSandbox(*await find_sandbox(self._connection, name))

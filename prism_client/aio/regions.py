@@ -142,7 +142,7 @@ class RegionWatch(Generic[Item]):
 
     Args:
         connection: The connection to the cluster.
-        source: Takes the connection to a region, and the limit for single calls in seconds. Returns
+        source: Takes the connection to a region, and the timeout for each call in seconds. Returns
             an asynchronous generator that does not end.
     """
 

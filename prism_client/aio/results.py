@@ -6,7 +6,7 @@ from typing import Final, Literal
 from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_client.errors import ClientError
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_contract.causes import DATA_UNAVAILABLE, explain_unavailable_data
 from prism_contract.limits import MIB
 
@@ -81,7 +81,7 @@ _NEEDS_BASH: Final = (": source: not found", ": [[: not found", ": Illegal optio
 
 
 @dataclass(frozen=True)
-class Result(Hinted):
+class Result(HintsMixin):
     """How a command ended, with its output.
 
     Attributes:
@@ -131,7 +131,7 @@ def describe_failure(result: Result) -> str:
     return f"the command ended with status {result.exit_code}{reason}{output}{hint}"
 
 
-class ExecError(ClientError, Hinted):
+class ExecError(ClientError, HintsMixin):
     """A command exited with a status other than 0, and the caller asked for a check.
 
     Attributes:

@@ -10,7 +10,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 from typing_extensions import Unpack
 
 from prism_client.aio.batches import fork_sandbox, start_all
-from prism_client.aio.connection import Connection, complete, knowing
+from prism_client.aio.connection import Connection, complete, send_known_recoveries
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.forwarding import create_url, forward_port
@@ -23,7 +23,7 @@ from prism_client.aio.images import (
 )
 from prism_client.aio.lifecycle import create_sandbox, delete_sandbox, find_sandbox
 from prism_client.aio.models import ConnectionLog, ExecInfo, SandboxInfo, SnapshotInfo
-from prism_client.aio.opening import opening
+from prism_client.aio.opening import awaitable_context_manager
 from prism_client.aio.options import (
     SandboxOptions,
     check_text,
@@ -56,7 +56,7 @@ from prism_client.aio.watching import (
     wait_for_start,
     wait_until,
 )
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_client.shells import bash_or_sh
 from prism_client.spec_texts import parse_network, parse_rules
 from prism_contract.errors import InvalidArgumentError, PrismError
@@ -66,7 +66,7 @@ OnDisconnect = Literal["keep", "kill"]
 _ON_DISCONNECT: Final = {"keep": pb.ON_DISCONNECT_KEEP, "kill": pb.ON_DISCONNECT_KILL}
 
 
-class AsyncSandbox(Hinted):
+class AsyncSandbox(HintsMixin):
     """A sandbox: an isolated Linux environment for running untrusted code.
 
     `create` and `connect` return one. `async with` deletes it at the end of the block. Without
@@ -109,7 +109,7 @@ class AsyncSandbox(Hinted):
     # ── Create and find ──────────────────────────────────────────────────────────────────────────
 
     @classmethod
-    @opening
+    @awaitable_context_manager
     async def create(cls, image: str = "host", **options: Unpack[SandboxOptions]) -> "AsyncSandbox":
         """Create a sandbox, and wait until it accepts commands.
 
@@ -131,7 +131,7 @@ class AsyncSandbox(Hinted):
         return cls(*await create_sandbox(Connection.shared(), image, options))
 
     @classmethod
-    @opening
+    @awaitable_context_manager
     async def connect(cls, name: str) -> "AsyncSandbox":
         """Return an existing sandbox.
 
@@ -225,7 +225,7 @@ class AsyncSandbox(Hinted):
             raise ExecError(describe_failure(result), result)
         return result
 
-    @opening
+    @awaitable_context_manager
     async def start_exec(
         self,
         command: str | Sequence[str],
@@ -296,11 +296,11 @@ class AsyncSandbox(Hinted):
             is_reading=False,
             may_lose_input=terminal is not None,
         )
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             await stream.open()
         return AsyncExec(self._connection, self.id, stream)
 
-    @opening
+    @awaitable_context_manager
     async def attach(self, exec_id: str, *, after: int = 0) -> AsyncExec:
         """Attach to a command that was started before, perhaps by another program.
 
@@ -543,7 +543,7 @@ class AsyncSandbox(Hinted):
         Raises:
             WrongStateError: The sandbox has the image "host", which no other machine has.
         """
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             return (await commit_sandbox(self._connection, self.id, image, changes)).digest
 
     async def snapshot(
@@ -571,7 +571,7 @@ class AsyncSandbox(Hinted):
         Raises:
             AlreadyExistsError: There is a snapshot with this name.
         """
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             saved = await create_snapshot(
                 self._connection,
                 self.id,
@@ -627,7 +627,7 @@ class AsyncSandbox(Hinted):
             WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
         size_bytes = to_bytes("limit", limit)
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             return await take_submission(
                 self._connection, self.id, since, paths, exclude, size_bytes
             )
@@ -649,7 +649,7 @@ class AsyncSandbox(Hinted):
             NotFoundError: The sandbox has no history.
         """
         request = history_pb2.SyncHistoryRequest(sandbox=self.id)
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             history = await self._connection.call(
                 lambda stubs: stubs.histories.SyncHistory, request, to_seconds("timeout", timeout)
             )
@@ -699,7 +699,7 @@ class AsyncSandbox(Hinted):
         if options.get("snapshot"):
             raise InvalidArgumentError("snapshot: a fork has its disk already", field="snapshot")
         batch = fork_sandbox(connection, self.id, request, count, memory=with_memory)
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             created = await start_all(connection, batch, start_timeout_s(options))
         return [AsyncSandbox(connection, sandbox) for sandbox in created]
 

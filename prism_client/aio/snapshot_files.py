@@ -8,7 +8,7 @@ from typing import Any, Final, Literal
 
 from prism.snapshot.v1 import files_pb2 as pb
 
-from prism_client.aio.connection import Connection, Reconnection, Stubs, knowing
+from prism_client.aio.connection import Connection, Reconnection, Stubs, send_known_recoveries
 from prism_client.aio.copy_paths import resolve_local
 from prism_client.aio.copying import CopyError, CopyResult, run_copy
 from prism_client.aio.images import COPY_TIMEOUT_S
@@ -41,7 +41,7 @@ async def _stream(
     reconnection, has_begun = Reconnection(connection), False
     while True:
         # The node may first have to scan a sandbox, or to fetch a snapshot.
-        responses: Any = connection.stream(method, request, silence_s=_timeout_s(connection))
+        responses: Any = connection.stream(method, request, idle_timeout_s=_timeout_s(connection))
         try:
             async with aclosing(responses):
                 async for response in responses:
@@ -133,7 +133,7 @@ async def compare(
         since=check_text("since", since),
         path=check_text("path", path),
     )
-    with knowing(known_recoveries()):
+    with send_known_recoveries(known_recoveries()):
         changes = await list_changes(connection, request)
     return AsyncDiff(connection, request, changes, known_recoveries)
 
@@ -198,7 +198,7 @@ class AsyncDiff:
             ClientError: The patch is larger than `limit`; the reason is DIFF_TOO_LARGE.
             WrongStateError: A file has more than 256 MiB; the reason is FILE_EFBIG.
         """
-        with knowing(self._known_recoveries()):
+        with send_known_recoveries(self._known_recoveries()):
             return await read_patch(self._connection, self._read_request(path, "patch"), limit)
 
     async def save(
@@ -215,7 +215,7 @@ class AsyncDiff:
         """
         request = self._read_request(path, format)
         try:
-            with knowing(self._known_recoveries()):
+            with send_known_recoveries(self._known_recoveries()):
                 async with aclosing(read_changes(self._connection, request)) as responses:
                     file = await asyncio.to_thread(open, resolve_local(destination), "wb")
                     with file:

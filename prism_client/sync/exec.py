@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 from prism_client.aio.exec import OUTPUT_LIMIT_BYTES, AsyncExec
 from prism_client.aio.results import Output, Result
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_client.sync.event_loop import iterate, run
 
 
-class Exec(Hinted):
+class Exec(HintsMixin):
     """A command that runs in a sandbox.
 
     Iterate over it to get its output as it arrives, or call `wait` for its end. If nobody reads the

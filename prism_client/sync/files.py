@@ -8,12 +8,12 @@ import os
 from prism_client.aio.copying import CopyResult
 from prism_client.aio.files import AsyncFiles
 from prism_client.aio.models import FileInfo
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_client.sync.event_loop import run
 from prism_client.sync.file_watch import FileWatch
 
 
-class Files(Hinted):
+class Files(HintsMixin):
     """The files of a sandbox. Relative paths start in the default working directory of commands.
 
     Methods raise `NotFoundError` if the file does not exist. For other failures they raise

@@ -17,7 +17,7 @@ from prism_client.aio.options import (
     StageOptions,
 )
 from prism_client.aio.prism import AsyncPrism
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_client.sync.event_loop import enter, run
 from prism_client.sync.histories import Histories, Step
 from prism_client.sync.recordings import Recordings
@@ -27,7 +27,7 @@ from prism_client.sync.stored import Images, Snapshots
 from prism_client.sync.volumes import Volumes
 
 
-class Prism(Hinted):
+class Prism(HintsMixin):
     """A connection to a cluster, for any number of sandboxes at the same time.
 
     Example:

@@ -16,7 +16,7 @@ from prism_client.aio.options import (
 )
 from prism_client.aio.results import Result, Usage
 from prism_client.aio.sandbox import AsyncSandbox, OnDisconnect
-from prism_client.hints import Hinted
+from prism_client.hints import HintsMixin
 from prism_client.sync.event_loop import enter, run
 from prism_client.sync.exec import Exec
 from prism_client.sync.files import Files
@@ -24,7 +24,7 @@ from prism_client.sync.histories import Step
 from prism_client.sync.snapshot_files import Diff, Snapshot
 
 
-class Sandbox(Hinted):
+class Sandbox(HintsMixin):
     """A sandbox: an isolated Linux environment for running untrusted code.
 
     `create` and `connect` return one. `with` deletes it at the end of the block. Without

@@ -36,13 +36,13 @@ CHANNEL_OPTIONS: Final[tuple[tuple[str, int], ...]] = (
 
 
 #: Extra metadata for the calls of the current context, in addition to the channel's metadata.
-additional: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("additional", default=())
+extra_metadata: ContextVar[tuple[tuple[str, str], ...]] = ContextVar("extra_metadata", default=())
 
 
 class ChannelWithMetadata(grpc.aio.Channel):
     """A channel that sends the same metadata with each call that has none of its own.
 
-    Each call also gets the metadata in `additional`, such as the id of an HTTP request.
+    Each call also gets the metadata in `extra_metadata`, such as the id of an HTTP request.
 
     It is not an interceptor, because an interceptor costs an additional task for each call.
     """
@@ -70,7 +70,7 @@ class ChannelWithMetadata(grpc.aio.Channel):
     def _wrap(self, call: Any) -> Any:
         def start(*args: Any, **options: Any) -> Any:
             own = options.pop("metadata", None) or self._metadata
-            metadata = (*own, *additional.get(), *trace_context.metadata())
+            metadata = (*own, *extra_metadata.get(), *trace_context.metadata())
             return call(*args, metadata=metadata, **options)
 
         return start
@@ -122,7 +122,7 @@ def open_channel(
     return grpc.aio.secure_channel(address, credentials, options=secured)
 
 
-def open_without_certificate(
+def open_without_client_certificate(
     address: str, authorities: Authorities, options: Sequence[tuple[str, Any]] = CHANNEL_OPTIONS
 ) -> grpc.aio.Channel:
     """Return a channel to a control node whose certificate is signed by one of `authorities`."""

@@ -57,8 +57,8 @@ class ClusterView:
         backup: Returns the current state as records. Iterate over them in another thread, because
             each step encodes a record.
         machine: Returns the replicated state.
-        expect: Returns when the control node at a Raft address has received the certificate
-            authority.
+        share_authority: Returns when the control node at a Raft address has received the
+            certificate authority.
         is_region: Returns whether the cluster is a region.
         list_regions: Serves ListRegions, here or on the leader.
     """
@@ -70,7 +70,7 @@ class ClusterView:
     read_barrier: Callable[[], Awaitable[None]]
     backup: Callable[[], Iterable[bytes]]
     machine: Callable[[], Machine]
-    expect: Callable[[str], Awaitable[None]]
+    share_authority: Callable[[str], Awaitable[None]]
     is_region: Callable[[], bool]
     list_regions: Callable[[region_pb2.ListRegionsRequest, Context], Awaitable[Any]]
 
@@ -87,7 +87,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.Cluster:
         """Return the status of the cluster as this member sees it."""
         status = self._view.cluster()
-        await self._add_silent_regions(status, context)
+        await self._warn_of_unreachable_regions(status, context)
         return status
 
     async def WatchCluster(
@@ -104,14 +104,16 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                     status = self._view.cluster()
                     if status.leader_id not in ("", status.control_node_id):
                         await self._add_match_indexes(status, context)
-                    await self._add_silent_regions(status, context)
+                    await self._warn_of_unreachable_regions(status, context)
                     watched.update(status)
             if sent_changes != watched.changes:
                 sent_changes = watched.changes
                 yield watched.status
             await asyncio.sleep(watched.due_s - time.monotonic())
 
-    async def _add_silent_regions(self, status: cluster_pb2.Cluster, context: Context) -> None:
+    async def _warn_of_unreachable_regions(
+        self, status: cluster_pb2.Cluster, context: Context
+    ) -> None:
         """Add a warning for each region that does not answer. Only the leader calls them."""
         if not status.leader_id or not self._view.is_region():
             return
@@ -124,7 +126,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         if isinstance(answer, bytes):
             answer = region_pb2.ListRegionsResponse.FromString(answer)
         status.warnings.extend(
-            f"region {region.name} is silent, so its sandboxes cannot be used from here: see "
+            f"region {region.name} is unreachable, so its sandboxes cannot be used from here: see "
             f"`prismctl region info {region.name}`"
             for region in answer.regions
             if region.problem
@@ -175,7 +177,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     async def _add(
         self, request: cluster_pb2.AddControlNodeRequest, left_s: float
     ) -> cluster_pb2.ControlNode:
-        await self._view.expect(request.raft_address)
+        await self._view.share_authority(request.raft_address)
         member = await self._members().add(request.raft_address)
         member_id = f"{member.id:016x}"
         return next(node for node in self._view.control_nodes() if node.id == member_id)
@@ -256,7 +258,7 @@ class _WatchedStatus:
         self.changes = 0
 
     def update(self, status: cluster_pb2.Cluster) -> None:
-        """Replace the status, and count whether it has changed."""
+        """Replace the status, and increment `changes` if the new status differs."""
         if not self.changes or _without_times(status) != _without_times(self.status):
             self.changes += 1
         self.status = status

@@ -52,8 +52,9 @@ _RETRY_AFTER_S: Final = 1.0
 _OLD_LEADER_GRACE_S: Final = 0.5
 #: Pause before the next attempt if the leader does not change.
 _RETRY_PAUSE_S: Final = 0.05
-#: How long a forwarded call waits on a member that was just elected. It cannot lead before it has
-#: applied all entries of earlier leaders, but the other members know already that it was elected.
+#: How long a forwarded call waits on a member that was just elected. A new leader serves calls only
+#: after it has applied all entries of earlier leaders, but the other members already forward calls
+#: to it.
 _ELECTED_WAIT_S: Final = 1.0
 #: Errors after which a request is sent again. Either nothing was done, or the request id makes sure
 #: that it is done only once.

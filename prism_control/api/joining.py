@@ -141,7 +141,7 @@ class JoinServicer(join_pb2_grpc.JoinServiceServicer):
             "`prismctl invite agent`"
         )
 
-    async def expect(self, raft_address: str) -> None:
+    async def share_authority(self, raft_address: str) -> None:
         """Permit the control node at an address to fetch the authority, and wait until it has."""
         if self._authority is None or not self._authority.is_own:
             return

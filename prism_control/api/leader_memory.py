@@ -28,7 +28,7 @@ class LeaderMemory:
         #: Chooses the moves of volumes and stopped sandboxes, and knows why some have failed.
         self.moves = MovePlanner()
 
-    def notice(self, references: Iterable[str]) -> None:
+    def mark_for_replication(self, references: Iterable[str]) -> None:
         """Wake the replica planner to examine new objects now."""
         self.new_rows.update(references)
         self.has_new_rows.set()

@@ -60,7 +60,7 @@ def check_reference(value: str, field: str) -> str:
     return value
 
 
-def check_request_id(value: str) -> str:
+def ensure_request_id(value: str) -> str:
     """Return a valid request id unchanged, or a new one if the client gave none."""
     return names.validate_request_id(value) if value else names.generate_id("req")
 

@@ -92,7 +92,7 @@ class QuotaQueue:
         """
         if is_already_created():
             return await create()
-        too_large = self._machine().quota_refusal(name, spec, in_use=False)
+        too_large = self._machine().quota_refusal(name, spec, count_existing=False)
         if too_large is not None:
             raise too_large.error()
         project = self._projects.setdefault(name, _Project())

@@ -34,7 +34,7 @@ from prism_contract.errors import (
     UnauthenticatedError,
 )
 from prism_contract.rpc import tls, trust
-from prism_contract.rpc.channels import open_without_certificate
+from prism_contract.rpc.channels import open_without_client_certificate
 from prism_contract.rpc.status import from_rpc_error
 from prism_contract.tokens import split_token
 from prism_control.api.forward import Context
@@ -138,7 +138,9 @@ class AuthorityExchange(join_pb2_grpc.AuthorityServiceServicer):
         if split_token(self._settings.join_token)[1] not in ("", theirs):
             return f"{address} does not belong to the cluster of --join-token"
         try:
-            async with open_without_certificate(address, trust.Authorities(authority)) as channel:
+            async with open_without_client_certificate(
+                address, trust.Authorities(authority)
+            ) as channel:
                 answer = await join_pb2_grpc.AuthorityServiceStub(channel).GetAuthority(
                     self._request(theirs, mine), timeout=_CALL_TIMEOUT_S
                 )

@@ -112,7 +112,9 @@ class Collector:
             ended = [row for row in rows if row.is_named and self._has_ended(row, now_ms)]
             for key in machine.catalogue.history_ids():
                 last = machine.catalogue.versions(key)[-1]
-                if last.create_ms + last.steps.keep_ms <= now_ms and not machine.is_recorded(key):
+                if last.create_ms + last.steps.keep_ms <= now_ms and not machine.sandbox_exists(
+                    key
+                ):
                     ended += machine.catalogue.versions(key)
             ended += replaced_versions(machine, by_recording(rows).values())
             # Skip versions that are being replicated. Otherwise a recording that grows fast would

@@ -24,7 +24,7 @@ from prism_control.api.agent_calls import AGENT_TIMEOUT_S, call_agent, call_opti
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.histories.steps import steps_of
 from prism_control.api.projects.quota import StoredQuota
-from prism_control.api.snapshots.saving import name_origin
+from prism_control.api.snapshots.saving import set_snapshot_origin
 from prism_control.encoding.rows import assignment_proto
 from prism_control.state.model import SandboxRow, is_placed
 from prism_control.state.nodes import NodeRow
@@ -54,8 +54,8 @@ class HistoryKeeper:
     """Adds versions of histories, and removes the old ones. Each new leader creates a new one.
 
     Args:
-        api: This control node.
-        is_replicating: Returns whether a replica of the object with a reference is being made.
+        api: The API context of this control node.
+        is_replicating: Takes an object reference; returns whether the object is being replicated.
     """
 
     def __init__(self, api: ApiContext, is_replicating: Callable[[str], bool]) -> None:
@@ -64,7 +64,8 @@ class HistoryKeeper:
         self._quota = StoredQuota(api)
         #: Ids of the sandboxes whose histories may have old versions.
         self._to_prune = set(api.machine().catalogue.history_ids())
-        #: By project: the monotonic time of the measurement, and the room in its quota.
+        #: For each project: the monotonic time of the measurement, and the remaining quota in
+        #: bytes.
         self._remaining_quotas: dict[str, tuple[float, int]] = {}
 
     async def run(self) -> None:
@@ -124,9 +125,9 @@ class HistoryKeeper:
     async def _commit(self, node: NodeRow, sandboxes: list[SandboxRow]) -> dict[str, str]:
         """Add a version of some histories. Return `ConfirmHistoriesRequest.refusals`."""
         api, machine = self._api, self._api.machine()
-        rooms = await self._measure_remaining_quotas({row.project for row in sandboxes})
+        remaining_bytes = await self._measure_remaining_quotas({row.project for row in sandboxes})
         async with records.leased(api) as lease:
-            request = steps_pb2.SaveHistoriesRequest(room_bytes=rooms)
+            request = steps_pb2.SaveHistoriesRequest(room_bytes=remaining_bytes)
             places = {row.id: (2 * number, row) for number, row in enumerate(sandboxes)}
             for key, (part, row) in places.items():
                 name = object_reference(
@@ -138,13 +139,15 @@ class HistoryKeeper:
             for saved in (await call_agent(call, node.name)).histories:
                 key = saved.snapshot.sandbox_id
                 if key not in places or saved.snapshot.name != request.names[key]:
-                    raise WrongAnswerError(f"node {node.name} has saved another history")
+                    raise WrongAnswerError(
+                        f"node {node.name} saved a history that was not requested"
+                    )
                 versions.append(self._version(node, lease, *places.pop(key), saved))
             size = sum(each.row.row_bytes for each in versions)
             result = await commit(api, SaveHistories(lease, tuple(versions)), size)
         rows = api.machine().catalogue.rows
         for added in filter(None, (rows.get(each.row.reference) for each in versions)):
-            api.memory.notice((added.reference, added.parent))
+            api.memory.mark_for_replication((added.reference, added.parent))
             self._to_prune.add(added.sandbox_id)
         outcomes = zip(versions, cast("HistoriesSaved", result).refusals, strict=True)
         return {it.row.sandbox_id: why for it, why in outcomes if why != HistoriesSaved.AGAIN}
@@ -159,8 +162,8 @@ class HistoryKeeper:
         snapshot.sandbox_name = row.name
         snapshot.ClearField("expire_time")
         snapshot.spec.CopyFrom(assignment_proto(row, with_spec=True).spec)
-        name_origin(machine, row, snapshot)
-        # No client can write this name, so no client can take it over or remove it.
+        set_snapshot_origin(machine, row, snapshot)
+        # This name is invalid in client requests, so clients cannot overwrite or remove it.
         owner, history = machine.image_owner(row.project), snapshot.history
         name = add_owner(owner, f"{SNAPSHOT}{row.id}.{lease}")
         save = records.snapshot_save(self._api, lease, name, snapshot, node, part)

@@ -29,7 +29,7 @@ logger = logging.getLogger(__name__)
 AGENT_TOKEN_FILE: Final = "agent.token"  # noqa: S105
 _RETRY_S: Final = 0.2
 _TIMEOUT_S: Final = 10.0
-#: How often the file is compared with the members of the cluster.
+#: How often the member addresses in the operator's file are refreshed.
 _UPDATE_S: Final = 1.0
 
 
@@ -39,9 +39,9 @@ class MachineTokens:
     The operator's token stays the same, unless it was revoked, or the authority was replaced.
 
     Args:
-        settings: The flags.
+        settings: The control node's command-line settings.
         me: This member.
-        confirm: Returns the tokens of the cluster with all writes that were acknowledged before.
+        read_tokens: Returns the cluster's token table after a read barrier.
         members: Returns the API addresses of all members.
 
     Attributes:
@@ -52,12 +52,12 @@ class MachineTokens:
         self,
         settings: NodeSettings,
         me: Member,
-        confirm: Callable[[], Awaitable[TokenTable]],
+        read_tokens: Callable[[], Awaitable[TokenTable]],
         members: Callable[[], list[str]],
     ) -> None:
         self._settings = settings
         self._me = me
-        self._confirm = confirm
+        self._read_tokens = read_tokens
         self._members = members
         self._file = settings.data_dir.absolute() / operator_file.FILE_NAME
         self._port = parse_address(me.api_address, "--api").port
@@ -85,9 +85,9 @@ class MachineTokens:
         """Store both tokens, and return the operator's token; empty with --insecure."""
         settings, operator, agent = self._settings, "", ""
         if not settings.insecure:
-            table, known = await self._confirm(), operator_file.read(self._file)
+            table, known = await self._read_tokens(), operator_file.read(self._file)
             if known is not None and split_token(known.token)[1] != tls.fingerprint():
-                # Whoever had the earlier authority may have this token too.
+                # Whoever had the previous CA key may also have this token.
                 known = None
             is_valid = known is not None and bool(table.with_digest(tokens.digest(known.token)))
             operator = known.token if known and is_valid else tokens.create_token()
@@ -99,22 +99,24 @@ class MachineTokens:
             await self._store(*digests)
             # A token from --operator-token-file has no checksum, so a follower refuses it until the
             # follower's own state contains it.
-            await self._confirm()
+            await self._read_tokens()
             self._write(operator)
             self._link()
             if not is_valid:
-                logger.info("this user's prismctl is an operator, by the token in %s", self._file)
+                logger.info(
+                    "prismctl has the operator role for this user; the token is in %s", self._file
+                )
         text = agent and with_fingerprint(agent, tls.fingerprint())
         write_atomically(settings.data_dir / AGENT_TOKEN_FILE, text.encode(), durable=False)
         return operator
 
-    async def _store(self, operator: bytes, agent: bytes, given: bytes) -> None:
+    async def _store(self, operator: bytes, agent: bytes, configured: bytes) -> None:
         """Send digests to the leader, as a client of this control node's own socket."""
         request = join_pb2.SetMachineTokensRequest(
             control_node=self._me.name,
             operator_digest=operator,
             agent_digest=agent,
-            given_digest=given,
+            given_digest=configured,
         )
         # The path of a socket is limited to 107 bytes. This path is short, wherever the data
         # directory is.

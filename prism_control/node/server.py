@@ -394,7 +394,7 @@ class ControlNode:
             read_barrier=self._read_barrier,
             backup=lambda: encode_records(self._replica.backup()),
             machine=context.machine,
-            expect=joining.expect,
+            share_authority=joining.share_authority,
             is_region=lambda: bool(self._region()),
             list_regions=regions.ListRegions,
         )

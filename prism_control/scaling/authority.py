@@ -21,7 +21,7 @@ from prism_contract.rpc import tls
 from prism_contract.rpc.tls import PeerRole
 from prism_control.state.joining import GROUP_ADMISSION
 from prism_daemon_base import certificates
-from prism_daemon_base.caller import ADMISSIONS
+from prism_daemon_base.caller import ADMISSION_DOMAIN
 from prism_daemon_base.certificates import (
     CLIENT,
     CLOCK_SKEW,
@@ -126,5 +126,5 @@ def _names(nodes: Sequence[str], admission: str) -> list[x509.GeneralName]:
     role = PeerRole.AGENT.certified_name
     names = [role, *(f"{node}.{role}" for node in nodes)]
     if admission:
-        names.append(f"{admission}.{ADMISSIONS}")
+        names.append(f"{admission}.{ADMISSION_DOMAIN}")
     return list(map(x509.DNSName, names))

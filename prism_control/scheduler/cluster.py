@@ -212,7 +212,7 @@ class ClusterView:
         if queue.is_gang:
             if self.members.is_leaving(queue.shape):
                 return False
-            if queue.shape.returns:
+            if queue.shape.is_returning:
                 return not self.full_gang_nodes(queue.shape)
             room = self.gangs.room_for(queue.shape, self.usable(queue.shape))
             return room >= queue.members
@@ -222,7 +222,7 @@ class ClusterView:
         """Return the nodes of a preempted gang that lack room to restart its members."""
         return [
             view
-            for key, count in self.members.homes(shape).items()
+            for key, count in self.members.previous_nodes(shape).items()
             if not (view := self.nodes[key]).is_schedulable or view.room_for(shape) < count
         ]
 
@@ -240,7 +240,9 @@ class ClusterView:
         """Return the nodes that the volumes, the private network and the gang of a shape allow."""
         if tied := self.tied_to(shape):
             nodes = [view for view in nodes if tied == {view.row.id}]
-        return nodes if shape.gang is None or shape.returns else self.gangs.others(shape, nodes)
+        return (
+            nodes if shape.gang is None or shape.is_returning else self.gangs.others(shape, nodes)
+        )
 
     def tied_to(self, shape: Shape) -> set[str]:
         """Return the ids of the nodes that have volumes or the private network of a shape."""

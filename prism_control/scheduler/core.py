@@ -199,7 +199,7 @@ class Scheduler:
         projects = self._pending.ready_projects()
         shapes = self._pending.shapes()
         ready = [queue for queue in shapes if not queue.parked]
-        with self._holds.keep(projects):
+        with self._holds.hold(projects):
             placements += self._place(now_ms, limit - len(placements), projects)
         parked = [queue for queue in ready if queue.parked and queue.members]
         placements += self._place_higher_priority(parked, limit - len(placements))
@@ -208,9 +208,9 @@ class Scheduler:
             if not queue.members:
                 continue
             if turn is not None and self.cluster.has_room(queue):
-                queue.keep_out(now_ms, len(shapes))
+                queue.block_by_hold(now_ms, len(shapes))
             else:
-                queue.kept_out = False
+                queue.blocked_by_hold = False
                 self.cluster.ask_for_kept_room(queue.shape, now_ms)
         return placements
 
@@ -226,7 +226,7 @@ class Scheduler:
         placements = self._place_parked(queue, min(limit, self._holds.count))
         if placements:
             queue.waits_since_ms = None
-            self._holds.served(self._pending.ready_projects(), now_ms)
+            self._holds.record_placement(self._pending.ready_projects(), now_ms)
         return placements
 
     def _place_higher_priority(self, parked: list[ShapeQueue], limit: int) -> list[Placement]:
@@ -283,7 +283,7 @@ class Scheduler:
         shape = queue.shape
         while len(placements) < count:
             entry = self._pending.first_parked(queue)
-            if shape.returns and shape.gang is not None:
+            if shape.is_returning and shape.gang is not None:
                 home = self.cluster.members.of(shape.gang.id)[entry[3]].node_id
                 view = self.cluster.nodes.get(home)
             else:
@@ -346,7 +346,7 @@ class Scheduler:
         if self._pending.has_ready():
             # A turn has ended, so the sandboxes that it kept out come first.
             return AssignSandboxes(), 0
-        with self._holds.keep(projects):
+        with self._holds.hold(projects):
             placements, unplaced = self._place_creates(creates)
         self._unplaced += unplaced
         return AssignSandboxes(tuple(placements)), unplaced
@@ -478,7 +478,7 @@ class Scheduler:
                 else:
                     # The shape stays parked, so that free capacity can be held for it.
                     queue.park(now_ms)
-                    queue.kept_out = False
+                    queue.blocked_by_hold = False
                     self.cluster.ask_for_kept_room(shape, now_ms)
 
     def _volume_released(self, name: str) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final, TypeAlias
 
 from prism_control.scheduler.cluster import ClusterView
-from prism_control.scheduler.holds import KEPT_MESSAGE
+from prism_control.scheduler.holds import CAPACITY_HELD_MESSAGE
 from prism_control.scheduler.pending import (
     Diagnosis,
     PendingSandboxes,
@@ -41,11 +41,11 @@ def need_for_nodes(cluster: ClusterView, queue: ShapeQueue) -> tuple[Shape, int]
     Return None if the sandboxes are tied to an existing node, so that new nodes would not help.
     """
     shape, count = queue.shape, queue.members
-    if shape.memory_format and shape.is_queued and not shape.returns:
+    if shape.memory_format and shape.is_queued and not shape.is_returning:
         # A saved sandbox can move to any node. So drop the last label, which names its current
         # node.
         shape = shape._replace(node_selector=shape.node_selector[:-1])
-    if shape.returns or NODE_LABEL in dict(shape.node_selector) or cluster.tied_to(shape):
+    if shape.is_returning or NODE_LABEL in dict(shape.node_selector) or cluster.tied_to(shape):
         return None
     if shape.private is not None:
         return network_total_shape(shape), 1
@@ -116,7 +116,7 @@ class Explainer:
         shape, count = queue.shape, queue.members
         if queue.is_gang and self._cluster.members.is_leaving(shape):
             return Diagnosis("waiting until the rest of its gang has been preempted")
-        if shape.returns and not queue.kept_out:
+        if shape.is_returning and not queue.blocked_by_hold:
             refusals = tuple(
                 PlacementRefusal(
                     view.row.id, view.row.name, view.refusal(shape) or _PARTIAL_ROOM_MESSAGE
@@ -125,8 +125,8 @@ class Explainer:
             )
             text = f"waiting until its gang of {count} has room on its nodes again"
             return Diagnosis(text, refusals)
-        if queue.kept_out:
-            return _with_forecast(Diagnosis(KEPT_MESSAGE), scaling)
+        if queue.blocked_by_hold:
+            return _with_forecast(Diagnosis(CAPACITY_HELD_MESSAGE), scaling)
         if diagnosis := self._explain_tie(queue):
             return diagnosis
         shape = network_total_shape(shape)

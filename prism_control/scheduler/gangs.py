@@ -99,7 +99,7 @@ class GangMembers:
         rows = self._of_shape(shape)
         return any(row.displaced_by and row.state in RESTARTING_STATES for row in rows)
 
-    def homes(self, shape: Shape) -> Counter[str]:
+    def previous_nodes(self, shape: Shape) -> Counter[str]:
         """Return for each node how many sandboxes of the gang wait to return to it."""
         return Counter(
             row.node_id

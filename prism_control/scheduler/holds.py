@@ -6,7 +6,7 @@ other. During a turn, the free capacity of some nodes is held for that shape.
 
 Held capacity counts towards the share of the waiting project, as if its sandboxes were running
 already. A turn has a time limit, and no other project can take its capacity. Between two turns, all
-sandboxes that were kept out can use the capacity (docs/adr/0124).
+blocked sandboxes can use the capacity (docs/adr/0124).
 """
 
 from __future__ import annotations
@@ -26,28 +26,28 @@ from prism_control.state.specs import NO_RESOURCES, ResourceAmounts
 #: Maximum number of nodes on which capacity is held at the same time, each for one sandbox. With
 #: only one node, a project with a low share would get only the capacity that becomes free there.
 _NODES_MAX: Final = 16
-#: Shapes of one project, and projects, that are considered for a turn. Some shapes need more than
-#: any node has, or than the share of their project; such shapes must not prevent other projects
-#: from getting a turn.
+#: Maximum number of shapes per project, and of projects, that are considered for a turn. Some
+#: shapes exceed every node's capacity or their project's share; such shapes must not prevent other
+#: projects from getting a turn.
 _TURN_SHAPES_MAX: Final = 4
 _TURN_PROJECTS_MAX: Final = 16
 #: Sandboxes can get a turn after they have waited for this time. If their project has a lower share
 #: than the others, they get it at once.
-PATIENCE_MS: Final = 10_000
+MIN_WAIT_MS: Final = 10_000
 #: Maximum duration of a turn. If no room was found in this time, the running sandboxes may never
 #: end. The project then gets no turn for the same time.
 TURN_MS: Final = 120_000
-#: The message for sandboxes that are kept out. It names no sandbox, because the sandbox that has
+#: The message for sandboxes that a hold blocks. It names no sandbox, because the sandbox that has
 #: the turn may be in another project.
-KEPT_MESSAGE: Final = (
-    "the free room is kept for a large sandbox or a gang that waits too, for at most "
+CAPACITY_HELD_MESSAGE: Final = (
+    "free capacity is held for another waiting sandbox or gang, for at most "
     f"{TURN_MS // 60_000} minutes"
 )
 
 
 @dataclass(slots=True)
 class _Turn:
-    """The time in which room is kept for the sandboxes of one shape."""
+    """A period in which capacity is held for the sandboxes of one shape."""
 
     queue: ShapeQueue
     until_ms: int
@@ -55,8 +55,8 @@ class _Turn:
     is_served: bool = False
     #: The nodes that will probably have room first, with the number of sandboxes for each.
     places: list[tuple[NodeView, int]] = field(default_factory=list)
-    #: For each other project: the highest share, including held room, that the waiting project may
-    #: have while it keeps that project out. The limit is fixed when the other project first needs
+    #: For each competing project: the maximum share, including held capacity, at which the waiting
+    #: project may still block that project. The limit is fixed when the other project first needs
     #: room, so that the other project cannot end the turn by changing its own share later.
     limits: dict[str, float] = field(default_factory=dict)
 
@@ -66,7 +66,7 @@ class _Turn:
 
 
 class CapacityHolder:
-    """Decides whose turn it is, and keeps the room.
+    """Chooses the shape that gets the next turn, and holds capacity for it.
 
     Args:
         cluster: The nodes, and the shares of the projects.
@@ -83,7 +83,7 @@ class CapacityHolder:
 
     @property
     def queue(self) -> ShapeQueue | None:
-        """The sandboxes whose turn it is; None if no room is kept."""
+        """The sandboxes whose turn it is; None if no capacity is held."""
         return None if self._turn is None else self._turn.queue
 
     def forget(self, project: str) -> None:
@@ -94,7 +94,7 @@ class CapacityHolder:
     def update(self, projects: Collection[str], now_ms: int) -> None:
         """End or begin a turn, before sandboxes of some projects are placed.
 
-        At the end of a turn, the shapes that were kept out become ready.
+        At the end of a turn, the shapes that the hold blocked become ready.
         """
         turn = self._turn
         if turn is not None and not (now_ms < turn.until_ms and self._plan(turn, projects)):
@@ -102,7 +102,7 @@ class CapacityHolder:
         if self._turn is None and projects:
             self._turn = self._next_turn(projects, now_ms)
 
-    def served(self, projects: Collection[str], now_ms: int) -> None:
+    def record_placement(self, projects: Collection[str], now_ms: int) -> None:
         """Record that sandboxes of the turn were placed.
 
         `projects` are the projects that also need room.
@@ -119,15 +119,15 @@ class CapacityHolder:
 
     @property
     def count(self) -> int:
-        """The number of sandboxes for which room is kept."""
+        """The number of sandboxes for which capacity is held."""
         return 0 if self._turn is None else sum(count for _, count in self._turn.places)
 
     @contextmanager
-    def keep(self, projects: Collection[str]) -> Iterator[None]:
+    def hold(self, projects: Collection[str]) -> Iterator[None]:
         """During the block, prevent sandboxes of these projects from taking the held room."""
         holds: list[tuple[NodeView, ResourceAmounts]] = []
         turn = self._turn
-        if projects and turn is not None and turn.queue.members and self._may_keep(turn, projects):
+        if projects and turn is not None and turn.queue.members and self._may_hold(turn, projects):
             holds = [
                 (view, view.free_part(_multiply(turn.queue.held, n))) for view, n in turn.places
             ]
@@ -140,7 +140,7 @@ class CapacityHolder:
                 view.allocate(held, -1)
                 self._cluster.forget_candidates()
 
-    def kept_from(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
+    def held_against(self, row: SandboxRow, view: NodeView) -> ResourceAmounts:
         """Return the resources on a node that a sandbox must not take, even if they are free."""
         turn = self._turn
         if turn is None or not turn.queue.members:
@@ -157,14 +157,14 @@ class CapacityHolder:
             self._cooldown_until_ms[turn.project] = turn.until_ms + TURN_MS
             turn.queue.turn_failed_ms = now_ms
         for queue in self._pending.shapes():
-            if queue.parked and queue.kept_out:
+            if queue.parked and queue.blocked_by_hold:
                 self._pending.unpark(queue, capacity_freed=True)
 
     def _next_turn(self, projects: Collection[str], now_ms: int) -> _Turn | None:
         """Return a turn for the eligible project whose last turn is the oldest, or None."""
         waiting: dict[str, list[ShapeQueue]] = {}
         for queue in self._pending.shapes():
-            if queue.kept_out:
+            if queue.blocked_by_hold:
                 # Otherwise turns could follow each other forever, and starve this shape.
                 return None
             shape = queue.shape
@@ -192,13 +192,15 @@ class CapacityHolder:
         return None
 
     def _plan(self, turn: _Turn, projects: Collection[str]) -> bool:
-        """Choose the nodes of a turn. Return False if no room may be kept, or none would help."""
+        """Choose the nodes of a turn. Return False if a hold is not allowed or would not help."""
         queue = turn.queue
-        if not queue.members or not self._may_keep(turn, projects):
+        if not queue.members or not self._may_hold(turn, projects):
             return False
-        if queue.shape.returns:
-            homes = self._cluster.members.homes(queue.shape)
-            turn.places = [(self._cluster.nodes[key], count) for key, count in homes.items()]
+        if queue.shape.is_returning:
+            previous_nodes = self._cluster.members.previous_nodes(queue.shape)
+            turn.places = [
+                (self._cluster.nodes[key], count) for key, count in previous_nodes.items()
+            ]
             return all(view.is_schedulable for view, _ in turn.places)
         count = queue.members if queue.is_gang else 1
         # Hold room for more sandboxes only as long as fair sharing would place them before the
@@ -210,7 +212,7 @@ class CapacityHolder:
         turn.places = _choose_nodes(self._cluster.usable(queue.shape), queue, count)
         return bool(turn.places)
 
-    def _may_keep(self, turn: _Turn, projects: Collection[str]) -> bool:
+    def _may_hold(self, turn: _Turn, projects: Collection[str]) -> bool:
         """Whether the share of the turn's project, with the held room, is within its limits.
 
         The limit towards each other project is the fair share, or the share of that project if it
@@ -236,7 +238,7 @@ class CapacityHolder:
 
 
 def _has_waited_long_enough(queue: ShapeQueue, now_ms: int) -> bool:
-    return queue.waits_since_ms is not None and now_ms - queue.waits_since_ms >= PATIENCE_MS
+    return queue.waits_since_ms is not None and now_ms - queue.waits_since_ms >= MIN_WAIT_MS
 
 
 def _choose_nodes(

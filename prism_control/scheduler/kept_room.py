@@ -51,7 +51,7 @@ def with_kept_room(
             _ask_networks(demand, cluster, now_ms)
             amounts = minus(view.allocated, machine.allocated(view.row.id))
             amounts = minus(amounts, cluster.private_networks.kept_for(row, view))
-            kept = KeptRoom(view.row.id, plus(amounts, holds.kept_from(row, view)))
+            kept = KeptRoom(view.row.id, plus(amounts, holds.held_against(row, view)))
         updated.append(replace(command, kept=kept))
     return updated
 

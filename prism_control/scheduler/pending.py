@@ -81,8 +81,8 @@ class ShapeQueue:
         self.retry_ms = 0
         #: Since when no node has had room for the shape; None means that a node has room.
         self.waits_since_ms: int | None = None
-        #: Whether the sandboxes wait only because room is kept for others.
-        self.kept_out = False
+        #: Whether the sandboxes wait only because capacity is held for others.
+        self.blocked_by_hold = False
         #: When the last turn of this shape ended without success, so that other shapes come first;
         #: -1: never.
         self.turn_failed_ms = -1
@@ -112,12 +112,12 @@ class ShapeQueue:
         self.retry_ms = now_ms + min(_RETRY_MS_MIN << min(self.attempts, 10), _RETRY_MS_MAX)
         self.attempts += 1
 
-    def keep_out(self, now_ms: int, shapes: int) -> None:
+    def block_by_hold(self, now_ms: int, shapes: int) -> None:
         """Record that only a hold keeps this parked shape out.
 
         `shapes` counts the waiting shapes.
         """
-        self.kept_out = True
+        self.blocked_by_hold = True
         delay_ms = max(_KEPT_OUT_RETRY_MS, shapes * _KEPT_OUT_SHAPE_MS)
         self.retry_ms = min(self.retry_ms, now_ms + delay_ms)
 
@@ -217,7 +217,7 @@ class PendingSandboxes:
         heapq.heappop(queue.ready)
         queue.ready_entry = None
         entry = heapq.heappop(queue.entries)
-        queue.waits_since_ms, queue.kept_out = None, False
+        queue.waits_since_ms, queue.blocked_by_hold = None, False
         self.remove(entry[3])
         if queue.members:
             self._drop_stale(queue)

@@ -326,7 +326,7 @@ class Preemptor:
                     break
                 turn = self._holds.queue
                 is_own = turn is not None and turn.shape.project == row.project
-                with self._holds.keep(() if is_own else (row.project,)):
+                with self._holds.hold(() if is_own else (row.project,)):
                     choices = self._choose(finder, queue, -entry[0])
                 if not choices:
                     failures += 1

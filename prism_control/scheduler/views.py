@@ -77,7 +77,7 @@ class Shape(NamedTuple):
     #: The sandboxes that were created together with it. They have a queue of their own.
     gang: Gang | None = None
     #: Whether the gang was preempted, and each of its sandboxes waits for the node with its files.
-    returns: bool = False
+    is_returning: bool = False
     #: The capabilities that the runtime must have.
     capabilities: tuple[Capability, ...] = ()
     #: The kind of machine on which its memory was saved; empty means that it has no saved memory.
@@ -159,7 +159,7 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
         return shape
     shape = shape._replace(disk_bytes=0, image="", image_name="", volumes=())
     if row.displaced_by and gang_of(row):
-        return shape._replace(returns=True)
+        return shape._replace(is_returning=True)
     selector = (*shape.node_selector, (NODE_LABEL, row.node_id))
     return shape._replace(node_selector=selector, gang=None)
 

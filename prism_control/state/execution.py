@@ -151,7 +151,7 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     RecordUsage: lambda tables, item: tables.usage.record(item, tables.now_ms),
 }
 #: For each command: the list of the API that it changes; see `Machine.list_changes`.
-LISTS: Final[dict[type, str]] = {
+CHANGED_LIST_BY_COMMAND: Final[dict[type, str]] = {
     commands.RegisterNode: "images",
     commands.LoseNode: "images",
     commands.ReviveNode: "images",
@@ -187,7 +187,7 @@ def execute(tables: Tables, item: Command) -> Result:
 
 
 def find_request(tables: Tables, request_id: str, project: str) -> RequestRow | None:
-    """Return a request of a project with its first answer; None if it has none."""
+    """Return a project's stored request with its result; None if the request id is unknown."""
     index = tables.project_indexes.get(project)
     return None if index is None else tables.requests.rows.get(index.request_prefix + request_id)
 

@@ -1,4 +1,4 @@
-"""What happens to a sandbox that its node has lost, or that must be placed again.
+"""Handlers that mark a sandbox as LOST or reschedule it.
 
 Messages written here are part of the replicated state; see `machine` before you change one.
 """
@@ -12,8 +12,8 @@ from prism_control.state.model import (
     SandboxState,
 )
 from prism_control.state.saving_handlers import (
-    copy_advice,
     fall_back_on_copy,
+    saved_copy_hint,
 )
 from prism_control.state.specs import OnNodeLoss
 from prism_control.state.tables import Tables
@@ -50,7 +50,7 @@ def lose_sandbox(tables: Tables, row: SandboxRow, reason: str, message: str, see
         # If the node returns with the sandbox, it continues in the desired state.
         desired=DesiredState.DELETED if deleted else row.desired,
         reason=row.reason if deleted else reason,
-        message=row.message if deleted else message + copy_advice(row),
+        message=row.message if deleted else message + saved_copy_hint(row),
         last_seen_ms=row.last_seen_ms if deleted else seen_ms,
         state_before_loss=None if deleted else row.state,
         end_ms=tables.now_ms,

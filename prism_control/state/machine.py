@@ -23,7 +23,7 @@ from prism_control.state import (
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.commands import Proposal
 from prism_control.state.events import Event
-from prism_control.state.execution import LISTS, execute, find_request
+from prism_control.state.execution import CHANGED_LIST_BY_COMMAND, execute, find_request
 from prism_control.state.joining import JoinTable
 from prism_control.state.model import STOPPING_STATES, SandboxRow, SandboxState
 from prism_control.state.moves import MoveRow
@@ -66,8 +66,8 @@ from prism_control.state.tokens import TokenTable
 from prism_control.state.usage import UsageTable
 from prism_control.state.volumes import VolumeRow
 
-#: Number of old rows that one `apply` may remove in addition to twice the number that it adds, so
-#: that old rows are removed in small steps.
+#: Each `apply` removes at most this many old rows, plus two for each row that it adds. So old rows
+#: are removed in small steps.
 _COMPACT_MIN: Final = 64
 
 
@@ -81,9 +81,8 @@ class Machine:
     def __init__(self) -> None:
         #: Index of the last applied entry.
         self.applied_index = 0
-        #: By the name of a list of the API, such as "images": the index of the last entry that has
-        #: changed the list. This is not part of the replicated state, so it is empty after a
-        #: snapshot is loaded.
+        #: Maps a resource type, such as "images", to the log index of the last change of its list.
+        #: This is not part of the replicated state, so it is empty after a snapshot is loaded.
         self.list_changes: dict[str, int] = {}
         self._tables = Tables()
 
@@ -114,8 +113,8 @@ class Machine:
         events: list[Event] = []
         tables.events = events
         results = tuple([execute(tables, item) for item in proposal.items])
-        for kind in {type(item) for item in proposal.items} & LISTS.keys():
-            self.list_changes[LISTS[kind]] = index
+        for kind in {type(item) for item in proposal.items} & CHANGED_LIST_BY_COMMAND.keys():
+            self.list_changes[CHANGED_LIST_BY_COMMAND[kind]] = index
         tables.ring.extend(events)
         tables.compact(_COMPACT_MIN + 2 * (len(events) + len(results)))
         return results, events
@@ -201,9 +200,8 @@ class Machine:
     def image_owner(self, project: str) -> str:
         """Return the owner of the images, snapshots and logins of a project, for `add_owner`.
 
-        The owner contains the id of the project, because another project of the same name may
-        belong to other people, also in another cluster with the same registry. An unknown project
-        has no images.
+        The owner includes the project id, because other people can reuse a project name, even in
+        another cluster that shares the registry. An unknown project has no images.
         """
         return self._tables.image_owner(project)
 
@@ -220,7 +218,7 @@ class Machine:
         return project_handlers.sum_projects(self._tables, count_max)
 
     def quota_refusal(
-        self, project: str, spec: Spec, others: Iterable[Spec] = (), *, in_use: bool = True
+        self, project: str, spec: Spec, others: Iterable[Spec] = (), *, count_existing: bool = True
     ) -> Refused | None:
         """Return why the quota of a project has no room for a sandbox now; None if it has.
 
@@ -228,12 +226,12 @@ class Machine:
             project: Name of the project.
             spec: The sandbox's spec.
             others: Sandboxes that will exist before this one.
-            in_use: Whether to count the sandboxes that exist.
+            count_existing: Whether to count the sandboxes that exist.
         """
         index = self._tables.project_indexes.get(project)
         if index is None or index.quota is NO_QUOTA:
             return None
-        used = self._tables.used_everywhere(project) if in_use else ProjectAmounts()
+        used = self._tables.used_everywhere(project) if count_existing else ProjectAmounts()
         for other in others:
             used = ProjectAmounts(
                 used.sandboxes + 1,
@@ -243,7 +241,7 @@ class Machine:
                 used.devices + count_devices(other),
             )
         refused = project_handlers.check_quota(index.quota, used, project, spec, None)
-        if refused is None and in_use and spec.volumes:
+        if refused is None and count_existing and spec.volumes:
             refused = volume_handlers.check_quota_for_new_volumes(
                 self._tables, index, project, spec
             )
@@ -426,7 +424,7 @@ class Machine:
         row = self._tables.regions.get(cluster_id)
         return None if row is None or row.is_gone else row
 
-    def namesakes(self, project: str) -> list[str]:
+    def regions_with_project_settings(self, project: str) -> list[str]:
         """Return the other regions that have settings of their own for a project."""
         row = self._tables.projects.get(project)
         return [
@@ -440,7 +438,7 @@ class Machine:
             )
         ]
 
-    def has_other_project(self, region: RegionRow, name: str) -> bool:
+    def has_project_name_conflict(self, region: RegionRow, name: str) -> bool:
         """Return whether the name of a project belongs to another project in a region."""
         return bool(name) and self._project_id_in_region(region, name) not in (
             None,
@@ -448,7 +446,7 @@ class Machine:
         )
 
     def _project_id_in_region(self, region: RegionRow, project: str) -> str | None:
-        """Return the id of a project that belongs to another region; None if it has none."""
+        """Return the id of the project with this name in `region`; None if there is none."""
         access = self._tables.region_access.get(region.cluster_id)
         return next((p.id for p in access.projects if p.name == project), None) if access else None
 
@@ -457,7 +455,7 @@ class Machine:
         row = self._tables.projects.get(project)
         return "" if row is None else row.isolation
 
-    def may_be_in(self, project: str, region: str) -> bool:
+    def allows_region(self, project: str, region: str) -> bool:
         """Return whether a project allows its sandboxes and data in a region."""
         row = self._tables.projects.get(project)
         return row is None or matches(region, row.regions)
@@ -499,8 +497,8 @@ class Machine:
         """Return the versions of a history that a later version with enough replicas supersedes."""
         return histories.superseded(self._tables, sandbox_id)
 
-    def is_recorded(self, sandbox_id: str) -> bool:
-        """Return whether a sandbox exists, so that its history may grow, and must not expire."""
+    def sandbox_exists(self, sandbox_id: str) -> bool:
+        """Return whether a sandbox exists. While it does, its history must not expire."""
         row = self._tables.sandboxes.get(sandbox_id)
         return row is not None and row.state is not SandboxState.DELETED
 
@@ -530,7 +528,7 @@ class Machine:
 
     @property
     def ticket_key(self) -> bytes:
-        """The key for tickets; empty until the first one is created, and after a restore."""
+        """The ticket key; empty until the first ticket is created, and after a restore."""
         row = self._tables.secrets.get(TICKET_KEY)
         return b"" if row is None else row.value.encode()
 

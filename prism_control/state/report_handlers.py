@@ -39,8 +39,8 @@ from prism_control.state.nodes import NodeRow, NodeState
 from prism_control.state.results import Applied
 from prism_control.state.saving_handlers import (
     BEING_SAVED,
-    copy_advice,
     is_saved_on_node,
+    saved_copy_hint,
 )
 from prism_control.state.specs import OnNodeLoss
 from prism_control.state.tables import Tables
@@ -273,7 +273,7 @@ def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxS
         report = replace(report, reason=NODE_FORGOT, message=message)
     # If the sandbox failed to resume from its copy, keep the copy: no other data is left.
     keeps_copy = starts_from_saved_copy(row) and state is SandboxState.FAILED
-    advice = copy_advice(row) if keeps_copy else ""
+    advice = saved_copy_hint(row) if keeps_copy else ""
     tables.update_sandbox(
         row,
         state=state,

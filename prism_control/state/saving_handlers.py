@@ -73,9 +73,8 @@ def distrust(tables: Tables, command: DistrustCopies) -> Applied:
     for row in [row for row in tables.sandboxes.values() if row.saved is not None]:
         row = tables.update_sandbox(row, saved=about_to_run(row))
         if not row.node_id and row.state in (SandboxState.SAVED, SandboxState.PENDING):
-            text = (
-                f"the control plane has lost writes, and it may still be running{copy_advice(row)}"
-            )
+            hint = saved_copy_hint(row)
+            text = f"the control plane has lost writes, and it may still be running{hint}"
             tables.update_sandbox(
                 row, state=SandboxState.LOST, reason="NODE_LOST", message=text, end_ms=tables.now_ms
             )
@@ -129,7 +128,7 @@ def _has_replica_elsewhere(tables: Tables, reference: str, node_id: str) -> bool
     )
 
 
-def copy_advice(row: SandboxRow) -> str:
+def saved_copy_hint(row: SandboxRow) -> str:
     """Return the end of the message of a LOST sandbox whose copy must not run by itself."""
     if row.saved is None or not row.saved.copy or not row.saved.may_have_run:
         return ""

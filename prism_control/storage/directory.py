@@ -11,8 +11,8 @@ from prism_daemon_base.process import take_lock
 
 #: With less free space than this, new commands are refused. Raft's own small writes still fit.
 RESERVE_BYTES: Final = 64 * 2**20
-#: The free space is checked for every write, so the result is cached for this time. Writes cannot
-#: use up the reserve within it.
+#: The free space is checked for every write, so the result is cached for this time. The time is too
+#: short for writes to use up the reserve.
 _CACHE_S: Final = 0.1
 
 

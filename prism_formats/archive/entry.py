@@ -52,7 +52,7 @@ class Entry:
         target: For a symbolic link, its target. For a hard link, the archive path of the file that
             it links to.
         attributes: Extended attributes of a file or directory, by name; see `attributes`.
-        areas: For a sparse file: offset and size of each data extent, as a flat array. None: the
+        extents: For a sparse file: offset and size of each data extent, as a flat array. None: the
             file has no holes.
         type_flag: The type flag in the header, if the kind is OTHER.
         device: Major and minor number, if it is a device.
@@ -67,14 +67,14 @@ class Entry:
     size: int = 0
     target: bytes = b""
     attributes: dict[bytes, bytes] = field(default_factory=dict)
-    areas: "array[int] | None" = field(default=None)
+    extents: "array[int] | None" = field(default=None)
     type_flag: bytes = b""
     device: tuple[int, int] = (0, 0)
 
     @property
     def data_bytes(self) -> int:
         """Bytes of the file that the archive contains."""
-        return self.size if self.areas is None else sum(self.areas[1::2])
+        return self.size if self.extents is None else sum(self.extents[1::2])
 
 
 def padding(size: int) -> bytes:
@@ -86,9 +86,9 @@ def encode(entry: Entry) -> bytes:
     """Return the headers of an entry. The file's data and `padding` must follow."""
     records: dict[str, bytes] = {}
     sparse_map = b""
-    if entry.areas is not None:
-        numbers = b"".join(b"%d\n" % number for number in entry.areas)
-        sparse_map = b"%d\n" % (len(entry.areas) // 2) + numbers
+    if entry.extents is not None:
+        numbers = b"".join(b"%d\n" % number for number in entry.extents)
+        sparse_map = b"%d\n" % (len(entry.extents) // 2) + numbers
         sparse_map += padding(len(sparse_map))
         records = {
             "GNU.sparse.major": b"1",

@@ -59,7 +59,9 @@ def _walk(path: str) -> str:
         try:
             target = os.readlink(step)
         except OSError as error:
-            if error.errno == errno.ENAMETOOLONG:  # through links, the kernel could still get there
+            if error.errno == errno.ENAMETOOLONG:
+                # The kernel could still reach this path through symlinks, so it must not pass
+                # unchecked.
                 raise
             resolved = step
             continue

@@ -15,7 +15,7 @@ from prism_formats.archive.directories import Check, DirectoryWalk, no_check, re
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part, PartBuilder
 from prism_formats.archive.problems import Problem, reason
-from prism_formats.archive.reader import AREAS_MAX, PATH_BYTES_MAX
+from prism_formats.archive.reader import EXTENTS_MAX, PATH_BYTES_MAX
 from prism_formats.archive.system import system
 
 #: Files below this size are not checked for holes, so their holes are sent as zeros.
@@ -228,8 +228,8 @@ class Packer(PartBuilder):
             # EROFS, which has the files of images, counts holes in `st_blocks`.
             may_have_holes = status.st_blocks * 512 < size or size > CHUNK_BYTES_MAX
             if self.keeps_holes and size >= _SPARSE_MIN and may_have_holes:
-                entry.areas = _find_areas(descriptor, size)
-            if size <= CHUNK_BYTES_MAX and entry.areas is None:
+                entry.extents = _find_extents(descriptor, size)
+            if size <= CHUNK_BYTES_MAX and entry.extents is None:
                 # The file is read before its header is written: its size may have changed.
                 data = _read_all(descriptor, size)
                 entry.size = len(data)
@@ -243,8 +243,8 @@ class Packer(PartBuilder):
                 self.total_bytes = entry.data_bytes
             self._add(encode(entry))
             yield from self._flush()
-            yield from self._pack_areas(
-                path, entry.areas or (0, size), partial(system.pread, descriptor)
+            yield from self._pack_extents(
+                path, entry.extents or (0, size), partial(system.pread, descriptor)
             )
             self._add(padding(entry.data_bytes))
         finally:
@@ -279,9 +279,9 @@ def _read_all(descriptor: int, size: int) -> bytes:
     return data
 
 
-def _find_areas(descriptor: int, size: int) -> "array[int] | None":
-    """Return offset and size of each area with data; None if the file has no holes."""
-    areas = array("q")
+def _find_extents(descriptor: int, size: int) -> "array[int] | None":
+    """Return offset and size of each extent with data; None if the file has no holes."""
+    extents = array("q")
     at = 0
     while at < size:
         try:
@@ -293,12 +293,12 @@ def _find_areas(descriptor: int, size: int) -> "array[int] | None":
         if start >= size:
             break
         at = min(system.lseek(descriptor, start, os.SEEK_HOLE), size)
-        if len(areas) >= 2 * AREAS_MAX - 4:
-            at = size  # the last areas are sent with their holes
-        areas.extend((start, at - start))
+        if len(extents) >= 2 * EXTENTS_MAX - 4:
+            at = size  # the last extents are sent with their holes
+        extents.extend((start, at - start))
     system.lseek(descriptor, 0, os.SEEK_SET)
-    if list(areas) == [0, size]:
+    if list(extents) == [0, size]:
         return None
-    if at < size or not areas:
-        areas.extend((size, 0))  # as GNU tar does: it tells old readers the size
-    return areas
+    if at < size or not extents:
+        extents.extend((size, 0))  # as GNU tar does: it tells old readers the size
+    return extents

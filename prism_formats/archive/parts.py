@@ -59,13 +59,13 @@ class PartBuilder:
             yield Part(is_damaged=True)
         self._sent_s = time.monotonic()
 
-    def _pack_areas(
-        self, path: bytes, areas: Sequence[int], read: Callable[[int, int], bytes]
+    def _pack_extents(
+        self, path: bytes, extents: Sequence[int], read: Callable[[int, int], bytes]
     ) -> Iterator[Part]:
-        """Add a file's data extents (see `Entry.areas`). `read` takes a size and an offset."""
+        """Add a file's data extents (see `Entry.extents`). `read` takes a size and an offset."""
         is_damaged = False
-        for index in range(0, len(areas), 2):
-            at, end = areas[index], areas[index] + areas[index + 1]
+        for index in range(0, len(extents), 2):
+            at, end = extents[index], extents[index] + extents[index + 1]
             while at < end:
                 size = min(end - at, CHUNK_BYTES_MAX)
                 data, message = b"", "it became shorter during the copy"

@@ -165,7 +165,9 @@ class PortablePacker(PartBuilder):
             entry = self._entry(path, Kind.FILE, status)
             entry.size = status.st_size
             self._add(encode(entry))
-            yield from self._pack_areas(path, (0, entry.size), lambda size, _at: opened.read(size))
+            yield from self._pack_extents(
+                path, (0, entry.size), lambda size, _at: opened.read(size)
+            )
             self._add(padding(entry.size))
 
 
@@ -256,7 +258,7 @@ class _NewFile(NewFile):
 
     def finish(self) -> None:
         """Set the attributes, and rename the file to its final name, replacing a file or link."""
-        if self._entry.areas is not None:
+        if self._entry.extents is not None:
             self._opened.truncate(self._entry.size)
         self._opened.close()
         if sys.platform != "win32":  # there, it would only make the file read-only

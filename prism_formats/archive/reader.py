@@ -20,7 +20,7 @@ HEADER_BYTES_MAX: Final = 1 * MIB
 #: Maximum length of a path. It is limited because each parent directory of a file takes memory.
 PATH_BYTES_MAX: Final = 256 * KIB
 #: Maximum number of data extents of a sparse file. Each takes 16 bytes of memory.
-AREAS_MAX: Final = 65_536
+EXTENTS_MAX: Final = 65_536
 #: The largest file size in the kernel.
 _FILE_SIZE_MAX: Final = 2**63 - 1
 _TIME_MAX_NS: Final = 2**63 - 1
@@ -159,13 +159,13 @@ class ArchiveReader:
 
     def _read_entry(self, header: "_Header", records: dict[bytes, bytes]) -> _Steps:
         entry = header.entry(records)
-        stored = _number(records, b"size", header.size)
+        stored = _pax_number(records, b"size", header.size)
         padding = -stored % BLOCK
         if entry.kind is Kind.FILE:
             if header.kind == b"S":
-                yield from self._read_gnu_areas(header, entry)
+                yield from self._read_gnu_extents(header, entry)
             elif b"GNU.sparse.major" in records:
-                stored -= yield from self._read_areas(records, entry)
+                stored -= yield from self._read_extents(records, entry)
             elif records and any(key.startswith(_SPARSE) for key in records):
                 raise ArchiveError("it has sparse files in an old format; use tar --format=gnu")
             else:
@@ -186,8 +186,8 @@ class ArchiveReader:
         self._handler.end()
         yield from self._skip(padding)
 
-    def _read_gnu_areas(self, header: "_Header", entry: Entry) -> _Steps:
-        """Read the areas of a sparse file in the GNU format: in the header and further blocks."""
+    def _read_gnu_extents(self, header: "_Header", entry: Entry) -> _Steps:
+        """Read the extents of a sparse file in the GNU format: in the header and further blocks."""
         entry.size = _parse_number(header.block[483:495])
         numbers = list(_gnu_numbers(header.block[386:482]))
         has_more = header.block[482] != 0
@@ -195,28 +195,30 @@ class ArchiveReader:
             block = yield from self._take(BLOCK)
             numbers += _gnu_numbers(block[:504])
             has_more = block[504] != 0
-            if len(numbers) > 2 * AREAS_MAX:
-                raise ArchiveError(f"a sparse file has more than {AREAS_MAX} areas")
-        entry.areas = _check_areas(numbers, entry.size)
+            if len(numbers) > 2 * EXTENTS_MAX:
+                raise ArchiveError(f"a sparse file has more than {EXTENTS_MAX} extents")
+        entry.extents = _check_extents(numbers, entry.size)
 
-    def _read_areas(self, records: dict[bytes, bytes], entry: Entry) -> Generator[None, None, int]:
-        """Read the areas of a sparse file in the pax format. Return the size of their list."""
+    def _read_extents(
+        self, records: dict[bytes, bytes], entry: Entry
+    ) -> Generator[None, None, int]:
+        """Read the sparse map of a file in the pax format. Return the map's size in bytes."""
         if (records[b"GNU.sparse.major"], records.get(b"GNU.sparse.minor")) != (b"1", b"0"):
             raise ArchiveError("it has sparse files in an unknown format")
-        entry.size = _number(records, b"GNU.sparse.realsize", 0)
+        entry.size = _pax_number(records, b"GNU.sparse.realsize", 0)
         blocks = 1
         *lines, rest = (yield from self._take(BLOCK)).split(b"\n")
         count = _to_number(lines[0] if lines else b"")
-        if count > AREAS_MAX:
-            raise ArchiveError(f"a sparse file has more than {AREAS_MAX} areas")
+        if count > EXTENTS_MAX:
+            raise ArchiveError(f"a sparse file has more than {EXTENTS_MAX} extents")
         while len(lines) <= 2 * count:
             block = yield from self._take(BLOCK)
             *more, rest = (rest + block).split(b"\n")
             if not more:
-                raise ArchiveError("the list of areas of a sparse file is damaged")
+                raise ArchiveError("the list of extents of a sparse file is damaged")
             lines += more
             blocks += 1
-        entry.areas = _check_areas(
+        entry.extents = _check_extents(
             [_to_number(each) for each in lines[1 : 2 * count + 1]], entry.size
         )
         return blocks * BLOCK
@@ -259,8 +261,8 @@ class _Header:
             path=path,
             kind=kind,
             mode=_parse_number(self._mode) & 0o7777,
-            uid=_number(records, b"uid", _parse_number(self._uid)),
-            gid=_number(records, b"gid", _parse_number(self._gid)),
+            uid=_pax_number(records, b"uid", _parse_number(self._uid)),
+            gid=_pax_number(records, b"gid", _parse_number(self._gid)),
             modified_ns=_time_ns(records, _parse_number(self._time, can_be_negative=True)),
             target=target,
             attributes=dict(_attributes(records)) if records else {},
@@ -320,7 +322,7 @@ def _to_number(text: bytes) -> int:
     return int(text)
 
 
-def _number(records: dict[bytes, bytes], key: bytes, default: int) -> int:
+def _pax_number(records: dict[bytes, bytes], key: bytes, default: int) -> int:
     return _to_number(records[key]) if key in records else default
 
 
@@ -355,20 +357,20 @@ def _parse_records(data: bytes) -> dict[bytes, bytes]:
 
 
 def _gnu_numbers(data: bytes) -> Iterator[int]:
-    """Yield the numbers in a list of areas, which ends with an empty field."""
+    """Yield the numbers in a list of extents, which ends with an empty field."""
     for at in range(0, len(data), 12):
         if not data[at]:
             return
         yield _parse_number(data[at : at + 12])
 
 
-def _check_areas(numbers: list[int], size: int) -> "array[int]":
-    """Return areas, which must be in order and inside of the file."""
+def _check_extents(numbers: list[int], size: int) -> "array[int]":
+    """Check that the extents are sorted and within the file, and return them as an array."""
     end = 0
     if len(numbers) % 2:
-        raise ArchiveError("the list of areas of a sparse file is damaged")
+        raise ArchiveError("the list of extents of a sparse file is damaged")
     for at in range(0, len(numbers), 2):
         if numbers[at] < end or numbers[at] + numbers[at + 1] > size:
-            raise ArchiveError("the areas of a sparse file overlap or are outside of the file")
+            raise ArchiveError("the extents of a sparse file overlap or are outside of the file")
         end = numbers[at] + numbers[at + 1]
     return array("q", numbers)

@@ -331,7 +331,7 @@ class _NewFile(NewFile):
     def finish(self) -> None:
         """Set the attributes, and rename the file to its final name, replacing a file or link."""
         entry, owners, descriptor = self._entry, self._owners, self._descriptor
-        if entry.areas is not None:
+        if entry.extents is not None:
             system.truncate(descriptor, entry.size)
         if (owner := owners.owner_of(entry)) is not None:
             system.chown(descriptor, *owner)

@@ -31,23 +31,23 @@ class NewFile(ABC):
 
     def __init__(self, entry: Entry) -> None:
         #: The file's data extents, the index of the current extent, and the bytes written to it.
-        self._areas: Sequence[int] | array[int] = (
-            (0, entry.size) if entry.areas is None else entry.areas
+        self._extents: Sequence[int] | array[int] = (
+            (0, entry.size) if entry.extents is None else entry.extents
         )
-        self._area = 0
-        self._area_written_bytes = 0
+        self._extent = 0
+        self._extent_written_bytes = 0
 
     def write(self, data: memoryview) -> None:
         """Write the next data."""
         while data:
-            start, size = self._areas[self._area], self._areas[self._area + 1]
-            if self._area_written_bytes == size:
-                self._area, self._area_written_bytes = self._area + 2, 0
+            start, size = self._extents[self._extent], self._extents[self._extent + 1]
+            if self._extent_written_bytes == size:
+                self._extent, self._extent_written_bytes = self._extent + 2, 0
                 continue
             written = self._write_at(
-                data[: size - self._area_written_bytes], start + self._area_written_bytes
+                data[: size - self._extent_written_bytes], start + self._extent_written_bytes
             )
-            self._area_written_bytes += written
+            self._extent_written_bytes += written
             data = data[written:]
 
     @abstractmethod

@@ -24,7 +24,7 @@ _RECORD_TTL_S: Final = 0.5
 _CLOSED: Final = Record(is_e2b=False)
 
 
-class Guard:
+class SandboxGuard:
     """Decides which requests may reach a sandbox.
 
     Args:

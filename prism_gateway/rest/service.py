@@ -131,7 +131,7 @@ async def _answer(
         # Parsing a large message takes much memory and up to several seconds, so unauthenticated
         # clients must not be able to cause it.
         await get_caller(connection)
-    body = await read_body(receive, limit, is_known=must_authenticate) if has_json else b""
+    body = await read_body(receive, limit, is_authenticated=must_authenticate) if has_json else b""
     requests = await convert(len(body), partial(read_requests, route, body))
     _set_fields(requests[0], scope, variables)
     call = Call(connection, route, requests, headers.get("prism-timeout"))

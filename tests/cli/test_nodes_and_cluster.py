@@ -145,7 +145,7 @@ def test_doctor_tries_the_runtimes_unless_an_agent_runs_on_this_machine(
     node.address = "127.0.0.1:1"
     found = checks("--api", "127.0.0.1:1", "--request-timeout", "50ms")
     assert found["runtime gvisor"][0] == ("OK" if is_ready else "CRITICAL")
-    assert found["runtime vm"][1].startswith("not asked for; this machine has ")
+    assert found["runtime vm"][1].startswith("not enabled; this machine has ")
     assert found["api"][0] == "CRITICAL"
 
     agent.write_text(

@@ -75,4 +75,4 @@ async def test_a_sandbox_asks_for_a_node_by_name(
     with pytest.raises(PrismError, match="no node is called 'three'"):
         await prism.create(node="three")
     refusal = await asyncio.to_thread(create, "--count 2 --spread node -v data:/d")
-    assert "--spread: each sandbox needs another node, but the volume 'data'" in refusal
+    assert "--spread: each sandbox needs a different node, but the volume 'data'" in refusal

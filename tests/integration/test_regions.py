@@ -154,7 +154,7 @@ def test_every_control_node_warns_of_a_lost_member_and_of_a_silent_region(tmp_pa
         west.nodes[0].kill()
         wanted = (
             f"unreachable: {lost.name}; 0 more control nodes can fail",
-            "region west is silent",
+            "region west is unreachable",
         )
 
         def warns(node: ControlNode) -> bool:

@@ -32,7 +32,7 @@ SHARED: Final = "memory"
 class SavedMachine(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The header of a saved machine. The field names are part of the file format."""
 
-    #: The machine type that a node must support: `Runtime.machine` of the node where it booted.
+    #: The machine type that a node must support: `Runtime.memory_format` where it booted.
     machine: Annotated[str, msgspec.Meta(max_length=200, pattern=r"\A[ -~]*\Z")]
     #: Where the guest's disk ends. This is the size of the file without the machine.
     disk_bytes: Annotated[int, msgspec.Meta(ge=len(GUEST_HEADER))]

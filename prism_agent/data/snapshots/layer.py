@@ -76,7 +76,9 @@ class _Node(nodes.Node):
             self.attributes[LINK_ATTRIBUTE] = file.link.to_bytes(8)
         self.parts = [(it.offset, positions[it.chunk] + it.start, it.size) for it in file.pieces]
         if sum(each.size for each in file.pieces) < file.size:
-            self.areas = array("q", [it for each in file.pieces for it in (each.offset, each.size)])
+            self.extents = array(
+                "q", [it for each in file.pieces for it in (each.offset, each.size)]
+            )
 
     def data(self) -> Iterator[tuple[int, int, int]]:
         return iter(self.parts)

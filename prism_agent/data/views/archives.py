@@ -50,20 +50,20 @@ class _Writer:
             return
         entry.size = file.size
         with self._view.open(node) as content:
-            areas = [(0, file.size)]
-            if not self._is_layer and sum(size for _, size in content.areas) < file.size:
-                areas = _merge_areas(content.areas, file.size)
-                entry.areas = array("q", (number for area in areas for number in area))
+            extents = [(0, file.size)]
+            if not self._is_layer and sum(size for _, size in content.extents) < file.size:
+                extents = _merge_extents(content.extents, file.size)
+                entry.extents = array("q", (number for extent in extents for number in extent))
             yield encode(entry)
-            for area in areas:
-                yield from content.blocks(*area)
+            for extent in extents:
+                yield from content.blocks(*extent)
         yield padding(entry.data_bytes)
 
 
-def _merge_areas(areas: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
-    """Return the areas of a sparse file as GNU tar expects them: the last ends with the file."""
+def _merge_extents(extents: Iterable[tuple[int, int]], size_bytes: int) -> list[tuple[int, int]]:
+    """Return the extents of a sparse file as GNU tar expects them: the last ends with the file."""
     joined: list[tuple[int, int]] = []
-    for offset, size in (*areas, (size_bytes, 0)):
+    for offset, size in (*extents, (size_bytes, 0)):
         if joined and (sum(joined[-1]) == offset or len(joined) == _SPARSE_EXTENTS_MAX):
             joined[-1] = joined[-1][0], offset + size - joined[-1][0]
         else:

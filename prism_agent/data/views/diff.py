@@ -133,8 +133,8 @@ class Comparison:
             equal = {(it.offset, it.size) for it in {*old.file.pieces} & {*new.file.pieces}}
             return all(
                 first == second
-                for area in sorted({*before.areas, *after.areas} - equal)
-                for first, second in zip(before.blocks(*area), after.blocks(*area), strict=True)
+                for extent in sorted({*before.extents, *after.extents} - equal)
+                for first, second in zip(before.blocks(*extent), after.blocks(*extent), strict=True)
             )
 
 

@@ -15,16 +15,18 @@ from prism_agent.data.views.lines import hunks, split_lines
 from prism_agent.data.views.view import Node, View
 from prism_contract.limits import MIB
 
-#: A larger file counts as binary, because both versions of a text are in memory, with their lines.
+#: Larger files are treated as binary, because a text diff holds both versions in memory.
 _TEXT_BYTES_MAX, _LINES_MAX = 8 * MIB, 250_000
-#: Maximum size of a file in a patch. A hole would cost as much time as data, and git refuses 1 GiB.
+#: Maximum size of a file in a patch. Holes in sparse files take as long to encode as data, and git
+#: rejects patches of 1 GiB or more.
 _FILE_BYTES_MAX: Final = 256 * MIB
 #: git refuses a patch with a path below this name.
 _GIT: Final = b".git"
 #: A line of a binary patch begins with a letter for the number of its bytes.
 _LENGTHS: Final = b" ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 _LINE_BYTES: Final = len(_LENGTHS) - 1
-#: Unlike git, this includes the space: `patch` could not tell where such a name ends.
+#: Characters that make a file name need quotes. Unlike git, Prism also quotes names with spaces,
+#: because patch(1) could not tell where such a name ends.
 _SPECIAL: Final = re.compile(rb'[^!-~]|["\\]')
 _NO_FILE: Final = b"0" * 40
 
@@ -82,7 +84,7 @@ def write_patch(comparison: Comparison, path: bytes, binaries: Binaries) -> Iter
     Unless `binaries` is AS_TEXT, it is valid UTF-8.
 
     Raises:
-        OSError: As `Comparison.below`. EFBIG: A file is too large for a patch.
+        OSError: `Comparison.below` failed, or a file is too large for a patch (EFBIG).
     """
     for relative, before, after in comparison.below(path, _GIT):
         name = relative or path.rstrip(b"/").rpartition(b"/")[2]
@@ -126,7 +128,7 @@ def _write_file(
         return
     ids = tuple(each.git_id() if each else _NO_FILE for each in (old, new))
     mode = b" " + old.mode if old and new and old.mode == new.mode else b""
-    if before is None or after is None:  # git checks such a file with the whole id
+    if before is None or after is None:  # git needs the full blob ids for a binary patch
         yield b"index %s..%s%s\n" % (*ids, mode)
         yield from _literal(new)
         return

@@ -66,11 +66,11 @@ class Content(NamedTuple):
     """The data of a regular file.
 
     Attributes:
-        areas: Offset and size of each part that is not a hole.
+        extents: Offset and size of each part that is not a hole.
         read: Takes an offset and a size within the file, and returns that many bytes.
     """
 
-    areas: Sequence[tuple[int, int]]
+    extents: Sequence[tuple[int, int]]
     read: Callable[[int, int], bytes]
 
     def blocks(self, offset: int, size: int) -> Iterator[bytes]:
@@ -253,8 +253,8 @@ class View:
     def open(self, node: Node) -> Iterator[Content]:
         """Return the data of a regular file."""
         if node.place is None:
-            areas = [(each.offset, each.size) for each in node.file.pieces]
-            yield Content(areas, lambda offset, size: self._read_saved(node.file, offset, size))
+            extents = [(each.offset, each.size) for each in node.file.pieces]
+            yield Content(extents, lambda offset, size: self._read_saved(node.file, offset, size))
             return
 
         def read(offset: int, size: int) -> bytes:

@@ -229,7 +229,7 @@ class GvisorRuntime(CgroupRuntime):
             descriptors.log = os.open(
                 self._start_log(record), os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600
             )
-            disk = self._disks.open(disks.own, limits.disk_bytes)
+            disk = self._disks.open(disks.writable_disk, limits.disk_bytes)
             settings = [f"disk={descriptors.add(disk)}"]
             settings += self._launcher_settings(record, disks, descriptors)
             settings += self._settings(record)

@@ -64,7 +64,7 @@ class RootlessRuntime(NamespaceRuntime):
 
     def _prepare_disk(self, start: Start, descriptors: LaunchDescriptors, mounted: int) -> str:
         """Create the directory with the sandbox's files, and return the launcher's setting."""
-        directory = start.disks.own
+        directory = start.disks.writable_disk
         owner = owner_in_sandboxes(0)
         for number in range(1 + len(start.disks.image.directories)):
             for name in ("upper", "work"):

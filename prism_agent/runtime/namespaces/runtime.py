@@ -274,7 +274,7 @@ class NamespaceRuntime(CgroupRuntime):
             mounted: Descriptor of the mounted new disk, which has the default size; or -1.
         """
         size_bytes = start.limits.disk_bytes
-        path = start.disks.own
+        path = start.disks.writable_disk
         if mounted >= 0 and size_bytes != DEFAULT_DISK_BYTES:
             os.close(mounted)
             path.unlink()

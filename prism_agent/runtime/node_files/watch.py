@@ -27,7 +27,7 @@ from prism_contract.errors import NotFoundError, SandboxGoneError
 _READ_BYTES: Final = 32 * 1024
 #: How long to wait for the second event of a move. The kernel sends it almost immediately.
 _MOVE_WAIT_S: Final = 0.005
-#: The kernel reports changes of a file without a name (O_TMPFILE) under such a name.
+#: inotify reports an unnamed file (O_TMPFILE) as `#<inode>`.
 _UNNAMED: Final = re.compile(r"#[0-9]+")
 
 
@@ -35,10 +35,11 @@ class DirectoryWatch:
     """A watch of a directory. All methods run in the thread of a file call, and block.
 
     Args:
-        files: The files of the sandbox. The watch ends with the call.
+        files: The files of the sandbox. The watch ends when `files` is closed.
         path: The directory.
         is_recursive: Whether to watch all directories below too.
-        count: Called with each change of the number of watched directories. Raises at the limit.
+        on_count_change: Called with each change of the number of watched directories. Raises at the
+            limit.
 
     Attributes:
         is_over: Whether the directory is gone. There will be no more events.
@@ -51,12 +52,16 @@ class DirectoryWatch:
     """
 
     def __init__(
-        self, files: SandboxFiles, path: str, is_recursive: bool, count: Callable[[int], None]
+        self,
+        files: SandboxFiles,
+        path: str,
+        is_recursive: bool,
+        on_count_change: Callable[[int], None],
     ) -> None:
         self._files = files
         self._path = "/" + "/".join(files.split(path, "path"))
         self._is_recursive = is_recursive
-        self._count = count
+        self._on_count_change = on_count_change
         self.is_over = False
         self.busy_s = 0.0
         #: Source and target of a move that was the last event of its batch.
@@ -82,7 +87,7 @@ class DirectoryWatch:
         events, is_drained = self._read_queue()
         is_complete = self._process(events, batch)
         if is_drained:
-            self._tree.clear_found()
+            self._tree.clear_listed_files()
         if not is_complete:
             batch = self._restart()
         elif not self.is_over and not self._tree.check(batch):
@@ -95,7 +100,7 @@ class DirectoryWatch:
         return batch.events
 
     def _new_tree(self) -> WatchedTree:
-        return WatchedTree(self._files, self._path, self._is_recursive, self._count)
+        return WatchedTree(self._files, self._path, self._is_recursive, self._on_count_change)
 
     def _restart(self) -> EventBatch:
         """Replace all watches after events were lost; return the event that says so."""

@@ -212,7 +212,7 @@ class WatchedTree:
             self._subdirectories.discard(each)
             self._unwatch(each)
 
-    def clear_found(self) -> None:
+    def clear_listed_files(self) -> None:
         """Forget the listed files. Call this when the queue was drained since the last `check`."""
         self._found.clear()
 

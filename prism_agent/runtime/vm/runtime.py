@@ -145,7 +145,7 @@ class VmRuntime(CgroupRuntime):
         self._library = self._program.with_name(MEMORY_LIBRARY.name)
 
     @property
-    def machine(self) -> str:
+    def memory_format(self) -> str:
         """The format of saved VMs: the processor, and the versions of QEMU and the kernel."""
         return self._machine
 
@@ -226,9 +226,13 @@ class VmRuntime(CgroupRuntime):
         del devices
         limits = limits_with_defaults(spec)
         sizes.check_memory(limits)
-        source = ticket_of(disks.own) if ticket_of(disks.own).exists() else disks.own
+        source = (
+            ticket_of(disks.writable_disk)
+            if ticket_of(disks.writable_disk).exists()
+            else disks.writable_disk
+        )
         if saved := find_saved(source):
-            is_copy = source != disks.own and not record.wanted.resumes
+            is_copy = source != disks.writable_disk and not record.wanted.resumes
             if not disks.may_resume:
                 raise StartError("it is saved with its memory: start it first")
             if not can_resume(self._machine, saved.machine):
@@ -244,7 +248,7 @@ class VmRuntime(CgroupRuntime):
         if saved:  # a resumed VM keeps the hardware with which it has booted
             runtime_state.memory_bytes = min(limits.memory_bytes, saved.memory_bytes + MIB - 1)
         runtime_state.is_frozen = 0
-        runtime_state.base = "" if not saved else DISK if source == disks.own else SHARED
+        runtime_state.base = "" if not saved else DISK if source == disks.writable_disk else SHARED
         # Write the record first: a restarted agent needs it to find the cgroup.
         self._journal.save(record)
         loop = asyncio.get_running_loop()
@@ -344,7 +348,7 @@ class VmRuntime(CgroupRuntime):
 
     def _prepare_disk(self, disks: SandboxDisks, size_bytes: int) -> int:
         """Create a disk or grow its file, and return its size. The guest grows the file system."""
-        path, size_bytes = disks.own, size_bytes - size_bytes % BLOCK_BYTES
+        path, size_bytes = disks.writable_disk, size_bytes - size_bytes % BLOCK_BYTES
         if not (path.exists() or disks.image.saved):
             self._disks.create(path, size_bytes)
         if not path.is_file() or not is_guest_disk(path):
@@ -367,7 +371,7 @@ class VmRuntime(CgroupRuntime):
         saved: SavedMachine | None,
     ) -> Launch:
         launch = Launch(hardware, descriptors)
-        launch.add_own_disk(disks.own, _base_snapshot(disks))
+        launch.add_own_disk(disks.writable_disk, _base_snapshot(disks))
         launch.add_image(disks.image)
         launch.add_mounts(list(self._mount_settings(record, disks, descriptors, launch.add_layer)))
         launch.add_secrets(disks.secrets)
@@ -505,7 +509,7 @@ class VmRuntime(CgroupRuntime):
         if RuntimeState(record).cgroup and record.boot_id == boot_id():
             raise OSError(errno.EOPNOTSUPP, "cannot kill the sandbox: this node has no cgroups")
 
-    async def mark_disk(self, record: Record) -> bool:
+    async def check_and_mark_guest_disk(self, record: Record) -> bool:
         """Restore the disk's header if `kill` has failed to, and return True."""
         runtime_state, disk = (
             RuntimeState(record),
@@ -529,14 +533,14 @@ class VmRuntime(CgroupRuntime):
 
 def _base_snapshot(disks: SandboxDisks) -> MountedLayer | None:
     """Return the blob of the base snapshot that backs the disk of a VM, if there is one."""
-    if len(disks.image.saved) != map_of(disks.own).exists():
+    if len(disks.image.saved) != map_of(disks.writable_disk).exists():
         raise StartError("its disk has only changes, and the node does not have the rest of it")
     return next(iter(disks.image.saved), None)
 
 
 def _saved_memory(disks: SandboxDisks, source: Path, saved: SavedMachine) -> SavedMemory:
     """Return the saved memory of a VM, which is in its own disk or in its base snapshot."""
-    base = None if source == disks.own else _base_snapshot(disks)
+    base = None if source == disks.writable_disk else _base_snapshot(disks)
     open_disk = partial(os.open, source, os.O_RDONLY | os.O_CLOEXEC)
     blocks = saved_blocks(source, saved, is_ticket=base is not None)
     return SavedMemory(open_disk if base is None else base.open_device, saved.memory_offset, blocks)

@@ -98,7 +98,7 @@ class ExecControl:
 
     def request_update(self, exec_: Exec, offset: int) -> None:
         """Request an UPDATE when the exec has output after `offset`. It sets `exec_.changed`."""
-        if not exec_.forgotten and not exec_.lost:
+        if not exec_.removed_by_supervisor and not exec_.lost:
             self.link.send(Message(Request.WAIT, exec_.record.number, offset))
 
     # ── execs with clients ──

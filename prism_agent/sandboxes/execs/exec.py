@@ -126,7 +126,7 @@ class Exec:
         #: The connection broke before the supervisor received the request. The exec never ran.
         self.not_received = False
         #: The exec has ended, its pipes are closed, and the supervisor has removed it.
-        self.forgotten = False
+        self.removed_by_supervisor = False
         #: The errno if the supervisor could not start the exec, or 0.
         self.start_errno = 0
         #: Clients that follow the exec, and the offset up to which each has read.

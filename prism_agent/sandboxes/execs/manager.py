@@ -209,7 +209,7 @@ class ExecManager(ExecControl):
             self.settle(exec_)
             # If the supervisor still reports it, background processes have its pipes open, or the
             # FORGET request was not handled yet.
-            exec_.forgotten |= exec_.record.number not in self._reported
+            exec_.removed_by_supervisor |= exec_.record.number not in self._reported
         elif exec_.record.number in self._reported:
             self._restore_window(exec_)
             if is_new:
@@ -271,7 +271,7 @@ class ExecManager(ExecControl):
             header = exec_.refresh()
             if header is not None and header.state >= State.EXITED:
                 self.settle(exec_)
-                exec_.forgotten = True
+                exec_.removed_by_supervisor = True
             else:
                 exec_.lost = True
                 self._meter.forget(exec_)
@@ -352,7 +352,7 @@ class ExecManager(ExecControl):
         if state >= State.EXITED:
             self.settle(exec_)
         if state is State.DRAINED and not open_pipes:
-            exec_.forgotten = True
+            exec_.removed_by_supervisor = True
             self.link.send(Message(Request.FORGET, exec_.record.number))
         exec_.notify()
 

@@ -174,7 +174,7 @@ async def _follow_ring(
             return
         if outputs or offset < header.head:
             continue
-        if exec_.lost or exec_.forgotten:
+        if exec_.lost or exec_.removed_by_supervisor:
             # The supervisor sends no more updates for this exec.
             return
         execs.request_update(exec_, offset)

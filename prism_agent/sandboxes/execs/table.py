@@ -20,7 +20,7 @@ _ARGV_LENGTH_MAX: Final = 256
 class ExecTable:
     """The execs of one sandbox, including those from before a restart of the agent.
 
-    The cost of an exec does not depend on how many there were before. An ended exec is examined
+    The cost of an exec does not depend on the number of earlier execs. An ended exec is examined
     once, or repeatedly while background processes can still write to its output.
 
     Invariant: each exec is in exactly one of `_open`, `_with_output` and `_without_output`.
@@ -113,7 +113,9 @@ class ExecTable:
         supervisor has them open: they still use space.
         """
         for number, exec_ in list(self._still_writable.items()):
-            if not exec_.running and (exec_.forgotten or exec_.lost or exec_.start_errno):
+            if not exec_.running and (
+                exec_.removed_by_supervisor or exec_.lost or exec_.start_errno
+            ):
                 del self._still_writable[number]
         return list(self._still_writable.values())
 
@@ -175,7 +177,7 @@ class ExecTable:
             self._with_output[number] = self._growing[number] = exec_
         for number, exec_ in list(self._growing.items()):
             self._measure(exec_)
-            if exec_.forgotten or exec_.lost:
+            if exec_.removed_by_supervisor or exec_.lost:
                 del self._growing[number]
         bytes_max = self._ring_store.kept_bytes_max()
         while len(self._with_output) > limits.EXECS_KEPT_MAX or self._output_bytes > bytes_max:

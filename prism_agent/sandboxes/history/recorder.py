@@ -439,7 +439,7 @@ class Recorder:
                 running = handle.running
                 if sandbox.phase in UP if running is not None else not handle.has_processes:
                     runtime = state.runtimes.get(record.runtime)
-                    if runtime is not None and await runtime.mark_disk(record):
+                    if runtime is not None and await runtime.check_and_mark_guest_disk(record):
                         raise WrongStateError("the files of a virtual machine are not recorded")
                     with handle.disk.copying() as stop:
                         guest = None if running is None else running.guest

@@ -42,7 +42,7 @@ async def build(engine: Engine, call: Call) -> None:
     for name, why in _REFUSED.items():
         if call.text(name):
             raise refuse(f"the parameter {name} of a build", why)
-    engine.ignore(call, "a build", _IGNORED)
+    engine.warn_ignored_parameters(call, "a build", _IGNORED)
     await engine.check_platform(call)
     references = [new_reference(engine, name) for name in call.texts("t") or [""]]
     with tempfile.TemporaryDirectory(prefix="prism-build-") as directory:

@@ -278,7 +278,7 @@ async def remove(engine: Engine, call: Call, name: str) -> None:
 @route("GET", "/containers/{}/top")
 async def top(engine: Engine, call: Call, name: str) -> Any:
     """Return the processes of a container, with their PIDs inside the container."""
-    engine.ignore(call, "top", "ps_args")
+    engine.warn_ignored_parameters(call, "top", "ps_args")
     result = (
         await engine.container(name)
         .running_box()

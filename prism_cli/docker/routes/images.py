@@ -197,7 +197,7 @@ async def history(engine: Engine, _: Call, name: str) -> Any:
 async def create(engine: Engine, call: Call) -> None:
     """Pull an image on a node, or import one from an archive of a root file system."""
     await engine.check_platform(call)
-    engine.ignore(call, "an import", "message")
+    engine.warn_ignored_parameters(call, "an import", "message")
     if name := call.text("fromImage"):
         await with_progress(
             engine, call, _pull(engine, call, join_reference(name, call.text("tag")))
@@ -358,7 +358,7 @@ async def _delete(engine: Engine, image: pb.Image, references: list[str]) -> lis
 async def commit(engine: Engine, call: Call) -> None:
     """Make an image of the files and the settings of a container, without its mounts."""
     given, container = await call.json(), engine.container(call.text("container"))
-    engine.ignore(call, "a commit", "author comment")
+    engine.warn_ignored_parameters(call, "a commit", "author comment")
     config = container.settings.config | {key: value for key, value in given.items() if value}
     repository = call.text("repo")
     request = pb.CommitSandboxRequest(

@@ -81,7 +81,9 @@ def receive(run: Run, connection: Connection, request: ReadRequest) -> Iterator[
             return stubs.sandboxes.ReadArchive
         return stubs.snapshot_files.ReadSnapshotArchive
 
-    responses: Any = read_ahead(connection.stream(method, request, silence_s=connection.timeout_s))
+    responses: Any = read_ahead(
+        connection.stream(method, request, idle_timeout_s=connection.timeout_s)
+    )
     try:
         while (response := run(anext(responses, None))) is not None:
             yield Part(response.data, to_problems(response.problems), response.is_damaged)

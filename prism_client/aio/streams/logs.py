@@ -25,7 +25,7 @@ async def stream_logs(
             apply if `request.follow` is set: a sandbox may write nothing for days.
     """
     reconnection = Reconnection(connection)
-    silence_s = None if request.follow else connection.timeout_s
+    idle_timeout_s = None if request.follow else connection.timeout_s
     is_first_call = True
     # The number of yielded pieces whose timestamp is `request.since`.
     seen_at_time = 0
@@ -33,7 +33,7 @@ async def stream_logs(
         skip = seen_at_time
         try:
             async for piece in connection.stream(
-                lambda stubs: stubs.sandboxes.StreamLogs, request, silence_s=silence_s
+                lambda stubs: stubs.sandboxes.StreamLogs, request, idle_timeout_s=idle_timeout_s
             ):
                 has_same_time = piece.time == request.since and piece.HasField("time")
                 if has_same_time and skip:

@@ -94,8 +94,8 @@ class OtherRegions:
             row
             for row in machine.regions()
             if row.name != here
-            and (owner == SHARED or machine.may_be_in(project, row.name))
-            and not machine.has_other_project(row, project)
+            and (owner == SHARED or machine.allows_region(project, row.name))
+            and not machine.has_project_name_conflict(row, project)
         ]
 
     async def search(
@@ -229,7 +229,7 @@ def check_policy(machine: Machine, project: str, region: str) -> None:
         WrongStateError: The project's policy forbids it. The reason is REGION_NOT_ALLOWED.
     """
     row = machine.project(project)
-    if row is not None and not machine.may_be_in(project, region):
+    if row is not None and not machine.allows_region(project, region):
         raise WrongStateError(
             f"project {project or 'default'!r} must stay in the regions {row.regions}, so its "
             f"images and snapshots are not copied to {region}",

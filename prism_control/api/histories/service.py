@@ -187,7 +187,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         machine, owner = await self._read(context)
         sandbox_id = _resolve(machine, owner, request.sandbox)
         if (row := machine.sandbox_by_id(sandbox_id)) is not None:
-            if machine.is_recorded(sandbox_id) and gone_error(row) is None:
+            if machine.sandbox_exists(sandbox_id) and gone_error(row) is None:
                 raise WrongStateError(f"sandbox {row.name} still exists: delete it first")
             await SandboxWaiter(self._api).wait_deleted(
                 row, asyncio.get_running_loop().time() + time_left_s(context)
@@ -256,7 +256,7 @@ def _describe(machine: Machine, sandbox_id: str) -> pb.History:
     rows: Sequence[SavedRow] = [each[-1] for each in remaining_parts(machine, sandbox_id)]
     last = rows[-1].steps
     with_commands = [row.steps for row in rows if row.steps.commands]
-    expire_ms = 0 if machine.is_recorded(sandbox_id) else rows[-1].create_ms + last.keep_ms
+    expire_ms = 0 if machine.sandbox_exists(sandbox_id) else rows[-1].create_ms + last.keep_ms
     return pb.History(
         sandbox_id=sandbox_id,
         sandbox_name=last.sandbox_name,

@@ -112,4 +112,4 @@ class MountPins:
                 save = FinishSave(lease, (replace(row, kind=Kind.IMAGE, is_named=False),))
                 async with self._copies.quota.admitting(save):
                     await commit(api, replace(command, save=save), size_bytes + row.row_bytes)
-            api.memory.notice([row.reference])
+            api.memory.mark_for_replication([row.reference])

@@ -257,7 +257,7 @@ class Provider:
             PendingError: The person has not entered the code yet.
             UnauthenticatedError: The provider refuses.
         """
-        async with self._call_queue.take(caller.client.get(), caller.http_client()):
+        async with self._call_queue.take(caller.client.get(), caller.forwarded_for_addresses()):
             try:
                 async with asyncio.timeout(_TIMEOUT_S):
                     yield

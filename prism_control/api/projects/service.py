@@ -78,7 +78,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
                 f"name: the project {DEFAULT_PROJECT!r} always exists; choose another name",
                 field="name",
             )
-        request.request_id = validation.check_request_id(request.request_id)
+        request.request_id = validation.ensure_request_id(request.request_id)
         command = projects.CreateProject(
             request.request_id,
             request.name,
@@ -118,7 +118,9 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
             if not isinstance(result, ProjectOk):
                 raise TypeError(f"{type(command).__name__} was answered by {type(result).__name__}")
             project = _proto(self._api.machine(), result.project)
-            project.independent_regions.extend(self._api.machine().namesakes(command.name))
+            project.independent_regions.extend(
+                self._api.machine().regions_with_project_settings(command.name)
+            )
             return project
 
         return await self._api.forwarder.call(request, context, propose)
@@ -158,7 +160,7 @@ class ProjectServicer(project_pb2_grpc.ProjectServiceServicer):
         check_project(machine, name)
         stored = await self._quota.measure(machine, name)
         project = _proto(machine, machine.project(name) or _DEFAULT)
-        project.independent_regions.extend(machine.namesakes(name))
+        project.independent_regions.extend(machine.regions_with_project_settings(name))
         project.usage.images = len(stored.images)
         project.usage.image_bytes = min(stored.image_bytes, _LIMIT_MAX)
         project.usage.snapshots = len(stored.snapshots)

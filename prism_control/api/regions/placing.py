@@ -118,7 +118,7 @@ class RegionPlacer:
         placement = Placement.HERE if row is None else row.placement
         must_stay = requested in (here, HERE)
         may_leave = (
-            requested or placement is not Placement.HERE or not machine.may_be_in(project, here)
+            requested or placement is not Placement.HERE or not machine.allows_region(project, here)
         )
         candidates = self._candidates(requested) if may_leave and not must_stay else []
         regions: list[str | None] = []
@@ -171,7 +171,9 @@ class RegionPlacer:
         candidates = []
         for row in matching:
             contact = None if exchange is None else exchange.contacts.get(row.cluster_id)
-            if not machine.may_be_in(project, row.name) or machine.has_other_project(row, project):
+            if not machine.allows_region(project, row.name) or machine.has_project_name_conflict(
+                row, project
+            ):
                 continue
             if row.name == self._api.region():
                 candidates.append(Candidate(row.name, 0.0, self._own.summary()[0].offers))

@@ -175,8 +175,10 @@ def check_may_be_here(machine: Machine, here: str) -> None:
         WrongStateError: The project's policy forbids it. The reason is REGION_NOT_ALLOWED.
     """
     row = machine.project(current_project())
-    if here and row is not None and not machine.may_be_in(row.name, here):
-        others = [each.name for each in machine.regions() if machine.may_be_in(row.name, each.name)]
+    if here and row is not None and not machine.allows_region(row.name, here):
+        others = [
+            each.name for each in machine.regions() if machine.allows_region(row.name, each.name)
+        ]
         raise WrongStateError(
             f"project {row.name or 'default'!r} must stay in the regions {row.regions}, and this "
             f"is {here}" + (f": use --region {others[0]}" if others else ""),

@@ -29,7 +29,7 @@ from prism_contract.limits import (
 from prism_contract.names import shorten
 from prism_contract.regions import tag_of_region, validate_region_name
 from prism_contract.rpc import tls, trust
-from prism_contract.rpc.channels import ChannelPool, open_without_certificate
+from prism_contract.rpc.channels import ChannelPool, open_without_client_certificate
 from prism_contract.tokens import split_token
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.forward import Context, accept_missing
@@ -225,7 +225,7 @@ class RegionServicer(
         async def call(address: str) -> pb.ExchangeRegionResponse:
             if authority is None:
                 return await exchange(self._peers.get(address), request, metadata)
-            async with open_without_certificate(address, authority) as channel:
+            async with open_without_client_certificate(address, authority) as channel:
                 return await exchange(channel, request, metadata)
 
         for address in addresses[:-1]:

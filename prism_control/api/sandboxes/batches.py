@@ -215,11 +215,11 @@ def _check_spread(spec: Spec) -> None:
         name = plain_name(spec.volumes[0].name)
         why = f"the volume {name!r} is on one node at a time"
     elif names.NODE_LABEL in dict(spec.node_selector):
-        why = "the options node and near ask for one node"
+        why = "the options node and near select a single node"
     else:
         return
     raise InvalidArgumentError(
-        f"spread: each sandbox needs another node, but {why}: leave out one of the two options",
+        f"spread: each sandbox needs a different node, but {why}: leave out one of the two options",
         field="spread",
     )
 
@@ -279,7 +279,7 @@ def check_batch(
         )
     for one in request.requests:
         if not one.request_id:
-            one.request_id = validation.check_request_id("")
+            one.request_id = validation.ensure_request_id("")
 
 
 def _encode_outcomes(outcomes: Iterable[_Outcome]) -> tuple[bytes]:

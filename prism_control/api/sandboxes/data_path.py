@@ -176,7 +176,7 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         states = _RUNNING | _STARTING if start.wait_ready else _RUNNING
         row = await self._locate(start.sandbox, states, context)
         start.sandbox = row.id
-        start.request_id = validation.check_request_id(start.request_id)
+        start.request_id = validation.ensure_request_id(start.request_id)
         requests = chain(first, request_iterator)
         if row.state is SandboxState.READY:
             # The agent has reported it as READY. If it is gone by now, the exec must fail at once.

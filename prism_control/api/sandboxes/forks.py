@@ -42,7 +42,7 @@ def check_fork(request: pb.ForkSandboxRequest) -> None:
         InvalidArgumentError: A field is invalid.
     """
     validation.check_reference(request.sandbox, "sandbox")
-    request.request_id = validation.check_request_id(request.request_id)
+    request.request_id = validation.ensure_request_id(request.request_id)
     request.count = request.count or 1
     if not 1 <= request.count <= limits.BATCH_ITEMS_MAX:
         raise InvalidArgumentError(

@@ -185,8 +185,8 @@ def _with_node(spec: Spec, near: str, project: str, machine: Machine) -> Spec:
     # With volumes, their kind decides what happens if the node is lost.
     if spec.reschedules and not spec.volumes:
         raise InvalidArgumentError(
-            "spec.on_node_loss: the options node and near ask for one node, so the sandbox cannot "
-            "be started on another one: leave out one of the two options",
+            "spec.on_node_loss: the options node and near select a single node, so the sandbox "
+            "cannot be started on another one: leave out one of the two options",
             field="spec.on_node_loss",
         )
     return replace(spec, node_selector=pairs({**selector, NODE_LABEL: node_id}))

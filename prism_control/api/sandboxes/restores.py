@@ -36,7 +36,7 @@ def check_restore(request: pb.RestoreSandboxRequest) -> None:
     """
     validation.check_reference(request.sandbox, "sandbox")
     validate_name(request.snapshot, "snapshot")
-    request.request_id = validation.check_request_id(request.request_id)
+    request.request_id = validation.ensure_request_id(request.request_id)
 
 
 async def restore(

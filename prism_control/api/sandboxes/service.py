@@ -123,7 +123,7 @@ class SandboxServicer(DataPath):
         if not self._api.forwarder.leads:
             # Validate the request before it is forwarded to the leader.
             create_command(request)
-        request.request_id = validation.check_request_id(request.request_id)
+        request.request_id = validation.ensure_request_id(request.request_id)
         return await self._api.forwarder.call(request, context, self._create)
 
     async def _create_here(self, request: sandbox_pb2.CreateSandboxRequest, left_s: float) -> bytes:
@@ -222,7 +222,7 @@ class SandboxServicer(DataPath):
     ) -> bytes:
         """Delete a sandbox, whatever state it is in."""
         validation.check_reference(request.sandbox, "sandbox")
-        request.request_id = validation.check_request_id(request.request_id)
+        request.request_id = validation.ensure_request_id(request.request_id)
         return await self._api.forwarder.call(request, context, self._delete)
 
     async def _delete(self, request: sandbox_pb2.DeleteSandboxRequest, left_s: float) -> bytes:
@@ -270,7 +270,7 @@ class SandboxServicer(DataPath):
                 only, because a name may mean another sandbox in an older copy of the state.
         """
         validation.check_reference(request.sandbox, "sandbox")
-        request.request_id = validation.check_request_id(request.request_id)
+        request.request_id = validation.ensure_request_id(request.request_id)
         command = make(request)
 
         async def propose(request: ChangeRequest, left_s: float) -> sandbox_pb2.Sandbox:

@@ -74,7 +74,7 @@ async def save_disk(
     # Trust the node only to describe the data. The leader sets all other fields.
     snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind
     snapshot.ClearField("history")
-    name_origin(machine, sandbox, snapshot)
+    set_snapshot_origin(machine, sandbox, snapshot)
     snapshot.labels.update(request.labels)
     if sandbox.spec.egress is not None:
         # The node of a sandbox without processes gets new rules only at the next start.
@@ -94,7 +94,7 @@ async def save_disk(
     return snapshot, replace(save, rows=(row,))
 
 
-def name_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
+def set_snapshot_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
     """Overwrite the image, parent and labels of a new snapshot, because the node is not trusted."""
     snapshot.origin = snapshot.parent = snapshot.previous = ""
     snapshot.labels.clear()

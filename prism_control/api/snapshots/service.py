@@ -74,7 +74,7 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         is_template = request.kind == pb.SNAPSHOT_KIND_TEMPLATE and request.ttl.ToNanoseconds()
         if request.kind and not is_template:
             raise InvalidArgumentError("kind: can only be TEMPLATE, with a ttl", field="kind")
-        request.request_id = validation.check_request_id(request.request_id)
+        request.request_id = validation.ensure_request_id(request.request_id)
         return await self._api.forwarder.call(
             request, context, lambda request, _timeout_s: self._create(request, context)
         )

@@ -99,7 +99,7 @@ def decide(
                 return Start(peer.cluster_id, peer.configuration)
             return Wait(
                 f"{peer.member.name} belongs to cluster {peer.cluster_id}, which was formed "
-                f"without this member, and {_promise_reason(accepted)}"
+                f"without this member, and {_already_agreed_message(accepted)}"
             )
     disagreeing = [p.member.name for p in others.values() if p.expected != expected]
     if disagreeing:
@@ -117,7 +117,7 @@ def decide(
     if me.id > min(others, default=me.id):
         return Wait("waiting for a proposal from the member with the smallest id")
     if accepted.voters and me.id != min(accepted.voters):
-        return Wait(_promise_reason(accepted))
+        return Wait(_already_agreed_message(accepted))
     members = tuple(sorted((me, *(p.member for p in others.values())), key=lambda m: m.id))
     return Propose(Configuration(voters=tuple(m.id for m in members), members=members))
 
@@ -140,7 +140,7 @@ def refusal_reason(
             is none.
     """
     if accepted.voters and proposer != min(accepted.voters):
-        return _promise_reason(accepted)
+        return _already_agreed_message(accepted)
     if configuration.voters_outgoing or configuration.learners:
         return "the first configuration may contain only voters"
     if me not in configuration.voters:
@@ -157,7 +157,7 @@ def refusal_reason(
     return ""
 
 
-def _promise_reason(accepted: Configuration) -> str:
+def _already_agreed_message(accepted: Configuration) -> str:
     names = ", ".join(member.name for member in accepted.members)
     return (
         f"this member has already agreed to form a cluster of {names}; if these are not the right "

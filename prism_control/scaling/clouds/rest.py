@@ -36,8 +36,10 @@ class Machines(Protocol):
         """Remove machines."""
 
 
-def carry_out(machines: Machines, cloud: str, explain: Callable[[RefusedError], str]) -> None:
-    """Carry out the command of `prism_control.scaling.provider`, or end the program with a reason.
+def run_provider_command(
+    machines: Machines, cloud: str, explain: Callable[[RefusedError], str]
+) -> None:
+    """Run the command from `prism_control.scaling.provider`, or exit with an error message.
 
     Args:
         machines: The machines of the group.
@@ -59,7 +61,7 @@ class RestApi:
     """A REST API with JSON. Threads can share it.
 
     Args:
-        address: The URL before all paths.
+        address: The base URL.
         token: The bearer token.
     """
 

@@ -24,7 +24,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from prism_control.scaling.clouds.cloud_init import user_data
 from prism_control.scaling.clouds.options import check_options, name_option
-from prism_control.scaling.clouds.rest import RefusedError, RestApi, carry_out
+from prism_control.scaling.clouds.rest import RefusedError, RestApi, run_provider_command
 
 _NEEDED: Final = ("subscription", "resource_group", "location", "size", "image", "subnet")
 _OPTIONS: Final = (*_NEEDED, "disk", "spot")
@@ -235,7 +235,7 @@ def main() -> None:
         raise SystemExit("the option `subnet` must be NETWORK/SUBNET, or the id of a subnet")
     address = os.environ.get("AZURE_RESOURCE_MANAGER_URL", _ADDRESS)
     group = _ResourceGroup(RestApi(address, _token(address)), given)
-    carry_out(group, "Azure", _explain)
+    run_provider_command(group, "Azure", _explain)
 
 
 if __name__ == "__main__":

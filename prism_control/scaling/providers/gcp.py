@@ -19,7 +19,7 @@ import httpx2
 
 from prism_control.scaling.clouds.cloud_init import user_data
 from prism_control.scaling.clouds.options import check_options, name_option
-from prism_control.scaling.clouds.rest import RefusedError, RestApi, carry_out
+from prism_control.scaling.clouds.rest import RefusedError, RestApi, run_provider_command
 
 _OPTIONS: Final = ("project", "zone", "type", "image", "subnet", "spot", "template")
 _ADDRESS: Final = "https://compute.googleapis.com/compute/v1/"
@@ -191,7 +191,7 @@ def main() -> None:
         raise SystemExit("names of machines at Google begin with a letter: rename this group")
     api = RestApi(os.environ.get("GOOGLE_COMPUTE_CUSTOM_ENDPOINT", _ADDRESS), _token())
     zone = _Zone(api, given)
-    carry_out(zone, "Google", _explain)
+    run_provider_command(zone, "Google", _explain)
 
 
 if __name__ == "__main__":

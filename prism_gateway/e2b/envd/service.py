@@ -26,7 +26,7 @@ from prism_gateway.e2b.envd.call import SandboxCall, user_of
 from prism_gateway.e2b.envd.signed_urls import UrlSearch
 from prism_gateway.e2b.envd.watchers import Watchers
 from prism_gateway.e2b.fields import parse_object
-from prism_gateway.e2b.guard import Guard
+from prism_gateway.e2b.guard import SandboxGuard
 from prism_gateway.e2b.records import Record
 from prism_gateway.e2b.schema import MESSAGES, check_fields
 from prism_gateway.e2b.settings import Settings
@@ -78,7 +78,7 @@ class Envd:
         guard: Caches the records of sandboxes.
     """
 
-    def __init__(self, cluster: Cluster, settings: Settings, guard: Guard) -> None:
+    def __init__(self, cluster: Cluster, settings: Settings, guard: SandboxGuard) -> None:
         self._cluster = cluster
         self._settings = settings
         self._guard = guard
@@ -163,7 +163,7 @@ class Envd:
     ) -> None:
         """Serve a call of the Connect protocol."""
         if path in self._calls:
-            body = await read_body(receive, connect.MESSAGE_BYTES_MAX, is_known=True)
+            body = await read_body(receive, connect.MESSAGE_BYTES_MAX, is_authenticated=True)
             message = parse_object(body)
             check_fields(message, MESSAGES[path])
             await send_json(send, 200, await self._calls[path](call, message))
@@ -200,8 +200,8 @@ class Envd:
                     yield message
             except PrismError as error:
                 if gone := await _find_unavailable_reason(call.connection, call.sandbox, error):
-                    # If the error allows a retry, the cluster has caused it, and nobody killed the
-                    # sandbox.
+                    # A retryable error comes from the cluster. It does not mean that the sandbox
+                    # was killed.
                     was_ended = has_begun and not gone.retry
                     text = f"{_KILLED}: {gone.message}" if was_ended else gone.message
                     raise RefusedError(502, text) from None
@@ -270,7 +270,7 @@ async def _check_running(connection: Connection, sandbox_id: str) -> None:
 async def _find_unavailable_reason(
     connection: Connection, sandbox_id: str, error: PrismError
 ) -> PrismError | None:
-    """Return why a sandbox cannot be used, if this is the cause of an error."""
+    """If `error` occurred because the sandbox is not running, return that reason; else None."""
     if isinstance(error, InvalidArgumentError | RefusedError | SandboxRestoredError):
         return None
     try:

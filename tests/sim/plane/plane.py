@@ -12,7 +12,7 @@ from unittest import mock
 
 from prism_control.raft.membership.configuration import bootstrap
 from prism_control.raft.types import Configuration, Member, MemberId
-from prism_control.scheduler.holds import KEPT_MESSAGE, TURN_MS
+from prism_control.scheduler.holds import CAPACITY_HELD_MESSAGE, TURN_MS
 from prism_control.scheduler.liveness import Liveness, LivenessConfig
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, SandboxState, is_waiting
@@ -188,7 +188,7 @@ class Plane:
                 "every client has an answer", lambda: all(c.done() for c in clients)
             )
             await self._wait_until(
-                "all sandboxes are stable", lambda: self._is_stable(KEPT_MESSAGE)
+                "all sandboxes are stable", lambda: self._is_stable(CAPACITY_HELD_MESSAGE)
             )
             await self._wait_until("no room is kept", self._is_stable, TURN_MS / 1000 + 10)
             self._check_end()
@@ -224,7 +224,7 @@ class Plane:
         self.is_healed = True
         self.links.heal()
         # Otherwise the scheduler keeps room for large sandboxes for minutes, and small ones wait.
-        self._patches.enter_context(mock.patch("prism_control.scheduler.holds.PATIENCE_MS", 10**9))
+        self._patches.enter_context(mock.patch("prism_control.scheduler.holds.MIN_WAIT_MS", 10**9))
         for member in self.members:
             member.has_free_space = True
             if not member.is_upgraded:

@@ -89,7 +89,7 @@ async def test_only_a_control_node_can_say_for_whom_it_calls(made: Path, address
 
 async def test_caller_without_a_certificate_is_no_daemon(address: str) -> None:
     authority = await trust.fetch_authority(address, tls.fingerprint())
-    async with channels.open_without_certificate(address, authority) as channel:
+    async with channels.open_without_client_certificate(address, authority) as channel:
         failure = await _failure(channel)
         assert failure.code() is grpc.StatusCode.PERMISSION_DENIED
         assert from_rpc_error(failure).reason == "PERMISSION_DENIED"

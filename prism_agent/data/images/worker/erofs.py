@@ -87,8 +87,8 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
             data_block += -(-size // _BLOCK)
             if data_block > _BLOCKS_MAX:
                 raise LayerError("its files have more than 16 TiB")
-            for offset, in_archive, area_bytes in node.data():
-                extents.extend((where * _BLOCK + offset, in_archive, area_bytes))
+            for offset, in_archive, extent_bytes in node.data():
+                extents.extend((where * _BLOCK + offset, in_archive, extent_bytes))
             if unit := units.get(node):
                 content, at = (
                     _block_map(node, unit, where),
@@ -131,7 +131,9 @@ def build(tree: Tree, archive_bytes: int, salt: bytes = b"") -> FileSystem:
 
 def _map_units(nodes: Counter[Node]) -> dict[Node, int]:
     """Return the files that get a block map, each with the bytes for which an entry stands."""
-    holes = {each: each.size - sum(each.areas[1::2]) for each in nodes if each.areas is not None}
+    holes = {
+        each: each.size - sum(each.extents[1::2]) for each in nodes if each.extents is not None
+    }
     units = {node: HOLE_BYTES for node, size in holes.items() if size >= HOLE_BYTES}
     for node in units:
         while holes[node] // units[node] > max(1, _HOLE_ENTRIES_MAX // len(units)):

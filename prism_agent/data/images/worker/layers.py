@@ -21,7 +21,7 @@ from prism_agent.data.images.worker.tree import HOLE_BYTES, LayerError, Node, Tr
 from prism_contract.limits import OWN_CHUNKS_BYTES
 from prism_formats.archive.compressed import XzFile
 from prism_formats.archive.entry import BLOCK, Entry
-from prism_formats.archive.reader import AREAS_MAX, ArchiveError, ArchiveReader
+from prism_formats.archive.reader import EXTENTS_MAX, ArchiveError, ArchiveReader
 
 #: Small enough for the cache of a processor.
 _PART_BYTES: Final = 256 * 1024
@@ -88,10 +88,10 @@ class _HoleFinder:
     """
 
     def __init__(self, file: Node) -> None:
-        self._areas = file.areas = array("q")
+        self._extents = file.extents = array("q")
         file.has_zeros = True
         self._size = file.size
-        #: How much has arrived, and where the last area ends.
+        #: How much has arrived, and where the last extent ends.
         self._offset = self._end = 0
 
     def write(self, data: memoryview) -> None:
@@ -102,9 +102,9 @@ class _HoleFinder:
             self._offset += len(part)
             if _ZEROS.startswith(part):
                 continue
-            if not self._areas or (start > self._end and len(self._areas) < 2 * AREAS_MAX):
-                self._areas.extend((start, 0))
-            self._areas[-1], self._end = end - self._areas[-2], end
+            if not self._extents or (start > self._end and len(self._extents) < 2 * EXTENTS_MAX):
+                self._extents.extend((start, 0))
+            self._extents[-1], self._end = end - self._extents[-2], end
 
 
 class _Layer:

@@ -36,20 +36,20 @@ class Node:
         mode: Its type and permissions.
         device: Major and minor number of a device.
         position: Where the data of a file begins in the archive.
-        areas: As in `Entry`.
-        has_zeros: Whether the archive has zeros in place of the holes between the areas.
+        extents: As in `Entry`.
+        has_zeros: Whether the archive has zeros in place of the holes between the extents.
         children: The entries of a directory by name; None means that it is not a directory.
     """
 
     __slots__ = (
-        "areas", "attributes", "children", "device", "gid", "has_zeros", "mode", "modified_ns",
+        "attributes", "children", "device", "extents", "gid", "has_zeros", "mode", "modified_ns",
         "position", "size", "target", "uid",
     )  # fmt: skip
 
     def __init__(self, mode: int, entry: Entry, position: int = 0) -> None:
         self.mode = mode
         self.uid, self.gid, self.modified_ns = entry.uid, entry.gid, entry.modified_ns
-        self.size, self.areas, self.position = entry.size, entry.areas, position
+        self.size, self.extents, self.position = entry.size, entry.extents, position
         self.has_zeros = False
         self.target, self.device = entry.target, entry.device
         self.attributes = entry.attributes or None
@@ -57,11 +57,11 @@ class Node:
 
     def data(self) -> Iterator[tuple[int, int, int]]:
         """Yield the parts of a file that are not holes: offset, position in the archive, size."""
-        areas = (0, self.size) if self.areas is None else self.areas
+        extents = (0, self.size) if self.extents is None else self.extents
         position = self.position
-        for at in range(0, len(areas), 2):
-            if size := areas[at + 1]:
-                yield areas[at], self.position + areas[at] if self.has_zeros else position, size
+        for at in range(0, len(extents), 2):
+            if size := extents[at + 1]:
+                yield extents[at], self.position + extents[at] if self.has_zeros else position, size
                 position += size
 
 
@@ -137,7 +137,7 @@ class Tree:
         if kind is None:
             raise _invalid(entry, "it has an unknown type")
         # Archivers write whole blocks. Tiny extents would keep the shared chunk server busy.
-        if entry.areas and len(entry.areas) // 2 > entry.data_bytes // BLOCK + 2:
+        if entry.extents and len(entry.extents) // 2 > entry.data_bytes // BLOCK + 2:
             raise _invalid(entry, "it has too many holes for its data")
         if kind != stat.S_IFLNK:
             return Node(kind | entry.mode, entry, position)

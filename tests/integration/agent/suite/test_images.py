@@ -96,9 +96,9 @@ async def test_holes_of_an_image_take_no_space_on_the_disk(
         release = await agent.sh("sb-kernel", "uname -r")
     if [int(each) for each in re.findall(r"\d+", release)[:2]] < [6, 13]:
         pytest.skip("EROFS reports holes from Linux 6.13 on")
-    areas = array("q", (200 * MIB, 512))
+    extents = array("q", (200 * MIB, 512))
     sparse = (
-        Entry(each, Kind.FILE, 0o644, size=400 * MIB, areas=areas)
+        Entry(each, Kind.FILE, 0o644, size=400 * MIB, extents=extents)
         for each in (b"holes", b"own/holes")
     )
     content = b"".join(encode(each) + b"x" * 512 for each in sparse)

@@ -15,7 +15,11 @@ async def working_runtimes(monkeypatch: pytest.MonkeyPatch, *ready: str) -> list
         known[name] = Mock(
             probe_timeout_s=30, probe=AsyncMock(return_value=Probe(name in ready, message="broken"))
         )
-        known[name].name, known[name].capabilities, known[name].machine = name, frozenset(), ""
+        known[name].name, known[name].capabilities, known[name].memory_format = (
+            name,
+            frozenset(),
+            "",
+        )
     monkeypatch.setattr(registry, "known_runtimes", lambda *_: known)
     return list((await registry.probe("auto", Mock(), Mock(), None, Mock(), Mock())).working)
 

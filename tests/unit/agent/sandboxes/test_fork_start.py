@@ -48,10 +48,10 @@ class Machines(FakeRuntime):
     async def start(
         self, record: Record, spec: sandbox_pb2.SandboxSpec, disks: SandboxDisks, devices: Edits
     ) -> Guest:
-        if not ticket_of(disks.own).exists():
+        if not ticket_of(disks.writable_disk).exists():
             return FakeGuest()
         self.node.journal.save(record)
-        use_up(disks.own, disks.own.with_name("memory"))
+        use_up(disks.writable_disk, disks.writable_disk.with_name("memory"))
         self.has_gone_on.set()
         return self.guest or await asyncio.Future[Guest]()
 

@@ -61,7 +61,7 @@ def _network(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trust, "fingerprint_of", bytes.decode)
     monkeypatch.setattr(trust, "fetch_certificates", AsyncMock(return_value=shown))
     monkeypatch.setattr(
-        authority_exchange, "open_without_certificate", lambda *_: contextlib.nullcontext()
+        authority_exchange, "open_without_client_certificate", lambda *_: contextlib.nullcontext()
     )
 
 

@@ -19,7 +19,7 @@ async def test_a_follower_is_ready_only_when_its_own_copy_has_the_given_token(
     async def store(_: MachineTokens, *digests: bytes) -> None:
         on_leader.update(digests)
 
-    async def confirm() -> TokenTable:
+    async def read_tokens() -> TokenTable:
         on_follower.update(on_leader)
         return TokenTable()
 
@@ -27,7 +27,7 @@ async def test_a_follower_is_ready_only_when_its_own_copy_has_the_given_token(
     monkeypatch.setattr(MachineTokens, "_link", Mock())
     api = Mock(is_wildcard=False, host="127.0.0.1")
     settings = Mock(data_dir=tmp_path, insecure=False, operator_token="given", api=api)
-    made = MachineTokens(settings, Mock(api_address="127.0.0.1:8008"), confirm, list)
+    made = MachineTokens(settings, Mock(api_address="127.0.0.1:8008"), read_tokens, list)
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(made.run())
         await made.are_stored.wait()

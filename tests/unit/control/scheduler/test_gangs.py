@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from prism_control.scheduler.cluster import ClusterView
-from prism_control.scheduler.holds import PATIENCE_MS
+from prism_control.scheduler.holds import MIN_WAIT_MS
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.nodes import NODE_LABEL
@@ -99,7 +99,7 @@ def test_a_large_sandbox_gets_its_turn():
     ends(leader, "a")
     leader.run(create("c"))
     assert leader.placed(1000) == {"c": "n1"}  # it has not waited for long
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     ends(leader, "b")
     leader.run(create("d"))
     assert leader.placed() == {}
@@ -129,12 +129,12 @@ def seconds_until_placed(leader: Leader, key: str) -> int:
 
 def test_a_sandbox_says_that_its_room_is_kept_and_starts_soon_when_that_ends():
     leader = half_full_node()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(create("small"))
     for _ in range(70):
         assert leader.placed(1000) == {}
     assert leader.driver.sandbox("small").message == (
-        "the free room is kept for a large sandbox or a gang that waits too, for at most 2 minutes"
+        "free capacity is held for another waiting sandbox or gang, for at most 2 minutes"
     )
     leader.run(c.DeleteSandbox("", b"", "large"))
     assert seconds_until_placed(leader, "small") <= 2
@@ -146,7 +146,7 @@ def test_room_is_kept_for_two_minutes_however_many_large_sandboxes_wait(others):
     for number in range(others):
         leader.run(create(f"large{number}", cpu_millicores=900 + number))
         leader.step(1000)
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(create("small"))
     assert 100 < seconds_until_placed(leader, "small") <= 123
 
@@ -160,7 +160,7 @@ def test_after_a_turn_without_success_nothing_is_kept_for_as_long_and_then_for_t
     leader.run(create("second", cpu_millicores=1000, **there))
     leader.step()
     leader.run(create("small", node_selector=((NODE_LABEL, "n1"),)))
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     assert leader.driver.sandbox("small").node_id == ""
     assert seconds_until_placed(leader, "small") <= 123
     leader.run(create("passes", cpu_millicores=1, **there))
@@ -171,7 +171,7 @@ def test_after_a_turn_without_success_nothing_is_kept_for_as_long_and_then_for_t
 
 def test_many_shapes_whose_room_is_kept_do_not_keep_the_leader_busy():
     leader = half_full_node()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(*(create(f"s{k}", memory_bytes=10**8 + k) for k in range(1000)))
     for _ in range(100):
         leader.step(500)
@@ -189,7 +189,7 @@ def test_nobody_locks_out_other_projects_by_waiting_for_the_whole_cluster():
     leader.step()
     leader.run(replace(gang("g", 8), project="greedy"))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(*(create(f"o{k}", project="other") for k in range(3)))
     assert len(leader.placed()) == 3
 
@@ -208,7 +208,7 @@ def test_many_that_may_not_get_a_turn_do_not_hide_one_of_another_project():
     leader.run(*(replace(each, project="greedy") for each in gangs))
     leader.run(create("large", project="other", cpu_millicores=1000))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     ends(leader, "a")
     leader.run(create("small", project="other"))
     assert leader.placed() == {}

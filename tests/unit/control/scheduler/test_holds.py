@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from prism_control.scheduler.holds import PATIENCE_MS
+from prism_control.scheduler.holds import MIN_WAIT_MS
 from prism_control.state import commands as c
 from prism_control.state.nodes import NODE_LABEL, PRIVATE_NETWORKS_LABEL
 from prism_control.state.projects import NO_QUOTA, CreateProject
@@ -31,7 +31,7 @@ def almost_empty(nodes: int) -> Leader:
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 4, 16])
-@pytest.mark.parametrize("waited_ms", [0, PATIENCE_MS])
+@pytest.mark.parametrize("waited_ms", [0, MIN_WAIT_MS])
 def test_a_project_that_waits_for_every_node_does_not_delay_others(nodes, waited_ms):
     leader = almost_empty(nodes)
     leader.run(*(sandbox(f"whole{k}", "b", 1000) for k in range(nodes)))
@@ -66,7 +66,7 @@ def test_room_that_a_project_keeps_while_it_is_alone_is_free_for_a_project_that_
     leader = almost_empty(4)
     leader.run(replace(gang("g", 4, memory_bytes=1000 * MIB), project="a"))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(sandbox("own", "a", 100))
     assert leader.placed() == {}
     leader.run(sandbox("theirs", "b", 100))
@@ -78,7 +78,7 @@ def turn_of_a() -> Leader:
     leader = almost_empty(4)
     leader.run(sandbox("large", "a", 1000, "n0"))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     return leader
 
 
@@ -94,7 +94,7 @@ def test_a_preemption_does_not_open_room_that_is_kept_for_another_project():
     leader = almost_empty(4)
     leader.run(sandbox("pawn", "b", 10, "n0"), sandbox("large", "a", 1000, "n0"))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(sandbox("thief", "b", 985, "n0", priority=1000), sandbox("own", "a", 100, "n0"))
     for _ in range(5):
         decision = leader.step(1000)
@@ -111,7 +111,7 @@ def test_a_sandbox_that_was_kept_out_before_does_not_shorten_the_turn_of_another
     leader = almost_empty(4)
     leader.run(sandbox("b-service", "b", 500, "n1"), sandbox("decoy", "b", 1000, "n0"))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(sandbox("old", "b", 10, "n0"))
     for _ in range(100):
         assert leader.placed(1000) == {}

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from prism_control.batching.placements import PlacementProposer
 from prism_control.batching.request_queue import BatchingSettings
-from prism_control.scheduler.holds import PATIENCE_MS
+from prism_control.scheduler.holds import MIN_WAIT_MS
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState
 from prism_control.state.moves import BeginMove, FinishMove, MoveRow
@@ -71,7 +71,7 @@ def leader() -> Leader:
 def turn(leader: Leader) -> None:
     leader.run(sandbox("large", "a", MEMORY_MIB, "n0", disk_bytes=DISK))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
 
 
 def preemption(leader: Leader) -> None:
@@ -137,7 +137,7 @@ async def test_only_a_more_important_sandbox_grows_into_room_of_its_project(
 ):
     leader.run(sandbox("large", "b", 1000, "n0", priority=priority))
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     assert isinstance(await submit(leader, GROW), result)
 
 
@@ -158,7 +158,7 @@ def test_a_change_of_a_sandbox_does_not_let_its_network_take_freed_room():
     leader.step()
     leader.run(member("greedy", "net", "n0", 1000), sandbox("large", "a", 980, "n0"))
     assert leader.placed() == {"greedy": "n0"}
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     ends(leader, "job")
     leader.run(relabel("greedy", 1))
     ends(leader, "service0")

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from prism_control.scheduler.claims import CLAIM_MS_MAX
-from prism_control.scheduler.holds import PATIENCE_MS
+from prism_control.scheduler.holds import MIN_WAIT_MS
 from prism_control.scheduler.preemption import VictimFinder
 from prism_control.state import commands as c
 from prism_control.state.model import ObservedState, SandboxState, gang_of
@@ -241,7 +241,7 @@ def test_room_is_kept_for_a_gang_that_waits_to_return():
     for key in victims(leader)["winner"]:
         leader.report(ObservedState.STOPPED, key)
     leader.step()
-    leader.step(PATIENCE_MS)
+    leader.step(MIN_WAIT_MS)
     leader.run(create("small"))
     assert leader.placed() == {}
     leader.run(c.DeleteSandbox("", b"", "winner"))

@@ -171,11 +171,11 @@ def test_a_project_follows_its_region_again_after_a_new_join():
     changed = replace(original, regions="west")
     # A region that has also kept the project is not its owner.
     driver.run(PutRegions((WEST,)), replace(ACCESS, projects=(replace(changed, request_id=""),)))
-    assert driver.machine.may_be_in("search", "east")
-    assert driver.machine.namesakes("search") == ["west"]
+    assert driver.machine.allows_region("search", "east")
+    assert driver.machine.regions_with_project_settings("search") == ["west"]
     driver.run(replace(ACCESS, projects=(changed,)))
-    assert not driver.machine.may_be_in("search", "east")
-    assert driver.machine.namesakes("search") == []
+    assert not driver.machine.allows_region("search", "east")
+    assert driver.machine.regions_with_project_settings("search") == []
 
 
 def test_projects_of_two_regions_share_nothing_but_their_name():
@@ -188,7 +188,7 @@ def test_projects_of_two_regions_share_nothing_but_their_name():
     assert machine.tokens.with_digest(TOKEN.digest) is None
     assert machine.tokens.of_region("cl-w") == []
     assert machine.used_elsewhere("search") == ProjectAmounts()
-    assert machine.has_other_project(WEST, "search")
+    assert machine.has_project_name_conflict(WEST, "search")
     # It was requested for the earlier project, and is committed when there is a new one.
     late = PutToken(replace(TOKEN, id="tk-2", role=4))
     assert isinstance(driver.run_one(late), Refused)

@@ -123,11 +123,11 @@ def test_only_files_are_replaced(unpack: Unpack, tmp_path: Path) -> None:
         (b"\x1f\x8b" + bytes(600), "not a tar archive"),
         (encode(Entry(b"x" * 2_000_000, Kind.FILE)), "of headers"),
         (encode(Entry(b"x\0y" + b"z" * 100, Kind.FILE)), "NUL"),
-        (encode(Entry(b"x", Kind.FILE, size=100, areas=array("q", (0, 10, 5, 10)))), "overlap"),
-        (encode(Entry(b"x", Kind.FILE, size=100, areas=array("q", (50, 2**62)))), "outside"),
+        (encode(Entry(b"x", Kind.FILE, size=100, extents=array("q", (0, 10, 5, 10)))), "overlap"),
+        (encode(Entry(b"x", Kind.FILE, size=100, extents=array("q", (50, 2**62)))), "outside"),
         (encode(Entry(b"x", Kind.FILE, modified_ns=1)).replace(b"21 mtime", b"00 mtime"), "pax"),
     ],
-    ids=["gzip", "long name", "NUL", "areas overlap", "area outside", "record without length"],
+    ids=["gzip", "long name", "NUL", "extents overlap", "extent outside", "record without length"],
 )
 def test_an_invalid_archive_is_refused(
     unpack: Unpack, tmp_path: Path, data: bytes, words: str

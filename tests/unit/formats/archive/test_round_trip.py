@@ -125,7 +125,7 @@ def test_pipes_and_sockets_are_left_out_with_a_warning(tmp_path: Path) -> None:
 @pytest.mark.parametrize("format_name", ["gnu", "pax"])
 def test_archives_of_tar_are_read(tree: Path, tmp_path: Path, format_name: str) -> None:
     with (tree / "sparse").open("wb") as file:
-        for at in range(0, 40 * MIB, MIB):  # more areas than fit in one header
+        for at in range(0, 40 * MIB, MIB):  # more extents than fit in one header
             file.seek(at)
             file.write(b"x")
     command = ["tar", f"--format={format_name}", "-c", "--sparse", "-C", str(tree), "."]

@@ -6,7 +6,7 @@ from prism.sandbox.v1 import sandbox_pb2 as pb
 
 from prism_contract.errors import NotFoundError
 from prism_gateway.e2b.access import Access
-from prism_gateway.e2b.guard import Guard
+from prism_gateway.e2b.guard import SandboxGuard
 from prism_gateway.e2b.records import CREATED_BY_E2B
 
 SANDBOX = "sb-0123456789abcdef0123"
@@ -30,7 +30,7 @@ class Project:
 
 
 async def test_a_request_with_the_wrong_project_does_not_close_a_sandbox() -> None:
-    guard = Guard(Access(b"secret", Keys()), Keys())  # type: ignore[arg-type]
+    guard = SandboxGuard(Access(b"secret", Keys()), Keys())  # type: ignore[arg-type]
     right: Any = Project(SANDBOX)
     wrong: Any = Project()
     assert not (await guard.record(wrong, SANDBOX)).is_e2b

@@ -135,7 +135,8 @@ ODD: Final[dict[str, Callable[[Path], bytes]]] = {
     "holes": with_holes,
     "zeros": lambda _: layer(with_zeros()),
     "only a hole": lambda _: (
-        encode(Entry(b"hole", Kind.FILE, size=2000, areas=array("q"))) + layer([file("next", "x")])
+        encode(Entry(b"hole", Kind.FILE, size=2000, extents=array("q")))
+        + layer([file("next", "x")])
     ),
 }  # fmt: skip
 
@@ -255,7 +256,7 @@ async def test_debian_has_the_files_that_podman_has(store: ImageStore, tmp_path:
 async def test_huge_holes_need_little_metadata(store: ImageStore, tmp_path: Path) -> None:
     at = 1 << 40
     entries = (
-        Entry(b"%d" % n, Kind.FILE, size=2 * at, areas=array("q", (at - 256, 512)))
+        Entry(b"%d" % n, Kind.FILE, size=2 * at, extents=array("q", (at - 256, 512)))
         for n in range(4)
     )
     content = b"".join(encode(each) + b"x" * 512 for each in entries)

@@ -131,8 +131,8 @@ async def test_damaged_layer_is_never_used(
 async def test_file_with_a_hole_after_each_byte_is_refused(store: ImageStore, push: Push) -> None:
     """Each read of it would take a thread of the chunk server for seconds."""
     count = 1000
-    areas = b"%d\n" % count + b"".join(b"%d\n1\n" % (2 * each) for each in range(count))
-    holes = file("holes", areas + bytes(-len(areas) % 512) + b"x" * count)
+    extents = b"%d\n" % count + b"".join(b"%d\n1\n" % (2 * each) for each in range(count))
+    holes = file("holes", extents + bytes(-len(extents) % 512) + b"x" * count)
     fields = {"major": "1", "minor": "0", "name": "holes", "realsize": str(2 * count)}
     holes.info.pax_headers = {f"GNU.sparse.{key}": value for key, value in fields.items()}
     with pytest.raises(ImageUnusableError, match="too many holes"):

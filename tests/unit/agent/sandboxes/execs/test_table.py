@@ -35,9 +35,9 @@ def prune(table: ExecTable) -> None:
     table.removals.flush()
 
 
-def end(each: Exec, forgotten: bool = True) -> Exec:
+def end(each: Exec, removed_by_supervisor: bool = True) -> Exec:
     each.header = header(State.DRAINED)
-    each.forgotten = forgotten
+    each.removed_by_supervisor = removed_by_supervisor
     return each
 
 

@@ -13,7 +13,7 @@ _HIGH_WATERMARK_BYTES, _LOW_WATERMARK_BYTES = 64 * MIB, 48 * MIB
 _AGE_MAX_S: Final = 30.0
 
 
-class StoredData:
+class RequestBufferCounter:
     """Counts the data of one request or WebSocket message that has not arrived completely.
 
     If all clients together store too much, the gateway aborts the requests that have stored the
@@ -25,41 +25,41 @@ class StoredData:
 
     _all_bytes: ClassVar[int] = 0
     #: The requests that currently store data.
-    _active: ClassVar[set["StoredData"]] = set()
+    _active: ClassVar[set["RequestBufferCounter"]] = set()
 
     def __init__(self, end: Callable[[], None]) -> None:
         self._end = end
         self._bytes = 0
         self._began_s = 0.0
         #: Whether the request must end.
-        self.is_refused = False
+        self.is_evicted = False
 
     def set(self, size: int) -> bool:
         """Set how many bytes are stored. Returns whether the request must end."""
-        self._count(0 if self.is_refused else size)
-        if StoredData._all_bytes > _HIGH_WATERMARK_BYTES:
+        self._count(0 if self.is_evicted else size)
+        if RequestBufferCounter._all_bytes > _HIGH_WATERMARK_BYTES:
             self._evict()
-        return self.is_refused
+        return self.is_evicted
 
     def _count(self, size: int) -> None:
         if size and not self._bytes:
             self._began_s = time.monotonic()
-            StoredData._active.add(self)
+            RequestBufferCounter._active.add(self)
         elif not size:
-            StoredData._active.discard(self)
-        StoredData._all_bytes += size - self._bytes
+            RequestBufferCounter._active.discard(self)
+        RequestBufferCounter._all_bytes += size - self._bytes
         self._bytes = size
 
     def _evict(self) -> None:
         now_s = time.monotonic()
 
-        def weigh(each: StoredData) -> float:
+        def weigh(each: RequestBufferCounter) -> float:
             return each._bytes * min(now_s - each._began_s, _AGE_MAX_S)
 
-        for each in sorted(StoredData._active, key=weigh, reverse=True):
-            each.is_refused = True
+        for each in sorted(RequestBufferCounter._active, key=weigh, reverse=True):
+            each.is_evicted = True
             each._count(0)
             if each is not self:
                 each._end()
-            if StoredData._all_bytes <= _LOW_WATERMARK_BYTES:
+            if RequestBufferCounter._all_bytes <= _LOW_WATERMARK_BYTES:
                 return
