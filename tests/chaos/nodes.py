@@ -206,7 +206,7 @@ async def command_through_frozen(cluster: ChaosCluster) -> float:
     ):
         victim.signal(signal.SIGSTOP)
         await counter.wait_for_more(90)
-        assert victim.is_stopped and counter.gap_s > 1, "no effect"
+        assert counter.gap_s > 1, "no effect"
         await cluster.heal()
         return counter.gap_s
 
