@@ -53,8 +53,8 @@ ACCEPT_TIMEOUT_S: Final = 5.0
 #: How long an accepted registration may wait for its welcome. After a change of leader, all agents
 #: register at once. One that gives up loses its place in the queue, and the leader works twice.
 WELCOME_TIMEOUT_S: Final = 60.0
-#: The kernel of a frozen leader keeps the connection open. With these pings, the agent gives it up
-#: within 9 s, which leaves time to register with the next leader before the lease expires.
+#: The kernel of a frozen leader keeps the connection open. With these pings, the agent closes it
+#: within 9 s, and has time to register with the next leader before the lease expires.
 _PING_OPTIONS: Final = {"grpc.keepalive_time_ms": 4000, "grpc.http2.ping_timeout_ms": 5000}
 SESSION_CHANNEL_OPTIONS: Final = tuple((dict(CHANNEL_OPTIONS) | _PING_OPTIONS).items())
 #: Maximum number of control node addresses that a leader can add.

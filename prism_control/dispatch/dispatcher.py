@@ -14,7 +14,6 @@ from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
 from prism_contract.errors import (
-    AlreadyExistsError,
     InvalidArgumentError,
     NotLeaderError,
     PrismError,
@@ -218,16 +217,12 @@ class Dispatcher:
                 f"node {register.name} exceeds its rate limit", retry_after_s=wait_s
             )
         self._pace.count(register.name, "register", len(register.sandboxes), register.ByteSize())
-        inventory, is_refused = InventoryTracker(), False
+        inventory = InventoryTracker()
         context.liveness.registration_started(register.node_id)
         try:
             heartbeat_ms, lease_ms = await self._register(context, register, inventory)
-        except (AlreadyExistsError, WrongStateError):
-            is_refused = True
-            raise
         finally:
-            now_ms = _monotonic_ms()
-            context.liveness.registration_ended(register.node_id, now_ms, is_refused=is_refused)
+            context.liveness.registration_ended(register.node_id)
         session = self._open_session(context, register)
         session.inventory = inventory
         session.images = parse_images(agent_pb2.NodeImages(images=register.images))

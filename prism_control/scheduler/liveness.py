@@ -9,8 +9,8 @@ when it received it, which is later. A margin covers clocks that run at differen
 time that the agent needs to stop its sandboxes. The lease that counts is the one that was sent to
 the node and is stored in its row, not the one that this leader would send now.
 
-Time that the leader itself causes is not silence of a node: neither a stall of the leader, nor the
-time in which the node's registration waits for it.
+A node's silence is not counted while the node waits for the leader: while the leader is stalled,
+and while the leader has not yet answered the node's registration.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class _WatchedNode:
     def __init__(self, row: NodeRow, silent_since_ms: int, last_heartbeat_ms: int | None) -> None:
         self.row = row
         #: Monotonic time from which silence is counted: the last heartbeat or the start of this
-        #: leader, plus the time in which the leader itself was stalled.
+        #: leader, plus the time in which the node waited for the leader.
         self.silent_since_ms = silent_since_ms
         #: Monotonic time of the last heartbeat that this leader received; None means no heartbeat
         #: yet.
@@ -112,8 +112,8 @@ class Liveness:
     def intervals(self, node_id: str) -> tuple[int, int]:
         """Return (heartbeat_ms, lease_ms) for a node that registers now.
 
-        The lease of a node that is not LOST never becomes shorter, also if the cluster has shrunk:
-        an agent that does not receive its welcome still counts with its earlier lease.
+        The lease of a node that is not LOST never becomes shorter, even if the cluster has shrunk.
+        The welcome may not reach the agent, which then still relies on its earlier lease.
         """
         heartbeat_ms = self.config.heartbeat_ms(len(self._watched) + 1)
         watched = self._watched.get(node_id)
@@ -135,22 +135,16 @@ class Liveness:
     def registration_started(self, node_id: str) -> None:
         """Record that a registration has arrived. Until it ends, the node keeps its state.
 
-        After a change of leader, it may wait for longer than a lease. And a loss that is proposed
-        after the registration would leave the agent with a lease on a LOST node.
+        After a change of leader, a registration may wait for longer than a lease. If the node's
+        loss were proposed meanwhile, the agent would get a lease on a LOST node.
         """
         self._registering[node_id] += 1
 
-    def registration_ended(self, node_id: str, now_ms: int, *, is_refused: bool = False) -> None:
-        """Record that a registration is over, committed or not. Silence is counted from now on.
-
-        A refused registration does not end the silence, or the node could never become LOST.
-        """
+    def registration_ended(self, node_id: str) -> None:
+        """Record that a registration is over, committed or not."""
         self._registering[node_id] -= 1
         if not self._registering[node_id]:
             del self._registering[node_id]
-        watched = self._watched.get(node_id)
-        if watched is not None and not watched.loss_proposed and not is_refused:
-            watched.silent_since_ms = max(watched.silent_since_ms, now_ms)
 
     def registration_committed(self, node_id: str, now_ms: int) -> None:
         """Record that a registration is committed; it overrides a loss proposed earlier."""
@@ -182,8 +176,9 @@ class Liveness:
         """Return the commands to propose immediately. Call this method several times per second."""
         gap_ms = now_ms - self._tick_ms
         self._tick_ms = now_ms
-        if gap_ms > self.config.stall_ms:
-            for watched in self._watched.values():
+        waiting = self._watched if gap_ms > self.config.stall_ms else self._registering
+        for node_id in waiting:
+            if (watched := self._watched.get(node_id)) is not None:
                 watched.silent_since_ms = min(now_ms, watched.silent_since_ms + gap_ms)
         commands: list[LivenessCommand] = []
         for watched in self._watched.values():

@@ -313,7 +313,7 @@ async def test_a_node_may_send_so_much_per_second(
 
 
 async def test_a_registration_does_not_shorten_the_lease_of_a_live_node(control: Control) -> None:
-    """The agent counts with its earlier lease if the welcome is lost."""
+    """The agent relies on its earlier lease if the welcome is lost."""
     control.run(replace(node_of(register()), lease_ms=60_000))
     assert (await Agent(control, register()).get("welcome")).lease.ToSeconds() == 60
     control.run(commands.LoseNode(NODE_ID, "i1", 0))

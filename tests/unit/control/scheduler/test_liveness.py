@@ -114,12 +114,23 @@ def test_no_loss_is_proposed_after_a_registration_started():
     leader.until(LOSE_MS - 500)
     leader.liveness.registration_started("n1")
     leader.liveness.registration_started("n1")
-    leader.liveness.registration_ended("n1", leader.now_ms)
+    leader.liveness.registration_ended("n1")
     assert leader.until(4 * LOSE_MS) == [], "one registration still waits"
-    leader.liveness.registration_ended("n1", leader.now_ms)
+    # It was not committed, so the count of the silence continues where it has paused.
+    leader.liveness.registration_ended("n1")
+    assert leader.liveness.tick(4 * LOSE_MS + 400, WALL) == []
+    now_ms = 4 * LOSE_MS + 500
+    assert [type(each) for each in leader.liveness.tick(now_ms, WALL)] == [c.LoseNode]
     # If the loss was proposed first, heartbeats are refused until the registration is committed.
-    times = range(4 * LOSE_MS, 6 * LOSE_MS, 500)
-    now_ms = next(at for at in times if leader.liveness.tick(at, WALL))
-    assert now_ms == 5 * LOSE_MS
     leader.liveness.registration_started("n1")
     assert not leader.liveness.record_heartbeat("n1", "i1", now_ms)
+
+
+def test_a_registration_also_delays_a_loss_that_is_due_already():
+    """One tick proposes a limited number of commands, and a proposal may be repeated."""
+    leader = Leader()
+    leader.until(LOSE_MS - 500)
+    assert leader.liveness.tick(LOSE_MS, WALL), "this proposal is lost"
+    leader.now_ms = LOSE_MS
+    leader.liveness.registration_started("n1")
+    assert leader.until(2 * LOSE_MS) == []
