@@ -103,8 +103,6 @@ LEASE_GRACE_S: Final = 1.0
 
 # ── reports to the leader ──
 
-#: Reports in one message; the protocol defines this limit.
-REPORTS_MAX: Final = 1000
 #: Time between two messages with reports, normally and during a burst. Reports are batched, because
 #: the overhead of one message equals the cost of many reports.
 REPORT_LINGER_S: Final = 0.01

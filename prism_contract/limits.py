@@ -53,6 +53,11 @@ SNAPSHOT_LAYERS_MAX: Final = 16
 #: steps.
 HISTORY_PACKS_MAX: Final = 64
 SNAPSHOT_BLOBS_MAX: Final = SNAPSHOT_LAYERS_MAX + HISTORY_PACKS_MAX
+#: Reports about sandboxes in one message of an agent.
+BATCH_REPORTS_MAX: Final = 1000
+#: Such messages that an agent may have sent without an acknowledgement (flow control). With more,
+#: the leader stops reading the agent's stream, and so it does not read its heartbeats either.
+REPORT_BATCHES_IN_FLIGHT_MAX: Final = 16
 #: Number of histories that one heartbeat can report as due.
 DUE_HISTORIES_MAX: Final = 1000
 #: Upper bound for any size or count that an agent or a region reports. It is far above the

@@ -8,6 +8,7 @@ from typing import Final
 from prism.agent.v1 import agent_pb2
 
 from prism_agent import limits
+from prism_contract.limits import BATCH_REPORTS_MAX, REPORT_BATCHES_IN_FLIGHT_MAX
 from prism_daemon_base.fairness import QuietOwners
 
 #: States that usually end within a fraction of a second.
@@ -41,6 +42,9 @@ class ReportQueue:
     - A report that a sandbox has ended waits longer, because it can often be sent with another one.
     - A report of a transient state waits to see whether the sandbox stays in that state, even if
       other reports are sent meanwhile.
+
+    If the leader has not acknowledged `REPORT_BATCHES_IN_FLIGHT_MAX` batches, further reports wait
+    here. In the stream they would block the heartbeats behind them.
 
     Invariant: a report is in `_pending`, in one batch of `_sent`, or was acknowledged.
     """
@@ -80,7 +84,7 @@ class ReportQueue:
             self._transient_due_s[sandbox_id] = due_s
         else:
             self._transient_due_s.pop(sandbox_id, None)
-        if due_s < self._due_s or len(self._pending) == limits.REPORTS_MAX:
+        if due_s < self._due_s or len(self._pending) == BATCH_REPORTS_MAX:
             self._due_s = min(due_s, self._due_s)
             self._changed.set()
 
@@ -106,7 +110,7 @@ class ReportQueue:
         await self._wait_until_due()
         batch: dict[str, agent_pb2.SandboxReport] = {}
         self._sequence += 1
-        for sandbox_id in self._due_reports()[: limits.REPORTS_MAX]:
+        for sandbox_id in self._due_reports()[:BATCH_REPORTS_MAX]:
             batch[sandbox_id] = self._pending.pop(sandbox_id)
             self._transient_due_s.pop(sandbox_id, None)
             self._latest[sandbox_id] = self._sequence
@@ -137,18 +141,24 @@ class ReportQueue:
         ):
             self._last_urgent_batch_s = self._last_batch_s
 
+    @property
+    def _can_send(self) -> bool:
+        return bool(self._pending) and len(self._sent) < REPORT_BATCHES_IN_FLIGHT_MAX
+
     async def _wait_until_due(self) -> None:
-        while not self._pending or (
-            len(self._pending) < limits.REPORTS_MAX
+        while not self._can_send or (
+            len(self._pending) < BATCH_REPORTS_MAX
             and self._due_s > asyncio.get_running_loop().time()
         ):
             self._changed.clear()
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout_at(self._due_s if self._pending else None):
+                async with asyncio.timeout_at(self._due_s if self._can_send else None):
                     await self._changed.wait()
 
     def acknowledge(self, sequence: int) -> list[agent_pb2.SandboxReport]:
         """Remove a batch; return those of its reports that are still the latest of a sandbox."""
+        if len(self._sent) == REPORT_BATCHES_IN_FLIGHT_MAX:
+            self._changed.set()
         latest: list[agent_pb2.SandboxReport] = []
         for sandbox_id, report in self._sent.pop(sequence, {}).items():
             if self._latest.get(sandbox_id) == sequence:

@@ -20,7 +20,7 @@ from prism_contract.errors import (
     QueueFullError,
     WrongStateError,
 )
-from prism_contract.limits import DUE_HISTORIES_MAX
+from prism_contract.limits import BATCH_REPORTS_MAX, DUE_HISTORIES_MAX, REPORT_BATCHES_IN_FLIGHT_MAX
 from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.dispatch.messages import parse_images, parse_reports, welcome
@@ -55,11 +55,6 @@ from prism_control.state.results import Refused
 
 logger = logging.getLogger(__name__)
 
-#: Report batches of one agent that may wait for their commit. At the limit the leader stops reading
-#: the agent's stream.
-_REPORT_BATCHES_IN_FLIGHT_MAX: Final = 16
-#: The maximum number of reports in one batch.
-_REPORTS_MAX: Final = 1000
 #: If one commit has assignments for more agents than this, the remaining agents get theirs at a
 #: limited rate. Later commits of the burst usually have assignments for the same agents, which can
 #: then share one message (docs/adr/0030).
@@ -311,7 +306,7 @@ class Dispatcher:
         sender: asyncio.Task[None],
     ) -> None:
         """Process heartbeats and reports until the stream or the sender ends."""
-        slots = asyncio.Semaphore(_REPORT_BATCHES_IN_FLIGHT_MAX)
+        slots = asyncio.Semaphore(REPORT_BATCHES_IN_FLIGHT_MAX)
         async with asyncio.TaskGroup() as tasks:
             in_flight: set[asyncio.Task[None]] = set()
 
@@ -427,9 +422,9 @@ class Dispatcher:
         sandboxes.
         """
         try:
-            if len(batch.reports) > _REPORTS_MAX:
+            if len(batch.reports) > BATCH_REPORTS_MAX:
                 raise InvalidArgumentError(
-                    f"reports: {len(batch.reports)} in one batch; at most {_REPORTS_MAX}"
+                    f"reports: {len(batch.reports)} in one batch; at most {BATCH_REPORTS_MAX}"
                 )
             command = commands.ReportSandboxes(
                 node_id=session.agent.node_id,

@@ -9,7 +9,9 @@ from msgspec.structs import replace
 from prism.agent.v1 import agent_pb2
 from prism.node.v1 import node_pb2
 
+from prism_agent import limits as agent_limits
 from prism_agent.cluster.registration import NodeData, ReportedImages
+from prism_agent.sandboxes.reports import ReportQueue
 from prism_contract import limits
 from prism_contract.errors import (
     InvalidArgumentError,
@@ -329,3 +331,27 @@ async def test_a_node_whose_registrations_are_refused_is_lost(control: Control) 
     assert (await Agent(control, renamed).failure()).reason == "ALREADY_EXISTS"
     due = [each for at_ms in range(0, 20_000, 500) for each in control.liveness.tick(at_ms, 0)]
     assert NODE_ID in {each.node_id for each in due if isinstance(each, commands.LoseNode)}
+
+
+async def test_a_heartbeat_does_not_wait_behind_reports_that_are_not_committed(
+    control: Control, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a slow commit would make the leases of busy nodes expire."""
+    monkeypatch.setattr(agent_limits, "REPORT_LINGER_S", 0.0)
+    monkeypatch.setattr(agent_limits, "REPORT_LINGER_MAX_S", 0.0)
+    agent, queue = await joined(control), ReportQueue()
+    await agent.get("assignments")
+    control.hang = True
+
+    async def send_reports() -> None:
+        while True:
+            agent.send(agent_pb2.SessionRequest(reports=await queue.next_batch()))
+
+    async with asyncio.timeout(10), asyncio.TaskGroup() as group:
+        sender = group.create_task(send_reports())
+        for number in range(100):
+            queue.put(agent_pb2.SandboxReport(sandbox_id=f"sb-{number}", state=READY))
+            agent.heartbeat(number)
+            await agent.get("heartbeat_ack")
+        sender.cancel()
+    assert len(control.submitted) > 10, "the reports have not reached the leader"

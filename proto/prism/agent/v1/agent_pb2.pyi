@@ -1124,7 +1124,8 @@ class ReportBatch(_message.Message):
     REPORTS_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of the batch within the session. The leader acknowledges a batch when its reports are
-    committed. Reports without acknowledgement are sent again with the next registration.
+    committed. Reports without acknowledgement are sent again with the next registration. At most 16
+    batches may be without acknowledgement; with more, the leader stops reading the stream.
     """
     @_builtins.property
     def reports(self) -> _containers.RepeatedCompositeFieldContainer[Global___SandboxReport]:

@@ -7,6 +7,7 @@ from prism.agent.v1 import agent_pb2
 
 from prism_agent import limits
 from prism_agent.sandboxes.reports import ReportQueue
+from prism_contract.limits import REPORT_BATCHES_IN_FLIGHT_MAX
 
 READY = agent_pb2.OBSERVED_STATE_READY
 DELETED = agent_pb2.OBSERVED_STATE_DELETED
@@ -66,3 +67,19 @@ async def test_resend_repeats_the_latest_reports_without_an_acknowledgement() ->
     queue.resend()
     # The leader has acknowledged a later report about `a`.
     assert await next_batch(queue) == (1, {"b": READY, "d": READY})
+
+
+async def test_reports_wait_for_an_acknowledgement_if_too_many_batches_have_none() -> None:
+    queue = ReportQueue()
+    for number in range(REPORT_BATCHES_IN_FLIGHT_MAX):
+        queue.put(report(str(number), READY))
+        await next_batch(queue)
+    queue.put(report("a", READY), project="quiet")
+    async with asyncio.TaskGroup() as group:
+        waiting = group.create_task(next_batch(queue))
+        await asyncio.sleep(0)
+        queue.put(report("b", READY))
+        await asyncio.sleep(0)
+        assert not waiting.done()
+        queue.acknowledge(3)
+    assert waiting.result() == (REPORT_BATCHES_IN_FLIGHT_MAX + 1, {"a": READY, "b": READY})
