@@ -43,6 +43,7 @@ class Control:
         self.submitted: list[Command] = []
         self.refusal: PrismError | None = None
         self.hang = False
+        self.addresses = ["a:1", "b:2"]
         self.usage = UsageQueue()
         self.loads: dict[str, tuple[float, str]] = {}
         self.liveness = Liveness((), 0)
@@ -59,7 +60,7 @@ class Control:
                 submit=self.submit,
                 record_usage=self.usage.put,
                 record_load=self.record_load,
-                control_addresses=lambda: ["a:1", "b:2"],
+                control_addresses=lambda: self.addresses,
                 now_ms=lambda: 5_000,
             )
         )

@@ -3,10 +3,10 @@
 import asyncio
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import grpc.aio
 import pytest
@@ -14,6 +14,7 @@ from prism.agent.v1 import agent_pb2, agent_pb2_grpc
 
 from prism_agent.cluster.registration import registration_messages
 from prism_agent.cluster.session import Session
+from prism_agent.sandboxes.reports import ReportQueue
 from prism_agent.storage.directory import DataDirectory
 from prism_contract import limits
 from prism_contract.errors import PrismError
@@ -22,10 +23,12 @@ from prism_contract.rpc.tls import PeerRole
 from prism_control.api.agent_gateway import GatewayServicer
 from prism_control.batching.admission import AdmissionControl
 from prism_control.encoding.rows import node_proto
+from prism_control.scheduler.liveness import LivenessConfig
 from prism_control.state.nodes import CERTIFIED_LABEL
 from prism_control.state.specs import ResourceAmounts
 from prism_daemon_base.notifier import Notifier
 from tests import certificates
+from tests.integration.agent.steps import wait_until
 from tests.unit.control.sessions import (
     NODE_ID,
     Control,
@@ -146,6 +149,58 @@ async def test_an_agent_keeps_its_place_in_the_queue_of_a_busy_leader_and_its_no
             ticks = range(now_ms, now_ms + 60_000, 500)
             assert not any(control.liveness.tick(at_ms, 0) for at_ms in ticks)
             agent.cancel()
+
+
+class _FreezableProxy:
+    """A TCP proxy. Like a frozen process, it can stop answering and keep its connections open."""
+
+    def __init__(self, target: str) -> None:
+        self._target = target
+        self.is_frozen = False
+        self.connections = 0
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.connections += 1
+        host, port = self._target.rsplit(":", 1)
+        target_reader, target_writer = await asyncio.open_connection(host, port)
+        # The client must not notice it if the target closes its side.
+        with closing(writer), closing(target_writer):
+            async with asyncio.TaskGroup() as group:
+                responses = group.create_task(self._copy(target_reader, writer))
+                await self._copy(reader, target_writer)
+                responses.cancel()
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with suppress(ConnectionError):
+            while data := await reader.read(65536):
+                if not self.is_frozen:
+                    writer.write(data)
+
+
+async def test_an_agent_leaves_a_frozen_leader_before_its_lease_ends_and_tries_another_first(
+    control: Control, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By default, gRPC waits a minute for the answer to a ping."""
+    monkeypatch.setattr(Session, "_send_heartbeats", AsyncMock())
+    monkeypatch.setattr(Session, "_apply_assignments", Mock())
+    successor = Control()
+    control.addresses = []
+    sandboxes = Mock(started=AsyncMock(), reports=list, reconciler=Mock(term=0))
+    async with _served(control) as first, _served(successor) as second:
+        proxy = _FreezableProxy(first)
+        server = await asyncio.start_server(proxy.serve, "127.0.0.1")
+        frozen = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with closing(server), closing(DataDirectory(tmp_path)) as data:
+            others = (MagicMock() for _ in range(5))
+            session = Session([frozen, second], data, sandboxes, ReportQueue(), *others)
+            async with asyncio.TaskGroup() as group:
+                agent = group.create_task(session.run(register()))
+                await wait_until(lambda: session.connected_to == frozen)
+                proxy.is_frozen = True
+                async with asyncio.timeout(LivenessConfig().lease_ms_min / 1000):
+                    await wait_until(lambda: session.connected_to == second)
+                agent.cancel()
+    assert proxy.connections == 1
 
 
 async def test_session_must_begin_soon_with_a_registration_of_limited_size(
