@@ -16,6 +16,7 @@ import pytest
 from tests.promises.table import ROOT, Promise
 
 FOUND: Final = "found"
+_REPORT: Final = "report.xml"
 
 
 def check(promises: Sequence[Promise]) -> Iterator[tuple[Promise, str]]:
@@ -25,17 +26,26 @@ def check(promises: Sequence[Promise]) -> Iterator[tuple[Promise, str]]:
         shutil.copytree(ROOT, tree, symlinks=True, ignore=_not_copied, dirs_exist_ok=True)
         # A test that fails anyway proves nothing. This also compiles the modules of the copy.
         before = _run(tree, *dict.fromkeys(each.test for each in promises))
+        _print_failures(tree)
         for promise in promises:
             outcomes, variables = before.get(promise.test, set()), {}
             if outcomes == {"skipped"}:  # perhaps only `make vm` runs it
                 variables = {"PRISM_TEST_VM": "emulation"}
                 outcomes = _run(tree, promise.test, **variables).get(promise.test, set())
+                _print_failures(tree)
             if outcomes & {"failure", "error"}:
                 yield promise, "FAILS WITHOUT THE BUG"
             elif "passed" not in outcomes:
                 yield promise, "DOES NOT RUN HERE"
             else:
                 yield promise, _break(tree, promise, variables)
+
+
+def _print_failures(tree: Path) -> None:
+    """Print the tracebacks of the last run of pytest."""
+    for case in ElementTree.parse(tree / _REPORT).iter("testcase"):
+        for problem in (*case.iter("failure"), *case.iter("error")):
+            print(f"{case.attrib['name']} fails without a bug:\n{problem.text}", file=sys.stderr)
 
 
 def _not_copied(directory: str, names: list[str]) -> set[str]:
@@ -69,7 +79,7 @@ def _write(tree: Path, path: Path, source: str) -> None:
 
 def _run(tree: Path, *arguments: str, **variables: str) -> dict[str, set[str]]:
     """Run pytest, and return the outcomes of each test function, with all its parameters."""
-    report = tree / "report.xml"
+    report = tree / _REPORT
     report.unlink(missing_ok=True)
     variables |= {"PYTHONPATH": f"{tree}:{tree / 'proto'}", "PYTHONDONTWRITEBYTECODE": ""}
     done = subprocess.run(

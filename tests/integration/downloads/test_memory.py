@@ -39,6 +39,12 @@ guard.psutil = types.SimpleNamespace(virtual_memory=measure)
 """
 
 
+def anonymous_bytes(process: psutil.Process) -> int:
+    """Return the resident memory without mapped files, which the kernel can evict at any time."""
+    memory = process.memory_info()
+    return int(memory.rss - memory.shared)
+
+
 async def start(sandbox: AsyncSandbox, program: str) -> None:
     result = await sandbox.exec(["python3", "-Sc", program + STAY], timeout=120)
     assert result.exit_code == 0, result.stderr
@@ -56,17 +62,19 @@ async def test_requests_that_are_held_back_cost_only_their_own_project(tmp_path:
         (proxy,) = (
             each for each in children if "prism_agent.network.proxy.process" in each.cmdline()
         )
-        idle_bytes = proxy.memory_info().rss
+        idle_bytes = anonymous_bytes(proxy)
         modest = await world.create()
         await start(modest, "import os, signal; data = b'x' * (100 << 20)")
 
         await start(hostile, HOLD)
-        assert 6 * MIB < proxy.memory_info().rss - idle_bytes < 32 * MIB
+        # The last bytes can still be in the buffers of the kernel.
+        await wait_until(lambda: anonymous_bytes(proxy) - idle_bytes > 6 * MIB)
+        assert anonymous_bytes(proxy) - idle_bytes < 32 * MIB
 
         await run(hostile, "kill -KILL -1")
         await hostile.update(memory="512Mi")
         await start(hostile, HOLD)
-        assert proxy.memory_info().rss - idle_bytes > 128 * MIB
+        await wait_until(lambda: anonymous_bytes(proxy) - idle_bytes > 128 * MIB)
         full.write_text(str(proxy.pid))
         await wait_until(lambda: not proxy.is_running())
         assert await curl(modest, f"{URL}/made/a") == "1"
