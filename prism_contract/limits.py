@@ -53,10 +53,10 @@ SNAPSHOT_LAYERS_MAX: Final = 16
 #: steps.
 HISTORY_PACKS_MAX: Final = 64
 SNAPSHOT_BLOBS_MAX: Final = SNAPSHOT_LAYERS_MAX + HISTORY_PACKS_MAX
-#: Reports about sandboxes in one message of an agent.
+#: Reports about sandboxes in one batch of an agent.
 BATCH_REPORTS_MAX: Final = 1000
-#: Such messages that an agent may have sent without an acknowledgement (flow control). With more,
-#: the leader stops reading the agent's stream, and so it does not read its heartbeats either.
+#: Report batches that an agent may send without an acknowledgement (flow control). If it sends
+#: more, the leader stops reading the agent's stream, which also carries the heartbeats.
 REPORT_BATCHES_IN_FLIGHT_MAX: Final = 16
 #: Number of histories that one heartbeat can report as due.
 DUE_HISTORIES_MAX: Final = 1000
