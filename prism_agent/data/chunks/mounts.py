@@ -17,6 +17,7 @@ import contextlib
 import errno
 import os
 import select
+import socket
 import subprocess
 import sys
 import threading
@@ -158,8 +159,8 @@ class BlobMounts:
         self._lock = threading.Lock()
         #: The open blobs by id, the most recently used last.
         self._mounted: dict[str, _OpenBlob] = {}
-        #: The FUSE mount, and a pipe that closes when the server exits; -1 if there is no server.
-        self._fuse_mount = self._liveness_pipe = -1
+        #: The FUSE mount, and a socket that closes when the server exits; -1 without a server.
+        self._fuse_mount = self._liveness_socket = -1
         #: Wall clock time at which the server was started.
         self._started_s = 0.0
         #: For each server that was killed: the interval in which it served new mounts.
@@ -168,12 +169,13 @@ class BlobMounts:
     def is_lost(self, mounted_s: float) -> bool:
         """Return whether the server that was running at wall clock time `mounted_s` was killed.
 
-        The mounts of a killed server never work again. This method does not block.
+        The mounts of a killed server never work again. The result is true before the first read
+        fails for that reason. This method does not block.
         """
         if (
             mounted_s >= self._started_s
-            and self._liveness_pipe >= 0
-            and _has_ended(self._liveness_pipe, 0)
+            and self._liveness_socket >= 0
+            and _has_ended(self._liveness_socket, 0)
         ):
             return True
         return any(
@@ -200,8 +202,8 @@ class BlobMounts:
             self._ensure_server()
 
     def _ensure_server(self) -> None:
-        if self._liveness_pipe < 0 or _has_ended(self._liveness_pipe, 0):
-            if self._liveness_pipe >= 0:
+        if self._liveness_socket < 0 or _has_ended(self._liveness_socket, 0):
+            if self._liveness_socket >= 0:
                 self._killed_server_intervals.append((self._started_s, time.time()))
             self._started_s = time.time()
             self._close_all()
@@ -256,11 +258,11 @@ class BlobMounts:
         for mounted in self._mounted.values():
             mounted.close()
         self._mounted.clear()
-        if self._liveness_pipe >= 0:
+        if self._liveness_socket >= 0:
             os.close(self._fuse_mount)
-            _has_ended(self._liveness_pipe, wait_s)
-            liveness_pipe, self._fuse_mount, self._liveness_pipe = self._liveness_pipe, -1, -1
-            os.close(liveness_pipe)
+            _has_ended(self._liveness_socket, wait_s)
+            liveness_socket, self._fuse_mount, self._liveness_socket = self._liveness_socket, -1, -1
+            os.close(liveness_socket)
 
     def _start_server(self) -> None:
         with contextlib.ExitStack() as always, contextlib.ExitStack() as undo:
@@ -269,9 +271,13 @@ class BlobMounts:
             options = {"fd": str(device), "rootmode": "40000", "user_id": "0", "group_id": "0"}
             files = create_mount("fuse", "prism-chunks", {**options, **_READ_ONLY})
             undo.callback(os.close, files)
-            liveness_pipe, write_end = os.pipe2(os.O_CLOEXEC)
-            undo.callback(os.close, liveness_pipe)
-            always.callback(os.close, write_end)
+            agent_end, server_end = socket.socketpair()
+            undo.enter_context(agent_end)
+            always.enter_context(server_end)
+            # Reads fail when the kernel releases the device, and `is_lost` must be true by then.
+            # A dying process releases its files in no fixed order. But nobody receives this
+            # message, so it keeps the device open until the server's socket has closed.
+            socket.send_fds(agent_end, [b"\0"], [device])
             status = subprocess.call(  # noqa: S603
                 [
                     sys.executable,
@@ -282,7 +288,7 @@ class BlobMounts:
                     self._store.directory.absolute(),
                 ],
                 stdin=subprocess.DEVNULL,
-                stdout=write_end,
+                stdout=server_end.fileno(),
                 stderr=subprocess.DEVNULL,
                 pass_fds=[device],
                 start_new_session=True,
@@ -292,7 +298,7 @@ class BlobMounts:
             if status:
                 raise OSError(errno.EIO, f"the chunk server has ended with status {status}")
             undo.pop_all()
-        self._fuse_mount, self._liveness_pipe = files, liveness_pipe
+        self._fuse_mount, self._liveness_socket = files, agent_end.detach()
         # In a container, /sys can be read-only. The kernel then reads 128 KiB ahead.
         with contextlib.suppress(OSError):
             # `fstat` waits for FUSE_INIT, after which the kernel no longer resets read_ahead_kb.
@@ -302,7 +308,7 @@ class BlobMounts:
             )
 
 
-def _has_ended(pipe: int, wait_s: float) -> bool:
+def _has_ended(liveness_socket: int, wait_s: float) -> bool:
     poll = select.poll()
-    poll.register(pipe, select.POLLIN)
+    poll.register(liveness_socket, select.POLLIN)
     return bool(poll.poll(1000 * wait_s))

@@ -7,8 +7,10 @@ import random
 import re
 import shutil
 import subprocess
+import time
 from array import array
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
 from unittest.mock import Mock
@@ -63,17 +65,22 @@ def mounted(blob_mounts: mounts.BlobMounts, blob: Blob) -> Iterator[Path]:
         os.close(mount)
 
 
-def requests_to_read(store: ChunkStore, root: Path, names: list[str]) -> int:
-    """Check some of the small files, and return how many answers the server has written."""
-    servers = [
+def servers(store: ChunkStore) -> list[psutil.Process]:
+    found = [
         each
         for each in psutil.process_iter(["cmdline"])
         if str(store.directory) in (each.info["cmdline"] or ())
     ]
-    assert servers
-    before = sum(each.io_counters().write_count for each in servers)
+    assert found
+    return found
+
+
+def requests_to_read(store: ChunkStore, root: Path, names: list[str]) -> int:
+    """Check some of the small files, and return how many answers the server has written."""
+    processes = servers(store)
+    before = sum(each.io_counters().write_count for each in processes)
     assert all((root / name).read_bytes() == FILES[name] for name in names)
-    return sum(each.io_counters().write_count for each in servers) - before
+    return sum(each.io_counters().write_count for each in processes) - before
 
 
 @pytest.mark.usefixtures("kernel")
@@ -150,3 +157,29 @@ def test_extents_can_point_anywhere_into_the_chunks(
     with open(blob_mounts.open_device(blob_id), "rb") as device:
         is_same = device.read() == expected
     assert is_same
+
+
+def test_server_is_lost_as_soon_as_a_read_fails_because_it_was_killed(
+    store: ChunkStore, blob_mounts: mounts.BlobMounts, small_files: Blob
+) -> None:
+    """Otherwise, a command that fails because of this read would get no reason."""
+
+    def is_lost_after_failed_read(root: Path) -> bool:
+        # The dying processes run only while this thread waits, as can happen on a busy node.
+        cpu = [min(os.sched_getaffinity(0))]
+        os.sched_setaffinity(0, cpu)
+        with contextlib.suppress(PermissionError):
+            os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))
+        mounted_s, processes = time.time(), servers(store)
+        assert not blob_mounts.is_lost(mounted_s)
+        for each in processes:
+            for thread in each.threads():
+                os.sched_setaffinity(thread.id, cpu)
+        for each in processes:
+            each.kill()
+        with pytest.raises(OSError, match=r"Input/output error|not connected|connection abort"):
+            (root / "0500").read_bytes()
+        return blob_mounts.is_lost(mounted_s)
+
+    with mounted(blob_mounts, small_files) as root, ThreadPoolExecutor(1) as thread:
+        assert thread.submit(is_lost_after_failed_read, root).result()
