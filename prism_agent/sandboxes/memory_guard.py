@@ -64,7 +64,7 @@ class MemoryGuard:
         while True:
             memory = self._measure()
             if memory.is_short:
-                await self._stop_one(memory)
+                await self._stop_one()
                 # Measure again: one victim may have been enough, or others may have taken the freed
                 # memory.
                 self._stall = _StallMeter()
@@ -72,19 +72,28 @@ class MemoryGuard:
             await asyncio.sleep(memory.check_after_s)
 
     def _measure(self) -> SharedMemory:
+        return self._measure_both()[0]
+
+    def _measure_both(self) -> tuple[SharedMemory, bool]:
+        """Return the memory of the sandboxes, and whether the whole machine is short of memory."""
         machine = psutil.virtual_memory()
         limit, needed = self._shared_memory()
         total = min(limit or machine.total, machine.total)
         free = total - needed - zram.memory_bytes()
-        return SharedMemory(total, min(free, machine.available), self._stall.share())
+        memory = SharedMemory(total, min(free, machine.available), self._stall.share())
+        return memory, replace(memory, free_bytes=machine.available).is_short
 
-    async def _stop_one(self, memory: SharedMemory) -> None:
+    async def _stop_one(self) -> None:
         users = await asyncio.to_thread(self._users, self._state.footprints())
-        processes = {}
+        processes = await asyncio.to_thread(_measure_processes)
+        # Those measurements take time, so the shortage may be over by now.
+        memory, is_machine_short = self._measure_both()
+        if not memory.is_short:
+            return
         # Killing proxies and workers does not help if only the common limit of the sandboxes is
         # reached.
-        if replace(memory, free_bytes=psutil.virtual_memory().available).is_short:
-            processes = await asyncio.to_thread(_measure_processes)
+        if not is_machine_short:
+            processes = {}
         victim = choose_victim([*users, *processes], memory.total_bytes - memory.free_bytes)
         if victim is not None and victim in processes:
             logger.warning(

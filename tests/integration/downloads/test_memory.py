@@ -27,6 +27,7 @@ while ready := select.select([], [each for each in left if left[each]], [], 1)[1
 #: Lets a program go on in the background.
 STAY = "\nif not os.fork(): os.setsid(); os.closerange(0, 3); signal.pause()"
 #: The agent sees a machine of 400 MiB, which is full while a file exists and a proxy is large.
+#: It does not see the memory of all sandboxes together, which includes that of other tests.
 SMALL_MACHINE = """
 import os, psutil, types, prism_agent.sandboxes.memory_guard as guard
 def measure():
@@ -36,6 +37,9 @@ def measure():
         is_full = False
     return types.SimpleNamespace(total=400 << 20, available=0 if is_full else 400 << 20)
 guard.psutil = types.SimpleNamespace(virtual_memory=measure)
+guard.zram = types.SimpleNamespace(memory_bytes=lambda: 0)
+init = guard.MemoryGuard.__init__
+guard.MemoryGuard.__init__ = lambda it, state, _, metrics: init(it, state, lambda: (0, 0), metrics)
 """
 
 
