@@ -74,6 +74,13 @@ async def test_the_cache_is_faster_than_a_mirror(world: World) -> None:
         assert times[2] < times[1]
 
 
+async def test_a_slow_program_has_time_for_its_handshake(world: World) -> None:
+    """During the handshake, curl reads the authorities. That is slow with little CPU time."""
+    script = f"curl -fsS --cacert <(sleep 20; cat $SSL_CERT_FILE) {URL}/made/slow"
+    async with await world.create("cache") as sandbox:
+        assert await run(sandbox, script) == "1"
+
+
 async def test_a_thousand_sandboxes_cause_one_download(world: World) -> None:
     """A hundred run at a time, and the first hundred ask while the download is on its way."""
     path, size = "/made/thousand", 1_500_000

@@ -76,7 +76,10 @@ _HOSTS_MAX: Final = 32
 _PATH_BYTES_MAX: Final = 4096
 #: How long to wait for the first bytes of a program. Browsers connect before they have a request.
 _FIRST_BYTES_TIMEOUT_S: Final = 60.0
-_HANDSHAKE_TIMEOUT_S: Final = 15.0
+#: Time for the TLS handshake of a program. Some read all certificate authorities in the middle of
+#: it, which takes many seconds in a sandbox that gets little CPU time.
+_PROGRAM_HANDSHAKE_TIMEOUT_S: Final = 60.0
+_HOST_HANDSHAKE_TIMEOUT_S: Final = 15.0
 #: Time for the agent to resolve the name of a host, and to connect to it.
 _CONNECT_TIMEOUT_S: Final = 30.0
 _BUFFER_BYTES: Final = 64 * 1024
@@ -377,7 +380,7 @@ class Proxy:
         connection = await self._ask_for_socket(Connect, sandbox, host)
         tls: dict[str, Any] = {}
         if sandbox.port == HTTPS_PORT:
-            tls = {"ssl": self._context, "ssl_handshake_timeout": _HANDSHAKE_TIMEOUT_S}
+            tls = {"ssl": self._context, "ssl_handshake_timeout": _HOST_HANDSHAKE_TIMEOUT_S}
             tls["server_hostname"] = host
         try:
             reader, writer = await asyncio.open_connection(
@@ -419,7 +422,7 @@ async def _accept(
         lambda: protocol,
         program,
         ssl=context,
-        ssl_handshake_timeout=_HANDSHAKE_TIMEOUT_S if context else None,
+        ssl_handshake_timeout=_PROGRAM_HANDSHAKE_TIMEOUT_S if context else None,
     )
     return reader, asyncio.StreamWriter(transport, protocol, reader, loop)
 
