@@ -56,10 +56,12 @@ _ADDER = (
     "exec 3<>/tmp/gone; rm /tmp/gone; echo kept >&3; sum=0; echo up; while read n; do "
     'sum=$((sum + n)); read word </proc/$$/fd/3; echo "$sum $word"; done; exit 9'
 )
-#: Never waits, so it gets a random number of the kernel as soon as it runs.
+#: Never waits, so it gets a random number of the kernel as soon as it runs. In a copy, it then gets
+#: 500 more. Copies with the same seed share most of these, even if the kernel has used a few.
 _DICE = (
     "cd /proc/sys/kernel; while read name <hostname; read number <random/uuid; do "
-    "echo $name $number; [ $name = $0 ] || break; done >/dev/shm/dice"
+    "echo $name $number; [ $name = $0 ] || break; done >/dev/shm/dice; "
+    "dd if=/dev/urandom of=/dev/shm/part bs=16 count=500; mv /dev/shm/part /dev/shm/more"
 )
 #: For each line, prints a random number of OpenSSL, and another one after the documented remedy.
 _OPENSSL = """
@@ -204,20 +206,24 @@ async def test_each_copy_has_other_random_numbers_before_a_program_runs(
     agent: AgentProcess, control_plane: FakeControlPlane, base: Base
 ) -> None:
     await control_plane.create("dice", spec=base.spec())
-    await agent.run("dice", ["sh", "-c", _DICE, "dice"], detach=True)
+    # The kernel has a generator for each CPU.
+    await agent.run("dice", ["busybox", "taskset", "1", "sh", "-c", _DICE, "dice"], detach=True)
     await agent.sh("dice", "until [ -s /dev/shm/dice ]; do sleep 0.1; done")
     # The kernel also reseeds by itself. If that is due when it is saved, the copies differ anyway.
     snapshots = [await save(agent, "dice", f"dice{k}") for k in range(4)]
     await control_plane.delete("dice", grace_s=0)
     for k, saved in enumerate(snapshots):
-        rolled = []
+        rolled, more = [], []
         for name in (f"left{k}", f"right{k}"):
             await control_plane.create(name, spec=saved.spec)
-            # The shell reads byte by byte, so the last name can be a mix of the old and the new.
-            script = "cd /dev/shm; until grep -qv '^dice ' dice; do sleep 0.1; done; cat dice"
+            script = "cd /dev/shm; until [ -e more ]; do sleep 0.1; done; cat dice"
             rolled.append([line.split()[1] for line in (await agent.sh(name, script)).splitlines()])
+            more.append(
+                set((await agent.sh(name, "busybox od -An -tx4 /dev/shm/more")).splitlines())
+            )
             await control_plane.delete(name, grace_s=0)
         assert rolled[0][-1] not in rolled[1]
+        assert len(more[0] | more[1]) == 1000
         # It has not gone on under the old name: only the line in progress can have that.
         assert abs(len(rolled[0]) - len(rolled[1])) <= 1
         saved_lines = max(0, min(map(len, rolled)) - 2)
