@@ -26,7 +26,7 @@ from tests.integration import harness
 BURST = 10_000
 NODES_MIN = 2
 NODES_MAX = 20
-#: Of each node. All nodes share this machine.
+#: The capacity of each node. All nodes share this machine.
 SLOTS = 50
 TIMEOUT_S = 570.0
 

@@ -41,7 +41,7 @@ class SecretStore:
 
         Args:
             name: Name of the secret.
-            value: Its value.
+            value: The secret's value.
             header: The HTTP header in which the secret is sent to hosts; see `HeaderSecret`.
         """
         self._values.pop(name, None)

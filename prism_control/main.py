@@ -72,7 +72,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--api",
     default="0.0.0.0:8008",
     show_default=True,
-    help="Address to listen on for API clients and agents. If this and --raft are on loopback, "
+    help="Address to listen on for API clients and nodes. If this and --raft are on loopback, "
     "there is no TLS.",
 )
 @click.option(
@@ -128,7 +128,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     "--agent-flags",
     default="",
     metavar="FLAGS",
-    help="Flags of `prism-agent` for that agent, such as '--egress --memory=8Gi'.",
+    help="Flags for the `prism-agent` that --agent starts, such as '--egress --memory=8Gi'.",
 )
 @click.option(
     "--strict-join",
@@ -223,7 +223,7 @@ You can also set a flag in the environment (--data-dir is PRISM_DATA_DIR) or in 
     default="",
     metavar="FILE",
     help="Key of the authority in --tls-ca. With it, this control node signs and renews the "
-    "certificates of agents.",
+    "certificates of nodes.",
 )
 @settings.audit_options
 @settings.trace_options
@@ -240,8 +240,8 @@ def command(
     """Run a Prism control node.
 
     The control nodes replicate the cluster's state with Raft (port 4200). Each serves the API for
-    clients and agents (port 8008) and Prometheus metrics (port 9420). SIGTERM stops this
-    process and its agent; running sandboxes are not affected.
+    clients and nodes (port 8008) and Prometheus metrics (port 9420). SIGTERM stops this
+    process and its prism-agent; running sandboxes are not affected.
     """
     if click.get_current_context().invoked_subcommand is not None:
         log.configure(log_level, log_format, log_file)
@@ -294,13 +294,13 @@ Example:
     "--api",
     default="127.0.0.1:8008",
     show_default=True,
-    help="Address at which API clients and agents reach it.",
+    help="Address at which API clients and nodes reach it.",
 )
 def restore(backup: str, name: str, data_dir: str, raft: str, api: str) -> int:
     """Create the first control node of a new cluster from a backup.
 
-    Start this control node first; then others can join it. To move an agent of the old cluster
-    to the new one, start it with a new --data-dir.
+    Start this control node first; then others can join it. To move a node of the old cluster
+    to the new one, start its prism-agent with a new --data-dir.
     """
     settings.check_private_paths()
     restored = restoring.restore(

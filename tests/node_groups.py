@@ -23,7 +23,7 @@ async def check_burst(
 
     Args:
         directory: For everything that the cluster writes.
-        monkeypatch: Of the test.
+        monkeypatch: The test's fixture of that name.
         group: The provider, with its own options.
         jobs: Returns the jobs that wait or run.
         end: Ends a job as the scheduler does when it needs the machine.

@@ -84,7 +84,7 @@ class Lab:
         directory: For all their files.
         mbit_per_s: The speed of each link, except that of the registry; 0: no limit.
         registry: The registry.
-        registry_machine: Its machine.
+        registry_machine: The registry's machine.
     """
 
     def __init__(

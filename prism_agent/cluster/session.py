@@ -282,7 +282,7 @@ class Session:
 
         Args:
             first: The first message of the control node.
-            address: Its address.
+            address: The control node's address.
             sent_s: Monotonic time before the registration was sent: the lease begins then.
 
         Raises:

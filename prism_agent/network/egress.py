@@ -395,7 +395,7 @@ class NetworkManager:
 
         Args:
             record: The sandbox's record.
-            spec: Its spec.
+            spec: The sandbox's spec.
             cgroup: The cgroup for its relay; empty if there is none.
             process: Its first process.
         """

@@ -132,10 +132,10 @@ class ProxiedHosts:
 
         Args:
             sandbox_id: The sandbox. Its DNS server must run.
-            project: Its project.
-            directory: Its directory.
-            spec: Its spec.
-            policy: Its policy.
+            project: The sandbox's project.
+            directory: The sandbox's directory.
+            spec: The sandbox's spec.
+            policy: The sandbox's network policy.
 
         Raises:
             OSError: A port is in use, or the disk is full.

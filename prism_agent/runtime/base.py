@@ -32,7 +32,7 @@ class SandboxDisks:
     Attributes:
         image: The sandbox's image, which is read-only.
         writable_disk: The sandbox's writable disk. The runtime creates it if it is missing.
-        volumes: Its volumes.
+        volumes: The sandbox's volumes.
         secrets: Paths and contents of files in `SECRETS_DIRECTORY`. They must stay in memory.
         mounts: Other images, directories on its own disk, and read-only files.
         mounted: The image of each image mount, by the path of the mount.

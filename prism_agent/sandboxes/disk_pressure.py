@@ -32,11 +32,11 @@ class SandboxDiskUsage:
     """A sandbox that could be stopped.
 
     Attributes:
-        sandbox_id: Its id.
-        priority: Its priority.
+        sandbox_id: The sandbox's id.
+        priority: The sandbox's priority.
         used_bytes: Space that its own disk and the output of its execs take.
         dirty_bytes: The part of `used_bytes` that is dirty data in memory.
-        project: Its project.
+        project: The sandbox's project.
         written_bytes: The bytes that its programs have written to any file. This counter is only
             used to find out which sandbox fills a volume that has several writers.
         has_api_writes: Whether a client may be writing files to the sandbox. `written_bytes` does
@@ -57,7 +57,7 @@ class VolumeUse:
     """A volume on the disk of the node.
 
     Attributes:
-        volume_id: Its id.
+        volume_id: The volume's id.
         writers: The ids of the sandboxes that can write to it.
         used_bytes: Space that it takes.
         dirty_bytes: The part of `used_bytes` that is dirty data in memory.

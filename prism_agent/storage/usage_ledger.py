@@ -56,7 +56,7 @@ class CountedUsage(msgspec.Struct, omit_defaults=True):
     """How much of one sandbox's usage is already in the totals.
 
     Attributes:
-        project: Its project.
+        project: The sandbox's project.
         at_s: Up to when its time is counted, in seconds since the boot.
         runs: Whether it has processes. A stopped sandbox only uses disk space.
         cpu_s: CPU time since its start that is counted.

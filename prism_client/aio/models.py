@@ -106,7 +106,7 @@ class RegionInfo:
     """A region, as seen by the cluster that answered the request.
 
     Attributes:
-        name: Its name.
+        name: The region's name.
         is_here: Whether this region is the cluster that answered the request.
         problem: Why the region is unreachable; empty if it is reachable.
         last_contact_time: When the region last responded; None for the local region, or if the time
@@ -274,9 +274,9 @@ class HistoryInfo:
 
     Attributes:
         sandbox_id: Id of the sandbox.
-        sandbox_name: Its name.
-        labels: Its labels.
-        image: Its image.
+        sandbox_name: The sandbox's name.
+        labels: The sandbox's labels.
+        image: The sandbox's image.
         create_time: When it was created.
         expire_time: When the history is removed; None while the sandbox exists.
         last_step: Number of the last step.

@@ -34,7 +34,7 @@ class Leases:
         """Renew the lease of a sandbox from now on.
 
         Args:
-            sandbox: Its id.
+            sandbox: The sandbox's id.
         """
         with self._lock:
             self._sandboxes.add(sandbox)

@@ -64,13 +64,13 @@ class LocalAgent:
                 if self._find_process() is None:
                     self._start()
             except OSError as error:
-                logger.error("cannot start an agent: %s", error)
+                logger.error("cannot start prism-agent: %s", error)
             while self._find_process() is not None:  # noqa: ASYNC110 - may not be our child
                 await asyncio.sleep(_POLL_S)
             if time.monotonic() - started_s > _PAUSE_MAX_S:
                 pause_s = _PAUSE_MIN_S
             logger.warning(
-                "the agent of this machine has ended, and starts again in %.0f s; if this machine "
+                "the local prism-agent has ended, and starts again in %.0f s; if this machine "
                 "is not to run sandboxes, use --agent=false",
                 pause_s,
             )
@@ -91,7 +91,7 @@ class LocalAgent:
                     break
                 await asyncio.sleep(0.02)
         logger.info(
-            "the agent has ended; to remove sandboxes that still run: prism-agent --purge "
+            "prism-agent has ended; to remove sandboxes that still run: prism-agent --purge "
             "--data-dir=%s",
             self._data_dir,
         )

@@ -185,7 +185,7 @@ def _agent_flags(flags: Mapping[str, Any]) -> tuple[str, ...] | None:
     has_certificate = any(each.startswith(("--tls-cert", "--config")) for each in agent_flags)
     if tls.is_enabled() and not flags["tls_ca_key"] and not has_certificate:
         raise InvalidArgumentError(
-            "--agent: the agent of this machine needs a certificate: add --tls-ca-key, or its own "
+            "--agent: the local prism-agent needs a certificate: add --tls-ca-key, or its own "
             "--tls-… flags in --agent-flags; or use --agent=false",
             field="--agent",
         )

@@ -185,7 +185,7 @@ class RegionExchange:
         """Store the data that another region has sent.
 
         Args:
-            answer: Its answer.
+            answer: The other region's answer.
             cluster_id: The id of the region. Empty for a joining region, whose response contains
                 the id.
 

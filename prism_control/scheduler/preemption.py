@@ -110,8 +110,8 @@ class VictimFinder:
 
         Args:
             held: The resources that the waiting sandbox needs.
-            priority: Its priority.
-            project: Its project.
+            priority: The waiting sandbox's priority.
+            project: The waiting sandbox's project.
             nodes: The nodes that it can use.
         """
         choices = (self._choice(view, held, priority, project) for view in self._sample(nodes))

@@ -232,7 +232,7 @@ def _check_removal(tables: Tables, node: NodeRow) -> Refused | None:
     if node.state is NodeState.LOST and not only_copies:
         return None
     facts = [] if node.state is NodeState.LOST else [f"is {node.state.name}, not LOST"]
-    advice = "stop its agent, or use --force"
+    advice = "stop its prism-agent, or use --force"
     if only_copies:
         facts.append(f"has {only_copy_of(only_copies)}")
         advice = "use --force to discard that data"

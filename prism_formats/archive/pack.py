@@ -210,7 +210,7 @@ class Packer(PartBuilder):
         Args:
             file: O_PATH descriptor of the file.
             path: Its path, relative to the root.
-            status: Its status.
+            status: The file's `stat` result.
         """
         if not stat.S_ISREG(status.st_mode):
             what = "a socket" if stat.S_ISSOCK(status.st_mode) else "a pipe or a device"

@@ -299,9 +299,9 @@ class _NewFile(NewFile):
 
     Args:
         directory: Descriptor of its directory.
-        name: Its name.
+        name: The file's name.
         temporary: Its name until it is complete.
-        entry: Its attributes.
+        entry: The file's attributes.
         owners: Determines the owner of the file.
         warn: Called with a message if an extended attribute is left out.
     """

@@ -46,7 +46,7 @@ class Heredoc:
 
     Attributes:
         name: The delimiter that ends the heredoc.
-        content: Its lines.
+        content: The heredoc's lines.
         is_literal: Whether variables in the content are left unexpanded.
         word: The word in the instruction that refers to the heredoc, such as <<-"EOF".
     """

@@ -181,7 +181,7 @@ def test_a_pod_that_cannot_start_says_why(core: Any) -> None:
     set_status(core, "cpu-1", **unschedulable(timedelta(0)), **waiting("ContainerCreating"))
     assert succeed("list") == ["cpu-1"]
     for status, problem in (
-        (waiting("CrashLoopBackOff"), "! the agent cpu-1 ends again and again"),
+        (waiting("CrashLoopBackOff"), "! the pod cpu-1 keeps crashing"),
         (unschedulable(timedelta(minutes=4)), "no machine for the pod cpu-1: 0/3 nodes"),
     ):
         set_status(core, "cpu-1", **status)

@@ -57,7 +57,7 @@ def compile_target(name: str, directory: Path, *, with_fuzzer: bool) -> Path:
     """Compile a target, and return its path.
 
     Args:
-        name: Its name.
+        name: The target's name.
         directory: Where to write it.
         with_fuzzer: Whether to link libFuzzer, which needs clang. Otherwise, the program takes
             paths of files, and runs the target for each.

@@ -181,7 +181,7 @@ async def run_attacks(
 
     Args:
         agent: The agent that has the sandbox.
-        sandbox: Its id.
+        sandbox: The sandbox's id.
         attacks: Python code by name, such as ATTACKS.
         facts: Values for the names in braces.
         user: The user in the sandbox; "": the default.

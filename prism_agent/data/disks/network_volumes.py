@@ -164,7 +164,7 @@ class NetworkVolumes:
 
         Args:
             volume_id: The volume.
-            size_bytes: Its size.
+            size_bytes: The volume's size.
             epoch: The epoch in which this node may use it.
             mount: Mounts a disk, also if it is mounted already.
 
@@ -179,7 +179,7 @@ class NetworkVolumes:
             if _read_id(self._directory) != self._directory_id:
                 raise OSError(
                     errno.ENODEV,
-                    f"{self._directory} is not the directory with which the agent has started: "
+                    f"{self._directory} is not the directory with which prism-agent has started: "
                     "mount it again",
                 )
             self._mounted_s[volume_id] = time.monotonic()

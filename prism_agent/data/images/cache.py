@@ -233,7 +233,7 @@ class ImageCache:
         """Return the `spaces` of an image that eviction cannot free.
 
         Args:
-            layers: Its layers.
+            layers: The image's layers.
             least_bytes: As in `ImageRecord`; 0 means that the whole image must stay.
         """
         return {_PART_OF + layers[0].blob: least_bytes} if least_bytes else self.spaces(layers)

@@ -88,7 +88,7 @@ def address_denied_error(
     Args:
         what: The image or registry that needs it.
         host: Name or address of the server.
-        port: Its port.
+        port: The server's port.
         plain_http: Whether only plain HTTP is forbidden.
     """
     host = f"[{host}]" if ":" in host and not host.startswith("[") else host

@@ -112,7 +112,7 @@ class Image:
         digest: Its id, the digest of its configuration: sha256:…; empty for `host`.
         layers: Its files, topmost first. They are lower directories for overlayfs, and the ids of
             their files are those inside a sandbox.
-        config: Its settings.
+        config: The image's settings.
         directories: Directories of the node that are part of the image, by their paths inside. Only
             `host` has them.
         disk: The disk of a snapshot, of which each new sandbox gets a copy; None means an empty

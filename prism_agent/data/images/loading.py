@@ -177,7 +177,7 @@ class Loader:
         Args:
             transfer: The transfer.
             config: The image.
-            offer: Its layers.
+            offer: The image's layers.
             packed: The descriptors of the compressed layers in the registry; empty means no
                 registry.
             on_demand: Whether the image is a data set that need not fit on the disk. If so,

@@ -85,7 +85,7 @@ def find_origin(directory: int, name: bytes, above: bytes | None) -> bytes | Non
 
     Args:
         directory: Descriptor of the directory.
-        name: Its name.
+        name: The directory's name.
         above: The result for its parent; empty for the root directory.
 
     Raises:

@@ -203,7 +203,7 @@ class ImageStore:
         """Return the image of a sandbox or snapshot, even if it has lost its references.
 
         Args:
-            digest: Its digest.
+            digest: The image's digest.
             owner: Only return it if this project has, or had, a reference. None: the caller checks
                 the permission in another way.
 
@@ -364,7 +364,7 @@ class ImageStore:
 
         Args:
             name: The reference that it gets.
-            config: Its configuration.
+            config: The image's configuration.
             offer: Its layers, and where they are.
             is_kept: As in `ImageRecord.names`.
             report: Called when the progress changes.

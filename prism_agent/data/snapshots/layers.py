@@ -363,7 +363,7 @@ class SnapshotLayers:
         """Store the files of a sandbox, whose own layers must be complete. Nothing is synced.
 
         Args:
-            source: Its disk.
+            source: The sandbox's disk.
             owner: The project, which takes turns with others.
             hold: A function from `holding`, which pins all layers of the result.
             check: Called with the size of the new chunks so far.

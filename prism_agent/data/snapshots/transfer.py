@@ -229,7 +229,7 @@ def receive_files(
         sources: Where the chunks are, the best first.
         stop: Ends the call when it is set.
         disk: The new disk, which must not exist. After an error it is incomplete.
-        size_bytes: Its size.
+        size_bytes: The new disk's size.
         disks: Creates the disk of a sandbox; None means that it is a volume.
         on_progress: Called in any thread with the bytes that were written, and all bytes.
 

@@ -63,7 +63,7 @@ def check_room(limit: OpenLimit, sandbox_id: str, project: str, uses: Iterable[O
     Args:
         limit: The kind of resource, with its limits.
         sandbox_id: The sandbox.
-        project: Its project.
+        project: The sandbox's project.
         uses: The open resources of this kind, for each sandbox of the node.
 
     Raises:

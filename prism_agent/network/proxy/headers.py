@@ -82,11 +82,11 @@ def check_request(
     """Refuse a request that does not clearly belong to a host.
 
     Args:
-        method: Its method.
+        method: The request's method.
         target: Its target, as in the first line.
-        headers: Its headers.
+        headers: The request's headers.
         host: The host for which the program has opened the connection.
-        port: Its port.
+        port: The host's port.
 
     Raises:
         RefusedError: The request could reach another host, or make the host echo its headers.

@@ -66,7 +66,7 @@ def why_private(method: bytes, target: bytes, headers: Headers, *, records: bool
     """Return why a request cannot share a response; empty if it can.
 
     Args:
-        method: Its method.
+        method: The request's method.
         target: Its path and query.
         headers: Its headers, with names in lower case.
         records: Whether the sandbox has a recording, which also keeps some POST requests.

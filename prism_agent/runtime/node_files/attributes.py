@@ -42,7 +42,7 @@ def read_attributes(directory: int, name: str, status: os.stat_result) -> dict[s
     Args:
         directory: Descriptor of its directory, or of the file itself.
         name: The file's name in `directory`; empty means that `directory` is the file itself.
-        status: Its status.
+        status: The file's `stat` result.
     """
     attributes: dict[str, str] = {}
     if not stat.S_ISREG(status.st_mode) and not stat.S_ISDIR(status.st_mode):

@@ -103,7 +103,7 @@ def file_info(
 
     Args:
         path: Its path in the sandbox.
-        status: Its status.
+        status: The file's `stat` result.
         name: For a link: its name in `directory`, to read its target.
         directory: Descriptor of the directory; if None, don't read the target.
     """

@@ -283,7 +283,7 @@ class SandboxFiles:
         """Create a directory.
 
         Args:
-            path: Its path.
+            path: The new directory's path.
             parents: Create missing parent directories too, with the default mode. Then it is not an
                 error if the directory exists.
             mode: Its mode; 0 means the default.

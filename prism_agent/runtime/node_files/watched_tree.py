@@ -357,7 +357,7 @@ class WatchedTree:
 
         Args:
             directory: The directory.
-            descriptor: Its descriptor.
+            descriptor: The directory's descriptor.
             batch: Gets the events; if None, report nothing.
         """
         if not self._is_recursive or directory.watch is None:

@@ -46,7 +46,7 @@ class Kernel:
 
     Attributes:
         version: Such as 6.1.0-30-cloud-amd64.
-        image: Its file.
+        image: The kernel's file.
         modules: The modules that a boot can need, by name. Built-in drivers are not included.
         modules_disk: The file with the modules that VMs load later.
     """

@@ -95,7 +95,7 @@ class Hardware:
 
     Attributes:
         accelerator: KVM or EMULATION.
-        memory_bytes: Its memory.
+        memory_bytes: The VM's memory.
         processors: Number of its processors.
         kernel: The kernel.
         initramfs: The initramfs.

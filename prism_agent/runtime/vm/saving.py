@@ -119,7 +119,7 @@ def resume(directory: Path, file: int, saved: SavedMachine, settings: bytes) -> 
     Args:
         directory: The sandbox's directory.
         file: The open file with the VM.
-        saved: Its header.
+        saved: The saved VM's header.
         settings: The new settings for the guest (`guest/supervisor/src/vm/resuming.h`).
     """
     with (

@@ -49,7 +49,7 @@ def download(url: str, target: Path, network: pb.Network, checksum: str = "") ->
     """Download a file.
 
     Args:
-        url: Its address.
+        url: The file's address.
         target: The new file. It gets the modification time that the server reports.
         network: The network rules that say which addresses are allowed.
         checksum: The expected digest, such as sha256:1234. If empty, any content is accepted.

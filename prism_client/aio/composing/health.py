@@ -67,7 +67,7 @@ async def wait_until_healthy(
     Args:
         sandbox: The sandbox of the service.
         service: The service.
-        check: Its check.
+        check: The service's health check.
         exec_id: Id of the service's command, or empty if it has none.
 
     Raises:

@@ -109,7 +109,7 @@ class RegionCalls:
         Args:
             machine: The replicated state.
             path: The method.
-            batch: Its request.
+            batch: The batch call's request.
             regions: The region of each item; None means this one.
             left_s: The time until the client's deadline.
             serve_here: Returns the encoded response to the part of this region.

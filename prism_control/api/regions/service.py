@@ -399,7 +399,7 @@ def _check_authorities(rows: Iterable[RegionRow], cluster_id: str) -> None:
     authorities = [each for each in (*authorities, own_authority()) if each]
     if len(set(authorities)) < len(authorities):
         raise InvalidArgumentError(
-            "two of the regions have the same certificate authority, so the agents of one could "
+            "two of the regions have the same certificate authority, so the nodes of one could "
             "register in the other: give each region an authority of its own"
         )
 
@@ -410,7 +410,7 @@ def _check_names(rows: Iterable[RegionRow], name: str, cluster_id: str) -> None:
     Args:
         rows: The regions that both sides of a join know.
         name: The name that this cluster is to have.
-        cluster_id: Its id.
+        cluster_id: This cluster's id.
 
     Raises:
         AlreadyExistsError: Two regions would conflict.

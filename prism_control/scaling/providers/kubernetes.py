@@ -71,7 +71,7 @@ class _Namespace:
         for each in pod.status.container_statuses or ():
             waiting = each.state and each.state.waiting
             if waiting and waiting.reason == "CrashLoopBackOff":
-                return f"the agent {name} ends again and again: see `{self._kubectl('logs', name)}`"
+                return f"the pod {name} keeps crashing: see `{self._kubectl('logs', name)}`"
             if waiting and waiting.reason not in _STARTING:
                 command = self._kubectl("describe pod", name)
                 return f"cannot start the image {each.image} ({waiting.reason}): see `{command}`"

@@ -107,7 +107,7 @@ def main() -> None:
             if _pid(each):
                 print(each.name)
             else:
-                print(f"{each.name} ended\n! the agent {each.name} has ended: {_log_tail(each)}")
+                print(f"{each.name} ended\n! prism-agent {each.name} has ended: {_log_tail(each)}")
         return
     for name in given["names"]:
         (_start(parent / name, given) if sys.argv[1] == "start" else _stop(parent / name))

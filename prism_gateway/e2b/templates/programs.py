@@ -37,7 +37,7 @@ class TemplateSettings:
     Args:
         image: The settings from the configuration of the image; None if there are none.
         reference: Name of the image.
-        digest: Its digest.
+        digest: The image's digest.
 
     Attributes:
         user: The user of commands.

@@ -98,7 +98,7 @@ class Connector:
 
         Args:
             host: Its name or address.
-            port: Its port.
+            port: The server's port.
             plain_http: Whether the connection will have no TLS.
 
         Raises:

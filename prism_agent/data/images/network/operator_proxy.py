@@ -15,7 +15,7 @@ def find_proxy(
 
     Args:
         host: Name or address of the server.
-        port: Its port.
+        port: The server's port.
         environment: The variables of the agent.
         plain_http: Whether the connection will have no TLS.
 

@@ -337,7 +337,7 @@ class FairWorkerPool:
         Args:
             project: The project whose images are read.
             work: The function. It uses one worker at a time.
-            arguments: Its arguments.
+            arguments: The function's arguments.
             named: Its keyword arguments.
         """
         async with self._slots.turn(project):

@@ -41,7 +41,7 @@ export function ClusterPage() {
         <h2>Nodes</h2>
         {nodes.length ? <Nodes nodes={nodes} /> : (
           <Empty title="No node runs sandboxes yet" line={isOperator ? "prism-agent --control=CONTROL_NODE:8008" : ""}>
-            <p>{isOperator ? "Start" : "Ask an operator to start"} an agent on each machine that should run sandboxes.</p>
+            <p>{isOperator ? "Start" : "Ask an operator to start"} prism-agent on each machine that should run sandboxes.</p>
           </Empty>
         )}
       </section>

@@ -60,7 +60,7 @@ export function ImageData() {
         </tbody>
       </table>
       <p class="machine">
-        Downloaded bytes by source, and waiting time, since the start of each agent.
+        Downloaded bytes by source, and waiting time, since prism-agent started on each node.
         {ready.length > nodes.length && ` These are ${nodes.length} of ${count(ready.length)} nodes.`}{" "}
         <button type="button" onClick={reload}>Refresh</button>
       </p>

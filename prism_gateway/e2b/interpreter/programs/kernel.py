@@ -84,7 +84,7 @@ class KernelRunner:
     """Runs code in a kernel.
 
     Args:
-        language: Its language.
+        language: The kernel's language.
         send: Sends an event to the server.
 
     Raises:

@@ -258,7 +258,7 @@ def test_only_a_lost_node_can_be_forgotten_and_it_may_come_back(driver):
     driver.create_in_state(SandboxState.READY)
     refused = driver.run_one(c.RemoveNode("name-n1"))
     assert isinstance(refused, Refused)
-    assert "node name-n1 is READY, not LOST: stop its agent" in refused.message
+    assert "node name-n1 is READY, not LOST: stop its prism-agent" in refused.message
     driver.run(c.LoseNode("n1", "i1", driver.now_ms))
     driver.run_one(c.RemoveNode("name-n1"))
     assert driver.machine.nodes() == []
