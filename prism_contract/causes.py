@@ -113,7 +113,7 @@ def restored(
     missed those recoveries.
     """
     return SandboxRestoredError(
-        f"sandbox {name} has the files of step {step} now, and its programs have started again, "
+        f"sandbox {name} has the files of step {step} now, and its earlier programs have ended, "
         f"because {why}: repeat the work that came after that step. If a command was interrupted "
         "before that step, the files include its partial output",
         metadata={

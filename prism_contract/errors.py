@@ -119,7 +119,7 @@ class WrongStateError(PrismError):
 class SandboxRestoredError(WrongStateError):
     """The sandbox has moved to another node, and was restored to a step of its history.
 
-    Its programs have started again. Repeat the work that came after `step`, and continue. A drain
+    Its earlier programs have ended. Repeat the work that came after `step`, and continue. A drain
     or a preemption saves a final step, which includes the files that an interrupted command had
     written.
     """

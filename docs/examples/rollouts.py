@@ -35,7 +35,8 @@ PYTEST = "python3 -m pytest -q --junitxml=/tmp/report.xml tests"
 
 async def rollout(prism: AsyncPrism, commands: str) -> dict:
     async with prism.create(snapshot="task-1", mounts=[DATA], priority="batch") as sandbox:
-        await sandbox.exec(commands, bash=True, cwd="/repo", timeout=60)  # your model works here
+        # Your model works here.
+        await sandbox.exec('eval "$(cat)"', input=commands, bash=True, cwd="/repo", timeout=60)
         usage = await sandbox.usage()
         submission = await sandbox.submission("task-1", ["/repo/idna"], exclude=["__pycache__"])
     async with prism.create_grader(submission, mounts=[HIDDEN_TESTS], priority="batch") as grader:
@@ -76,8 +77,7 @@ async def main() -> None:
     async with AsyncPrism() as prism:
         await task.prepare(prism)
         results = await asyncio.gather(*(score(prism, each) for each in MODELS.values()))
-        for name in ("task-1", "names", "hidden-1"):
-            await prism.snapshots.delete(name)
+        await task.remove_snapshots(prism)
     for name, result in zip(MODELS, results, strict=True):
         usage, ignored = result["usage"], result["ignored"]
         kills = f" (OOM kills: {usage.oom_kills})" if usage and usage.oom_kills else ""

@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 
 from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import files_pb2 as pb
+from prism.snapshot.v1 import snapshot_pb2
 
 from prism_client.aio.connection import Connection, Reconnection
 from prism_client.aio.files import AsyncFiles
@@ -25,7 +26,7 @@ from prism_client.aio.snapshot_files import list_changes, path_of, read_changes
 from prism_client.aio.streams.archives import send
 from prism_client.aio.watching import wait_for_start
 from prism_client.errors import ClientError
-from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, PrismError, WrongStateError
 from prism_contract.limits import CHUNK_BYTES_MAX, MIB
 from prism_formats.archive.entry import END, Entry, Kind, encode, padding
 from prism_formats.archive.parts import Part
@@ -67,6 +68,7 @@ class Submission:
 
     Attributes:
         snapshot: Name of the task's snapshot.
+        snapshot_id: Id of that snapshot. Unlike the name, it is never used again.
         files: The files that were added or changed, each with `data` and `is_executable`.
         directories: The new directories.
         removed: The paths that were removed, or replaced by a file of another type.
@@ -75,6 +77,7 @@ class Submission:
     """
 
     snapshot: str
+    snapshot_id: str
     files: Mapping[str, SubmittedFile] = field(repr=False)
     directories: Sequence[str]
     removed: Sequence[str]
@@ -96,6 +99,7 @@ async def take_submission(
     if not check_text("since", since):
         raise InvalidArgumentError("since: name the snapshot of the task", field="since")
     allowed, patterns = _checked_paths(paths), _checked_patterns(exclude)
+    snapshot = await get_snapshot(connection, since)
     try:
         # Compare from the root, because the node would follow symbolic links in any other path.
         request = pb.ListChangesRequest(sandbox=sandbox, since=since, path="/")
@@ -117,6 +121,7 @@ async def take_submission(
     accepted_paths = {it.path for it in accepted}
     return Submission(
         snapshot=str(since),
+        snapshot_id=snapshot.id,
         files=reader.files,
         directories=[it.path for it in accepted if _is_new_directory(it)],
         removed=[
@@ -297,7 +302,7 @@ async def start_grader(
     request = make_request("host", options)
     mounted = [it.path for it in request.spec.mounts] + [it.path for it in request.spec.volumes]
     hidden = [posixpath.normpath(path) for path in mounted]
-    snapshot = await get_snapshot(connection, submission.snapshot)
+    snapshot = await _get_task_snapshot(connection, submission)
     for name in _NOT_INHERITED:
         snapshot.spec.ClearField(name)
     apply_snapshot(snapshot, request)
@@ -305,6 +310,8 @@ async def start_grader(
     regional = connection.to(sandbox)
     try:
         sandbox = await wait_for_start(regional, sandbox)
+        # The create has resolved the name again, perhaps in another region.
+        await _get_task_snapshot(regional, submission)
         removed = set(submission.removed)
         for path in submission.removed:
             if posixpath.dirname(path) not in removed and not _is_in(path, hidden):
@@ -316,6 +323,21 @@ async def start_grader(
             raise _classify_error(error) from None
         raise
     return connection, sandbox
+
+
+async def _get_task_snapshot(
+    connection: Connection, submission: Submission
+) -> snapshot_pb2.Snapshot:
+    """Return the snapshot of a submission, and refuse another one that has its name now."""
+    snapshot = await get_snapshot(connection, submission.snapshot)
+    if snapshot.id != submission.snapshot_id:
+        raise WrongStateError(
+            f"the submission needs the snapshot {submission.snapshot_id}, but the name "
+            f"{submission.snapshot!r} now belongs to {snapshot.id}: run the rollout again, and "
+            "give each version of a task its own name",
+            reason="SNAPSHOT_REPLACED",
+        )
+    return snapshot
 
 
 async def _write(

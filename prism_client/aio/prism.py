@@ -121,6 +121,8 @@ class AsyncPrism(HintsMixin):
 
         Raises:
             SubmissionError: The files cannot be written. No sandbox remains.
+            NotFoundError: The task's snapshot was removed.
+            WrongStateError: Another snapshot has its name now; the reason is SNAPSHOT_REPLACED.
         """
         return AsyncSandbox(*await start_grader(self._connection, submission, options))
 

@@ -583,27 +583,29 @@ class AsyncSandbox(HintsMixin):
             )
         return AsyncSnapshot(saved.name, self._connection)
 
-    async def diff(self, since: str = "", *, path: str = "/") -> AsyncDiff:
+    async def diff(self, since: str | int = "", *, path: str = "/") -> AsyncDiff:
         """Return the paths that were added, changed and removed. Programs continue to run.
 
         The node compares the files, so no program in the sandbox can hide a change. Timestamps and
         volumes are not compared.
 
         Args:
-            since: Name of the snapshot with the earlier files. Default: the image or the snapshot
-                from which the sandbox was created, or to which it was last restored.
+            since: Name of the snapshot with the earlier files, or the number of a step of this
+                sandbox's history. Default: the image or the snapshot from which the sandbox was
+                created, or to which it was last restored.
             path: Compare only this directory or file.
 
         Raises:
             WrongStateError: The sandbox is a virtual machine; the reason is FILES_IN_DISK.
         """
+        since = self._snapshot_name(since)
         return await compare(
             self._connection, since, path, sandbox=self.id, known_recoveries=self._known_recoveries
         )
 
     async def submission(
         self,
-        since: str,
+        since: str | int,
         paths: Sequence[str],
         *,
         exclude: Sequence[str] = (),
@@ -615,7 +617,7 @@ class AsyncSandbox(HintsMixin):
         changes. The sandbox is not needed afterwards.
 
         Args:
-            since: Name of the task's snapshot.
+            since: Name of the task's snapshot, or the number of a step of this sandbox's history.
             paths: The files and directories that the model may change: absolute paths, without
                 symbolic links in them.
             exclude: Files below `paths` that the model may not change: names such as `conftest.py`
@@ -629,7 +631,7 @@ class AsyncSandbox(HintsMixin):
         size_bytes = to_bytes("limit", limit)
         with send_known_recoveries(self._known_recoveries()):
             return await take_submission(
-                self._connection, self.id, since, paths, exclude, size_bytes
+                self._connection, self.id, self._snapshot_name(since), paths, exclude, size_bytes
             )
 
     async def history(self, *, first: int = 0, search: str = "") -> list[AsyncStep]:
@@ -671,10 +673,19 @@ class AsyncSandbox(HintsMixin):
                 not fit. The sandbox has kept its files and its programs.
             NoCapacityError: The sandbox is stopped, and its node cannot start it now.
         """
+        name = self._snapshot_name(snapshot)
+        self._sandbox = await restore_sandbox(self._connection, self.id, name)
+
+    def _snapshot_name(self, snapshot: str | int | SnapshotInfo | None) -> str:
+        """Return the name of a snapshot, or of the step of this sandbox with a number."""
+        if snapshot is None:
+            raise TypeError(
+                "None is neither a snapshot nor a step: a result has a `step` only if its sandbox "
+                'was created with a history, such as history="7d"'
+            )
         if isinstance(snapshot, int):
-            snapshot = step_name(self.id, snapshot)
-        name = getattr(snapshot, "name", snapshot)
-        self._sandbox = await restore_sandbox(self._connection, self.id, cast("str", name))
+            return step_name(self.id, snapshot)
+        return cast("str", getattr(snapshot, "name", snapshot))
 
     async def fork(
         self, count: int = 1, *, with_memory: bool = True, **options: Unpack[SandboxOptions]

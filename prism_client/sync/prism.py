@@ -105,6 +105,8 @@ class Prism(HintsMixin):
 
         Raises:
             SubmissionError: The files cannot be written. No sandbox remains.
+            NotFoundError: The task's snapshot was removed.
+            WrongStateError: Another snapshot has its name now; the reason is SNAPSHOT_REPLACED.
         """
         return Sandbox(run(self._async.create_grader(submission, **options)))
 

@@ -428,15 +428,16 @@ class Sandbox(HintsMixin):
             run(self._async.snapshot(name, ttl=ttl, labels=labels, with_memory=with_memory))
         )
 
-    def diff(self, since: str = "", *, path: str = "/") -> Diff:
+    def diff(self, since: str | int = "", *, path: str = "/") -> Diff:
         """Return the paths that were added, changed and removed. Programs continue to run.
 
         The node compares the files, so no program in the sandbox can hide a change. Timestamps and
         volumes are not compared.
 
         Args:
-            since: Name of the snapshot with the earlier files. Default: the image or the snapshot
-                from which the sandbox was created, or to which it was last restored.
+            since: Name of the snapshot with the earlier files, or the number of a step of this
+                sandbox's history. Default: the image or the snapshot from which the sandbox was
+                created, or to which it was last restored.
             path: Compare only this directory or file.
 
         Raises:
@@ -446,7 +447,7 @@ class Sandbox(HintsMixin):
 
     def submission(
         self,
-        since: str,
+        since: str | int,
         paths: Sequence[str],
         *,
         exclude: Sequence[str] = (),
@@ -458,7 +459,7 @@ class Sandbox(HintsMixin):
         changes. The sandbox is not needed afterwards.
 
         Args:
-            since: Name of the task's snapshot.
+            since: Name of the task's snapshot, or the number of a step of this sandbox's history.
             paths: The files and directories that the model may change: absolute paths, without
                 symbolic links in them.
             exclude: Files below `paths` that the model may not change: names such as `conftest.py`

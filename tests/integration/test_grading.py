@@ -12,9 +12,16 @@ from unittest.mock import Mock
 import pytest
 import pytest_asyncio
 
-from prism_client import AsyncPrism, InvalidArgumentError, Submission, SubmissionError
+from prism_client import (
+    AsyncPrism,
+    InvalidArgumentError,
+    Submission,
+    SubmissionError,
+    WrongStateError,
+)
 from prism_client.aio import grading
 from prism_client.aio.images import get_snapshot
+from prism_client.aio.lifecycle import start_sandbox
 from prism_client.spec_texts import parse_network
 from tests.integration import harness
 
@@ -148,6 +155,39 @@ async def test_a_grader_shares_nothing_with_the_model_or_the_world(
         assert (await grader.exec(f"ls; {look}")).stdout.split() == ["a"]
 
 
+async def test_a_grader_refuses_another_snapshot_with_the_name_of_the_task(
+    prism: AsyncPrism, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def replace_and_start(*arguments: Any) -> Any:
+        await prism.snapshots.delete("reused")
+        await sandbox.snapshot("reused")
+        return await start_sandbox(*arguments)
+
+    async with prism.create() as sandbox:
+        await sandbox.snapshot("reused")
+        await sandbox.exec("touch solution", check=True)
+        submission = await sandbox.submission("reused", ["/repo"])
+        monkeypatch.setattr(grading, "start_sandbox", replace_and_start)
+        for when in ("during the call", "before the call"):
+            with pytest.raises(WrongStateError) as refused:
+                await prism.create_grader(submission)
+            assert (refused.value.reason, refused.value.retry) == ("SNAPSHOT_REPLACED", None), when
+
+
+async def test_the_number_of_a_step_stands_for_its_snapshot(prism: AsyncPrism) -> None:
+    async with prism.create(history="1h") as sandbox:
+        await sandbox.exec("touch task")
+        await sandbox.exec("touch model")
+        submission = await sandbox.submission(1, ["/workspace"])
+        assert (await sandbox.diff(1)).added == list(submission.files) == ["/workspace/model"]
+        assert (await sandbox.diff(0)).added == ["/workspace/model", "/workspace/task"]
+    async with prism.create_grader(submission, history=0) as grader:
+        result = await grader.exec("ls")
+        assert result.stdout.split() == ["model", "task"]
+        with pytest.raises(TypeError, match="created with a history"):
+            await grader.restore(result.step)
+
+
 async def test_hidden_tests_hide_the_changes_below_them(prism: AsyncPrism, untouched: str) -> None:
     submission = await submit(prism, "rm ../tests/t; echo model > ../tests/secret", ("/repo",))
     mounts = ["snapshot://task:/repo/tests:subpath=/outside"]
@@ -161,7 +201,12 @@ async def test_each_cheat_gets_the_rewards_that_the_guide_lists(
     monkeypatch.syspath_prepend(harness.ROOT / "docs/examples")
     example = runpy.run_path(str(harness.ROOT / "docs/examples/rollouts.py"))
     task, models = example["task"], example["MODELS"]
+    async with prism.create() as sandbox:
+        await sandbox.snapshot("names")  # as after a run that was interrupted
     await task.prepare(prism)
+    for commands in ("echo \0", "echo " + "x" * 200_000):
+        assert (await example["score"](prism, commands))["reward"] == 0
+    assert (await example["score"](prism, "cat\n" + models["fixes the bug"]))["reward"] == 1
     async with prism.create(env=task.ENV, memory="256Mi") as sandbox:
         await task.install(sandbox)
         await sandbox.snapshot("careless")

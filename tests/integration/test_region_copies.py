@@ -165,6 +165,8 @@ async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions
             await web.files.write("/version", "saved")
             await web.snapshot("first")
             await web.snapshot("second")
+            await web.files.write("/answer", "42")
+            submission = await web.submission("first", ["/answer"])
         # Only the snapshots know this image now.
         await regions.build("red", APP, "later")
         before = regions.sent("ReadChunks")
@@ -173,6 +175,8 @@ async def test_a_snapshot_comes_with_its_image_and_its_settings(regions: Regions
         assert 0 < regions.sent("ReadChunks") - before < 12
         async with west.create(snapshot="first") as copy:
             assert (await copy.exec("echo $A")).stdout == "1\n"
+        async with west.create_grader(submission) as grader:
+            assert await grader.files.read("/answer") == "42"
         assert await versions(west, APP) == {"later"}
         async with regions.client("west", "blue") as blue:
             with pytest.raises(NotFoundError):

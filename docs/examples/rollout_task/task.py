@@ -4,12 +4,13 @@ Your tasks have an image with the repository and its tools. This one runs withou
 copies idna and pytest from this machine (`pip install idna pytest`), and needs git on the nodes.
 """
 
+import contextlib
 import importlib.util
 import itertools
 
 import idna
 
-from prism_client import AsyncPrism, AsyncSandbox
+from prism_client import AsyncPrism, AsyncSandbox, NotFoundError
 
 WORDS = ("faß", "straße", "bücher", "groß", "βόλος", "例え", "maße", "plain")
 NAMES = [f"{first}.{second}.example" for first, second in itertools.product(WORDS, repeat=2)]
@@ -41,7 +42,9 @@ def tests_for(names: list[str]) -> str:
 
 
 async def copy_module(sandbox: AsyncSandbox, name: str, directory: str) -> None:
-    path = importlib.util.find_spec(name).origin.removesuffix("/__init__.py")
+    if (module := importlib.util.find_spec(name)) is None:
+        raise ModuleNotFoundError(f"this example needs {name}: pip install idna pytest")
+    path = module.origin.removesuffix("/__init__.py")
     await sandbox.files.make_directory(directory)
     await sandbox.files.upload(path, directory)
 
@@ -55,8 +58,15 @@ async def install(sandbox: AsyncSandbox) -> None:
     await sandbox.exec(f"python3 -m pytest --version; {HISTORY}", cwd="/repo", check=True)
 
 
+async def remove_snapshots(prism: AsyncPrism) -> None:
+    for name in ("task-1", "names", "hidden-1"):
+        with contextlib.suppress(NotFoundError):
+            await prism.snapshots.delete(name)
+
+
 async def prepare(prism: AsyncPrism) -> None:
     """Save the snapshots "task-1", "names" and "hidden-1", for an hour."""
+    await remove_snapshots(prism)  # those of a run that was interrupted
     rows = "".join(f"{name}\t{idna.encode(name).decode()}\n" for name in DATA)
     for snapshot, path, text in (
         ("names", "/data/names.tsv", rows),
