@@ -87,12 +87,14 @@ async def import_image(
 ) -> pb.ImportImageResponse:
     """Send an archive to a node. If `node` is empty, the cluster chooses one.
 
+    If the connection breaks or the leader changes, the archive is sent again, unless it is a pipe.
+
     Args:
-        connection: The connection to the cluster. There is no retry.
+        connection: The connection to the cluster.
         archive: Output of `docker save`, or an OCI layout as a tar file.
         image: Reference for the image. If empty, the references in the archive are used.
         node: Id or name of the node.
-        on_progress: Called with the number of bytes that were sent since the last call.
+        on_progress: Called with the number of new bytes that were sent since the last call.
         shared: Let all projects use the images. This needs the role of an operator.
         rootfs: The archive is a tar file with the files of the image, which needs a reference.
 
@@ -101,17 +103,43 @@ async def import_image(
         UnreachableError: No control node accepts a connection.
         ClientError: The archive cannot be read.
     """
+    first = pb.ImportImageRequest(image=image, node=node, shared=shared, rootfs=rootfs)
+    start = archive.tell() if archive.seekable() else None
+    reconnection, furthest_bytes = Reconnection(connection), 0
+
+    def report(sent_bytes: int) -> None:
+        nonlocal furthest_bytes
+        if sent_bytes > furthest_bytes:
+            on_progress(sent_bytes - furthest_bytes)
+            furthest_bytes = sent_bytes
+
+    while True:
+        try:
+            return await _send_archive(connection, first, archive, report)
+        except RemoteError as error:
+            if start is None:
+                raise
+            await reconnection.wait(error)
+            archive.seek(start)
+
+
+async def _send_archive(
+    connection: Connection,
+    first: pb.ImportImageRequest,
+    archive: IO[bytes],
+    report: Callable[[int], None],
+) -> pb.ImportImageResponse:
+    """Make one attempt of an import. `report` gets the total bytes that this attempt has sent."""
     link = await connection.connect(Deadline(connection.timeout_s))
-    call = RequestStream(connection, link, link.stubs.images.ImportImage())
+    call, sent_bytes = RequestStream(connection, link, link.stubs.images.ImportImage()), 0
     try:
-        await call.write(
-            pb.ImportImageRequest(image=image, node=node, shared=shared, rootfs=rootfs)
-        )
+        await call.write(first)
         while data := await asyncio.to_thread(archive.read, CHUNK_BYTES_MAX):
             if not await call.write(pb.ImportImageRequest(data=data)):
                 # The server has already responded.
                 break
-            on_progress(len(data))
+            sent_bytes += len(data)
+            report(sent_bytes)
         response: pb.ImportImageResponse = await call.finish()
         return response
     except OSError as error:

@@ -68,13 +68,13 @@ class RecordingServicer(recording_pb2_grpc.RecordingServiceServicer):
             _, owner = await self._read(context)
             downloads = Downloads(Mode.RECORD, name, owner)
             machine = await settle(self._api, downloads)
-            rows = find_recording(machine, owner, name, "name")
+            # This comes first: a new recording has users before its first version is saved.
             if users := users_of(machine, downloads):
                 raise WrongStateError(
                     f"recording {name}: sandbox {users[0].name} uses it; delete that sandbox first",
                     reason="RECORDING_IN_USE",
                 )
-            await records.remove_names(self._api, rows)
+            await records.remove_names(self._api, find_recording(machine, owner, name, "name"))
             return empty_pb2.Empty()
 
         return await self._api.forwarder.call(request, context, remove)

@@ -1,6 +1,7 @@
 """Calls whose requests are sent one by one."""
 
 import io
+import os
 
 import pytest
 
@@ -22,4 +23,13 @@ async def test_the_servers_error_is_raised_although_requests_are_under_way(
         with pytest.raises(RemoteError, match="not an archive") as caught:
             await import_image(connection, io.BytesIO(bytes(8 << 20)))
         assert caught.value.__suppress_context__  # a traceback without the error of gRPC
+    await connection.close()
+
+
+async def test_an_import_from_a_pipe_is_not_repeated(fake: FakePrism, config: ClientConfig) -> None:
+    fake.fail("ImportImage", errors.NoLeaderError("an election"))
+    connection, (reader, writer) = Connection(config), os.pipe()
+    os.close(writer)
+    with os.fdopen(reader, "rb") as pipe, pytest.raises(RemoteError, match="an election"):
+        await import_image(connection, pipe)
     await connection.close()

@@ -11,13 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from prism_client import AsyncSandbox, NotFoundError
+from prism_client import AsyncPrism, AsyncSandbox, NotFoundError
 from prism_client.aio.building import build
 from prism_client.aio.connection import Connection
 from prism_client.aio.images import import_image
 from prism_client.config import load_config
 from tests.image_builder import busybox_image, file, layer
 from tests.integration import harness
+from tests.integration.agent.conftest import running
+from tests.integration.agent.process import AgentProcess
 from tests.integration.test_catalogue import APP, BASE, Cluster, pytestmark, start  # noqa: F401
 
 ROUNDS = int(os.environ.get("PRISM_RACE_ROUNDS", "1"))
@@ -177,3 +179,33 @@ async def test_no_data_is_lost_and_all_space_is_free_afterwards(
                 await cluster.prism.images.delete(image.digest)
             harness.wait_for("all space is free", lambda: not left_on_nodes(cluster))
             shutil.rmtree(it.directory)
+
+
+async def test_an_import_survives_a_change_of_the_leader(tmp_path: Path) -> None:
+    class Archive(io.BytesIO):
+        has_changed_leader = False
+
+        def read(self, size: int | None = -1) -> bytes:
+            if not (data := super().read(size)) and not self.has_changed_leader:
+                self.has_changed_leader = True
+                made.followers()[0].take_lead()
+            return data
+
+    # It is larger than all buffers, so the old leader has begun the import when the end is read.
+    files = layer([file("version", "v1"), file("data", os.urandom(32 << 20))])
+    layout = busybox_image(tmp_path / "image", layers=[files])
+    shutil.make_archive(str(tmp_path / "archive"), "tar", layout)
+    content = (tmp_path / "archive.tar").read_bytes()
+    with harness.cluster(tmp_path / "control", 3) as made:
+        api, sent = made.leader().api, list[int]()
+        agent = AgentProcess(tmp_path / "one", api, "--runtime=namespaces")
+        async with running(agent), AsyncPrism(api) as prism:
+            made.leader().wait_for_nodes(1)
+            connection = Connection(load_config(api=api))
+            try:
+                await import_image(connection, Archive(content), APP, on_progress=sent.append)
+            finally:
+                await connection.close()
+            assert sum(sent) == len(content)
+            async with prism.create(APP) as sandbox:
+                assert await read(sandbox) == "v1"

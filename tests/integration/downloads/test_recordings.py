@@ -107,6 +107,12 @@ async def test_a_recording_moves_as_one_file_and_counts_in_the_quota(
         assert await prism.recordings.list() == []
 
 
+async def test_a_recording_is_in_use_before_its_first_version_is_saved(world: World) -> None:
+    async with await world.create("record:unsaved"):
+        with pytest.raises(WrongStateError, match="uses it"):
+            await world.prism.recordings.delete("unsaved")
+
+
 async def test_apt_accepts_an_expired_index_only_with_a_recording(world: World) -> None:
     await asyncio.to_thread(write_repository, world.directory / "files/old", valid_days=-365)
     for mode in ("record", "replay"):

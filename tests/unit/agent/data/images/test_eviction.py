@@ -172,8 +172,9 @@ async def test_node_gets_only_what_is_read_and_keeps_the_metadata(
         image = await node.cluster.pull(SMALL, lambda _: None)
         used.add(image.digest)
         await check_files(image, "aw")
-        # The node looks for images to complete, and syncs this one, after the same time.
-        await wait_until(lambda: not node.store.record(image).boot_id)
+        await wait_until(lambda: not node.store.record(image).boot_id)  # the node has synced it
+        # The count alone is not enough: a fetch in the background can begin later.
+        assert node.store.record(image).is_on_demand
         assert node.received() == {"neighbour": 4}
         assert node.store.chunks.evict(blobs(image), LIMIT_BYTES)
         blob = node.store.chunks.open(blobs(image)[0])
