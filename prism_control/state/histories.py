@@ -86,11 +86,13 @@ def superseded(tables: Tables, sandbox_id: str) -> list[SavedRow]:
     """Return the versions of a history that a later version with enough replicas supersedes."""
     obsolete = []
     for versions in parts(tables.catalogue.versions(sandbox_id)):
-        best = -1
+        best = 0
         for row in reversed(versions):
-            if (count := min(replica_count(tables, row), row.copies)) <= best:
+            # Replicas on lost nodes count for the older version, because these nodes can return.
+            kept = len(tables.catalogue.holders(row)) + bool(tables.catalogue.store_of(row))
+            if min(max(kept, 1), row.copies) <= best:
                 obsolete.append(row)
-            best = max(best, count)
+            best = max(best, replica_count(tables, row))
     return obsolete
 
 

@@ -43,3 +43,13 @@ def test_a_member_that_has_loaded_a_snapshot_goes_back_to_the_same_step() -> Non
     state.remove(safe, abandoned, later)
     catalogue = restored(state.machine).catalogue
     assert ([*catalogue.rows], catalogue.versions("s1")) == ([safe.reference], ())
+
+
+def test_a_version_on_lost_nodes_is_not_superseded() -> None:
+    state = Driver()
+    state.create_in_state(SandboxState.READY, on_node_loss=OnNodeLoss.RESTORE, history_ms=1000)
+    state.run(register("n2"))
+    save(state, 0, 5, "n1", "n2")
+    save(state, 0, 6, "n1")
+    state.run(c.LoseNode("n2", "i1", 0), c.LoseNode("n1", "i1", 0))
+    assert state.machine.superseded_versions("s1") == []
