@@ -49,17 +49,11 @@ INVENTORY_OBJECTS_MAX, INVENTORY_REFERENCE_LENGTH_MAX = 20_000, 200
 #: Maximum number of layers of a snapshot. Each layer is four times as large as the next, so ten
 #: layers are enough for all files.
 SNAPSHOT_LAYERS_MAX: Final = 16
-#: Number of pack files that store the steps of a history on one node. Each holds at least 2,000
-#: steps.
-HISTORY_PACKS_MAX: Final = 64
-SNAPSHOT_BLOBS_MAX: Final = SNAPSHOT_LAYERS_MAX + HISTORY_PACKS_MAX
 #: Reports about sandboxes in one batch of an agent.
 BATCH_REPORTS_MAX: Final = 1000
 #: Report batches that an agent may send without an acknowledgement (flow control). If it sends
 #: more, the leader stops reading the agent's stream, which also carries the heartbeats.
 REPORT_BATCHES_IN_FLIGHT_MAX: Final = 16
-#: Number of histories that one heartbeat can report as due.
-DUE_HISTORIES_MAX: Final = 1000
 #: Upper bound for any size or count that an agent or a region reports. It is far above the
 #: resources of any cluster, and the sum over all regions fits into 64 bits.
 AMOUNT_MAX: Final = 1 << 55

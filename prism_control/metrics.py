@@ -130,6 +130,11 @@ class LeaderMetrics:
             "Replicas that are missing, on nodes and in the object store; 0 on a follower.",
             registry=registry,
         )
+        self.history_lag = Gauge(
+            "prism_history_lag_seconds",
+            "Age of the oldest step without a second replica, if over 10 s; 0 on a follower.",
+            registry=registry,
+        )
         self.uploads = Counter(
             "prism_object_store_uploads_total",
             "Copies in the object store that the leader has ordered, by result: made or failed.",

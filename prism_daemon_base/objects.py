@@ -12,11 +12,11 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
-from prism_contract.errors import PrismError, WrongStateError
+from prism_contract.errors import NotFoundError, PrismError, WrongStateError
 from prism_contract.image_names import SNAPSHOT, add_owner, split_owner, without_owner
 
 _ID: Final = re.compile(r"@([0-9a-f]{12}-[1-9][0-9]{0,15}(?:x[0-9a-f]{16})?)-[0-9]{1,4}")
-#: Separates the reference of a history from the number of the step whose files an agent must read.
+#: Separates the name of a step from its prism.agent.v1.StepFiles, encoded in hexadecimal.
 STEP_SEPARATOR: Final = "#"
 #: Prefixes of the names under which users see images and snapshots that are not in the catalogue.
 _UNKNOWN_IMAGE, _UNKNOWN_SNAPSHOT = "localhost/prism/unknown:", f"{SNAPSHOT}unknown-"
@@ -67,6 +67,12 @@ def files_in_disk(subject: str) -> WrongStateError:
         "start one with `prismctl create --snapshot NAME --without-memory`",
         reason="FILES_IN_DISK",
     )
+
+
+def no_step(sandbox_id: str, number: int, note: str = "") -> NotFoundError:
+    """Return the error for a step that a history does not have."""
+    text = f"sandbox {sandbox_id} has no step {number}: see `prismctl history`"
+    return NotFoundError(text + (note and f"; {note}"), field="name", reason="SNAPSHOT_NOT_FOUND")
 
 
 def replaced_mount(name: str) -> WrongStateError:

@@ -21,7 +21,7 @@ from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.peers import PeerCheck
 from prism_agent.api.snapshot_files import SnapshotFileService
 from prism_agent.api.snapshots import SnapshotService
-from prism_agent.api.steps import StepService
+from prism_agent.api.steps import SegmentService, StepService
 from prism_contract.addresses import Address, parse_address
 from prism_contract.errors import PermissionDeniedError
 from prism_contract.rpc import tls
@@ -46,13 +46,14 @@ def add_services(
     snapshots: SnapshotService,
     saved_files: SnapshotFileService,
     steps: StepService,
+    segments: SegmentService,
     image_transfers: ImageTransferService,
     object_store: ObjectStoreService,
     volumes: VolumeService,
     moves: MoveService,
     downloads: DownloadService,
 ) -> None:
-    """Register the services for control nodes. Agents may only read chunks and responses."""
+    """Register the services. Agents may only read chunks and responses, and send segments."""
     server.add(image_pb2_grpc.add_ImageServiceServicer_to_server, images, PeerRole.CONTROL)
     server.add(
         image_pb2_grpc.add_ImageTransferServiceServicer_to_server, image_transfers, PeerRole.CONTROL
@@ -85,6 +86,12 @@ def add_services(
         agent_pb2_grpc.add_ObjectStoreServiceServicer_to_server, object_store, PeerRole.CONTROL
     )
     server.add(steps_pb2_grpc.add_StepServiceServicer_to_server, steps, PeerRole.CONTROL)
+    server.add(
+        steps_pb2_grpc.add_SegmentServiceServicer_to_server,
+        segments,
+        PeerRole.AGENT,
+        limiter=CallLimiter(),
+    )
     server.add(node_pb2_grpc.add_NodeServiceServicer_to_server, node, PeerRole.CONTROL)
 
 

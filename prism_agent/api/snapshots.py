@@ -129,8 +129,7 @@ class SnapshotService(snapshot_pb2_grpc.SnapshotServiceServicer):
         self, request: snapshot_pb2.ListSnapshotsRequest, context: _Context
     ) -> snapshot_pb2.ListSnapshotsResponse:
         """Return all snapshots of this node in one page."""
-        listed = [each for each in self._store.all() if not each.pack_count]
-        snapshots = [self._to_proto(each) for each in listed[:_LISTED_MAX]]
+        snapshots = [self._to_proto(each) for each in self._store.all()[:_LISTED_MAX]]
         for snapshot in snapshots:
             snapshot.ClearField("spec")
         response = snapshot_pb2.ListSnapshotsResponse(snapshots=snapshots)

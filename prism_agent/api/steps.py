@@ -1,219 +1,226 @@
-"""The service for the histories on this node."""
+"""The services for the logs of this node: one for control nodes, and one for other nodes."""
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator
+import time
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 import grpc.aio
 from google.protobuf import empty_pb2
 from google.protobuf.message import DecodeError
-from msgspec.structs import replace
 from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_agent.api.snapshots import new_snapshot
-from prism_agent.data.disks.disk import DISK
+from prism_agent.api.step_files import StepOpener
+from prism_agent.data.logs import segment
+from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.segment import Entry
+from prism_agent.data.logs.steps import read_records
+from prism_agent.data.logs.store import LogStore
+from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.snapshots.messages import to_proto
-from prism_agent.data.snapshots.packs import read_steps
-from prism_agent.data.snapshots.snapshot import (
-    Snapshot,
-    SnapshotError,
-    SnapshotNotFoundError,
-    explain,
-)
+from prism_agent.data.snapshots.snapshot import Snapshot, explain
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.history import texts
-from prism_agent.sandboxes.history.head import Head
 from prism_agent.sandboxes.history.histories import Histories
-from prism_agent.sandboxes.history.recorder import Recorder
-from prism_contract.errors import NotFoundError, PrismError
-from prism_contract.limits import MIB
+from prism_contract.errors import SandboxGoneError, WrongStateError
+from prism_contract.image_names import add_owner, split_owner
+from prism_contract.limits import AMOUNT_MAX, MIB
 from prism_contract.names import generate_id
 from prism_daemon_base.cancellation import join_thread
 
 _Context = grpc.aio.ServicerContext[Any, Any]
 #: Maximum size of a page of steps. The last step of a page may exceed it.
 _PAGE_BYTES: Final = 2 * MIB
+#: How long SyncStream waits for the replicas. The caller then looks at the state, and asks again.
+_SYNC_WAIT_S: Final = 1.0
 
 
 class StepService(steps_pb2_grpc.StepServiceServicer):
-    """Serves the histories of this node to control nodes, which check the requests of clients.
+    """Serves the logs of this node to control nodes, which check the requests of clients.
 
     Args:
-        histories: The histories of the sandboxes on this node.
-        store: The snapshot store, which also stores saved histories.
-        images: Fetches saved histories from other nodes.
+        histories: The histories and the logs of this node.
+        opener: Reads the files of steps.
+        store: Stores the snapshots of steps.
+        images: The images of this node.
     """
 
     def __init__(
-        self, histories: Histories, store: SnapshotStore, images: ImagesAndSnapshots
+        self,
+        histories: Histories,
+        opener: StepOpener,
+        store: SnapshotStore,
+        images: ImagesAndSnapshots,
     ) -> None:
-        self._histories, self._store, self._images = histories, store, images
+        self._histories, self._logs = histories, histories.logs
+        self._opener, self._store, self._images = opener, store, images
 
-    async def SaveHistories(
-        self, request: steps_pb2.SaveHistoriesRequest, context: _Context
-    ) -> steps_pb2.SaveHistoriesResponse:
-        """Save the current state (the head) of the requested histories in the snapshot store."""
-        histories, response = self._histories, steps_pb2.SaveHistoriesResponse()
-        recorders = [*filter(None, map(histories.find, request.names))]
-        histories.set_quota_left(
-            {it.handle.record.wanted.project for it in recorders}, request.room_bytes
+    async def UpdateLogs(
+        self, request: steps_pb2.UpdateLogsRequest, context: _Context
+    ) -> steps_pb2.UpdateLogsResponse:
+        """Carry out the orders of the leader."""
+        self._histories.set_quota_left(request.room_bytes)
+        self._logs.set_orders(request.orders)
+        return steps_pb2.UpdateLogsResponse(
+            logs={it.log.id: self._logs.status(it.log.id) for it in request.orders},
+            removed=[at for at, it in enumerate(request.removals) if self._logs.remove(it)],
         )
-        versions, failures = list[Snapshot](), dict[str, str]()
-        with self._store.layers.holding() as hold:
-            for recorder in recorders:
-                head, record = recorder.head, recorder.handle.record
-                if recorder.serial == recorder.saved_serial:
-                    continue
-                try:
-                    if head is None or not head.packs:
-                        raise SnapshotError(recorder.gap or "it has no steps")
-                    version = self._head_snapshot(recorder, head, request.names[record.sandbox_id])
-                except PrismError as error:
-                    failures[record.sandbox_id] = error.message
-                    continue
-                for blob_id in version.blobs:
-                    hold(blob_id)
-                versions.append(version)
-                recorder.offered_serial = recorder.serial
-                saved = response.histories.add(generation=record.generation)
-                saved.snapshot.CopyFrom(to_proto(version))
-                saved.snapshot.ClearField("spec")
-            try:
-                write = asyncio.get_running_loop().run_in_executor(
-                    None, self._store.put_all, versions
-                )
-                await join_thread(write)
-            except OSError as error:
-                # Otherwise no sandbox could be deleted to make room on a full disk.
-                text = f"the node cannot store it: {error.strerror or error}"
-                failures |= dict.fromkeys((each.sandbox_id for each in versions), text)
-                response.Clear()
-            finally:
-                self._store.on_change()
-        histories.confirm(failures)
+
+    async def SyncStream(
+        self, request: steps_pb2.SyncStreamRequest, context: _Context
+    ) -> steps_pb2.SyncStreamResponse:
+        """Send the steps of a sandbox now."""
+        recorder = self._histories.find(request.sandbox_id)
+        if recorder is None or recorder.stream.id != request.stream or recorder.is_abandoned:
+            raise SandboxGoneError(f"sandbox {request.sandbox_id} is not on this node")
+        response = steps_pb2.SyncStreamResponse(segments=request.segments)
+        if not request.segments:
+            recorder.raise_if_recovered()
+            await recorder.wait_until_stored()
+            response.last_step, response.gap = recorder.last_stored, recorder.gap
+            response.segments = recorder.segments
+        await self._logs.flush(recorder.stream.log, response.segments, _SYNC_WAIT_S)
+        response.status.CopyFrom(self._logs.status(recorder.stream.log))
         return response
 
-    def _head_snapshot(self, recorder: Recorder, head: Head, name: str) -> Snapshot:
-        """Return the snapshot record that stores the head of a history.
+    async def SummarizeLog(
+        self, request: steps_pb2.SummarizeLogRequest, context: _Context
+    ) -> steps_pb2.SummarizeLogResponse:
+        """Measure a log, and count the steps of some streams."""
+        waited = request.streams if request.waits else ()
+        problems = {it.id: await self._histories.wait_until_stored(it.id) for it in waited}
+        sent_segments = self._logs.sent_segments(request.log.id)
 
-        It includes the latest files only if the sandbox may be restored from them.
-        """
-        record = recorder.handle.record
-        has_files = recorder.restores_on_node_loss and not head.is_deleted and head.files_step >= 0
-        layers = (*(head.files.layers if has_files else ()), *head.packs)
-        # If the files and the packs share their chunks, count them only once.
-        counted = head.packs if head.files == head.packed else layers
-        part = snapshot_pb2.HistoryPart(
-            first_step=head.first_step, last_step=head.last_step, packs=len(head.packs),
-            files_step=head.files_step if has_files else None, commands=head.commands,
-            failed_commands=head.failed_commands, steps_with_files=head.steps_with_files,
-            last_exit_code=head.last_exit_code,
-        )  # fmt: skip
-        disk = self._histories.state.journal.directory(record.sandbox_id) / DISK
-        request = snapshot_pb2.CreateSnapshotRequest(
-            name=name, kind=snapshot_pb2.SNAPSHOT_KIND_HISTORY
-        )
-        return replace(
-            new_snapshot(self._images, request, record),
-            disk_bytes=disk.stat().st_size if disk.is_file() else 0,
-            data_bytes=sum(size for _, size in counted),
-            layers=tuple((blob_id, size) for blob_id, size in layers),
-            has_disk=False,
-            needs_disk=has_files and head.files.needs_disk,
-            hole_bytes=head.files.hole_bytes if has_files else 0,
-            pack_count=len(head.packs),
-            history=part.SerializeToString(),
-        )
+        def summarize(log: LogReader) -> steps_pb2.SummarizeLogResponse:
+            log.refresh(request.log.version)
+            response = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes)
+            for stream in request.streams:
+                summary = _summarize(entries := _entries(log, stream))
+                summary.problem = problems.get(stream.id, "")
+                is_sending = isinstance(log, LogWriter) and not request.log.version
+                if is_sending and (unsent := [it for it in entries if it.segment >= sent_segments]):
+                    summary.unsent_steps, summary.unsent_ms = len(unsent), unsent[0].time_ms
+                response.streams.append(summary)
+            return response
 
-    async def ConfirmHistories(
-        self, request: steps_pb2.ConfirmHistoriesRequest, context: _Context
-    ) -> empty_pb2.Empty:
-        """Record which saved histories the catalogue has accepted or refused."""
-        self._histories.confirm(request.refusals)
-        return empty_pb2.Empty()
+        with _explained():
+            return await self._store.layers.run(summarize, self._logs.open(request.log))
 
-    async def FlushHistory(
-        self, request: steps_pb2.FlushHistoryRequest, context: _Context
-    ) -> steps_pb2.FlushHistoryResponse:
-        """Wait until the catalogue has the steps of a sandbox."""
-        if (recorder := self._histories.find(request.sandbox_id)) is None:
-            raise NotFoundError(
-                f"sandbox {request.sandbox_id} is not on this node", field="sandbox"
-            )
-        if request.tells_recovery:
-            recorder.raise_if_recovered()
-        recorder.handle.execs.listed(with_helpers=False)  # see `Recorder.adopt`
-        await self._histories.flush(recorder)
-        return steps_pb2.FlushHistoryResponse(problem=recorder.problem, gap=recorder.gap)
-
-    async def ListSteps(
-        self, request: history_pb2.ListStepsRequest, context: _Context
+    async def ReadSteps(
+        self, request: steps_pb2.ReadStepsRequest, context: _Context
     ) -> history_pb2.ListStepsResponse:
-        """Return a page of the steps of a saved history."""
-        layers, version = self._store.layers, await self._find(request.sandbox)
+        """Return a page of the steps of a stream."""
+        page, warning = request.page, await self._histories.wait_until_stored(request.stream.id)
 
-        def read() -> history_pb2.ListStepsResponse:
-            response, size = history_pb2.ListStepsResponse(), 0
-            for packed in read_steps(layers.chunks, version.packs, request.first_step):
-                if len(response.steps) >= request.page_size or size > _PAGE_BYTES:
-                    response.next_page_token = str(packed.number)
+        def read(log: LogReader) -> history_pb2.ListStepsResponse:
+            log.refresh(request.log.version)
+            entries = [it for it in _entries(log, request.stream) if it.number >= page.first_step]
+            response, size = history_pb2.ListStepsResponse(warning=warning), 0
+            for entry, record in zip(entries, read_records(log, entries), strict=True):
+                if len(response.steps) >= page.page_size or size > _PAGE_BYTES:
+                    response.next_page_token = str(entry.number)
                     break
-                if len(packed.message) < MIB and request.search.encode() in packed.message:
+                if page.search.encode() in record.message:
                     with contextlib.suppress(DecodeError):  # another node has written it
-                        step = history_pb2.Step.FromString(packed.message)
-                        if _has_text(step, request.search):
-                            if request.brief:
+                        step = history_pb2.Step.FromString(record.message)
+                        if _has_text(step, page.search):
+                            if page.brief:
                                 # The paths that match come first, so they stay.
-                                step.changed_paths.sort(key=lambda it: request.search not in it)
+                                step.changed_paths.sort(key=lambda it: page.search not in it)
                                 texts.shorten(step)
                             response.steps.append(step)
                             size += step.ByteSize()
             return response
 
-        with self._pin_layers(version):
-            await layers.prepare(version.packs)
-            return await layers.run(read)
+        with _explained():
+            return await self._store.layers.run(read, self._logs.open(request.log))
 
     async def SaveStep(
         self, request: steps_pb2.SaveStepRequest, context: _Context
     ) -> snapshot_pb2.Snapshot:
         """Make a snapshot of the files after a step."""
-        version = await self._find(request.history)
-        with self._pin_layers(version) as hold:
-            if version.image_object:  # other nodes get the image from here too
-                image = await self._images.pull(version.reference, lambda _: None)
+        owner = split_owner(request.step.name)[0]
+        with _explained(request.step.name), self._store.layers.holding() as hold:
+            step = await self._opener.open(request.step, hold)
+            image, saved = step.image, await self._opener.save(step, owner, hold)
+            if not isinstance(step.log, LogWriter):  # other nodes get the image from here too
                 await self._images.complete(image, lambda _: None)
-            files = await self._store.files_of_step(version, request.step, hold)
-            snapshot = replace(
-                version, id=generate_id("snap"), name=request.name, layers=files.layers,
-                kind=snapshot_pb2.SNAPSHOT_KIND_STEP, needs_disk=files.needs_disk,
-                hole_bytes=files.hole_bytes, data_bytes=sum(size for _, size in files.layers),
-                pack_count=0, history=b"", is_partial=False,
+            snapshot = Snapshot(
+                id=generate_id("snap"), name=request.name, kind=snapshot_pb2.SNAPSHOT_KIND_STEP,
+                image=add_owner(owner, image.reference), image_digest=image.digest,
+                image_content_digest=image.content_digest, image_bytes=image.size_bytes,
+                host_directories=tuple(image.directories), disk_bytes=0, has_disk=False,
+                data_bytes=saved.data_bytes, layers=saved.layers, needs_disk=saved.needs_disk,
+                hole_bytes=saved.hole_bytes, sandbox_id="", sandbox_name="",
+                create_time_s=time.time(), spec=request.step.spec,
             )  # fmt: skip
             loop = asyncio.get_running_loop()
-            await join_thread(loop.run_in_executor(None, self._store.put, snapshot))
-        self._store.on_change()
-        return to_proto(snapshot)
+            try:
+                await join_thread(loop.run_in_executor(None, self._store.put, snapshot))
+            finally:
+                self._store.on_change()
+        proto = to_proto(snapshot)
+        proto.ClearField("spec")
+        return proto
 
-    async def _find(self, name: str) -> Snapshot:
-        """Return a saved history. If this node does not have it, fetch it first."""
-        if self._store.find(name) is None:
-            await self._images.fetch(name, lambda _: None)
-        if (history := self._store.find(name)) is None:
-            raise SnapshotNotFoundError("the history was removed meanwhile")
-        return history
 
-    @contextlib.contextmanager
-    def _pin_layers(self, version: Snapshot) -> Iterator[Callable[[str], None]]:
-        try:
-            with self._store.layers.holding(version.blobs) as hold:
-                yield hold
-        except OSError as error:
-            raise explain(version.sandbox_name, error) from None
+class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
+    """Stores the segments of other nodes. The signature of a segment is its permission."""
+
+    def __init__(self, logs: LogStore) -> None:
+        self._logs = logs
+
+    async def CountSegments(
+        self, request: steps_pb2.CountSegmentsRequest, context: _Context
+    ) -> steps_pb2.CountSegmentsResponse:
+        """Return how many segments of a log this node has."""
+        with _explained():
+            count = await self._logs.count_received(request.log, request.epoch)
+        return steps_pb2.CountSegmentsResponse(segments=count)
+
+    async def WriteSegment(
+        self, request: steps_pb2.WriteSegmentRequest, context: _Context
+    ) -> empty_pb2.Empty:
+        """Store a segment durably."""
+        with _explained():
+            await self._logs.receive(request.log, request.epoch, request.number, request.data)
+        return empty_pb2.Empty()
+
+
+@contextlib.contextmanager
+def _explained(snapshot: str = "") -> Iterator[None]:
+    try:
+        yield
+    except ObjectStoreError as error:
+        raise ObjectStoreError(f"the object store: {error.message}") from None
+    except OSError as error:
+        if snapshot:
+            raise explain(snapshot, error) from None
+        raise WrongStateError(error.strerror or str(error), reason="HISTORY_FAILED") from None
+
+
+def _entries(log: LogReader, stream: steps_pb2.StreamRange) -> list[Entry]:
+    last_step = stream.last_step if stream.HasField("last_step") else AMOUNT_MAX
+    return [it for it in log.entries(stream.id) if it.number <= last_step]
+
+
+def _summarize(entries: Sequence[Entry]) -> steps_pb2.StreamSummary:
+    if not entries:
+        return steps_pb2.StreamSummary()
+    with_files = [it.number for it in entries if it.flags & segment.HAS_FILES]
+    commands = (it for it in entries if it.flags & segment.COMMAND)
+    codes = [it.exit_code if it.flags & segment.HAS_EXIT_CODE else None for it in commands]
+    return steps_pb2.StreamSummary(
+        steps=len(entries), first_step=entries[0].number, last_step=entries[-1].number,
+        files_step=with_files[-1] if with_files else None, steps_with_files=len(with_files),
+        commands=len(codes), failed_commands=len(codes) - codes.count(0),
+        last_exit_code=codes[-1] if codes else None, update_ms=min(entries[-1].time_ms, AMOUNT_MAX),
+        size_bytes=min(sum(it.added_bytes for it in entries), AMOUNT_MAX),
+    )  # fmt: skip
 
 
 def _has_text(step: history_pb2.Step, text: str) -> bool:

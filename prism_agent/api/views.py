@@ -7,13 +7,15 @@ import errno
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, TypeVar
 
+from prism.agent.v1 import steps_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.api.snapshots import hold_files
+from prism_agent.api.step_files import OpenStep, StepOpener
 from prism_agent.data.disks.volumes import private_mount_name
 from prism_agent.data.images.changes import MOUNT_POINTS, SANDBOX_SPECIFIC_PATHS
 from prism_agent.data.images.image import Image
@@ -62,11 +64,13 @@ class FileState:
     Attributes:
         blobs: The layers on top of the image, the lowest first.
         spec: The spec of the sandbox.
+        step: For a step: its files, which take the place of the layers.
     """
 
     image: Image
     blobs: Sequence[str]
     spec: sandbox_pb2.SandboxSpec
+    step: OpenStep | None = None
 
 
 class Views:
@@ -77,6 +81,7 @@ class Views:
         sandboxes: The sandboxes of this node.
         images: Gets snapshots and their images from other nodes.
         store: The container images of this node.
+        steps: Reads the files of steps.
     """
 
     def __init__(
@@ -85,7 +90,9 @@ class Views:
         sandboxes: SandboxAccess,
         images: ImagesAndSnapshots,
         store: ImageStore,
+        steps: StepOpener,
     ) -> None:
+        self.steps = steps
         self.snapshots, self.sandboxes, self.images, self.store = (
             snapshots,
             sandboxes,
@@ -102,7 +109,9 @@ class Views:
         The call counts for the project of the sandbox, or of the snapshot if there is no such
         sandbox.
         """
-        owner = split_owner(reference)[0].partition(".")[0]  # the name of its project
+        owner = split_owner(reference.partition(STEP_SEPARATOR)[0])[0].partition(".")[
+            0
+        ]  # the name of its project
         if (sandbox := self.sandboxes.reconciler.sandboxes.get(sandbox_id)) is not None:
             owner = sandbox.wanted.project
         async with self._calls.turn(owner), contextlib.AsyncExitStack() as stack:
@@ -124,6 +133,10 @@ class ViewReader:
         reference, _, step = reference.partition(STEP_SEPARATOR)
         views, name = self._views, key_of(reference)
         try:
+            if step:
+                wanted = steps_pb2.StepFiles.FromString(bytes.fromhex(step))
+                opened = await views.steps.open(wanted, self._hold)
+                return replace(self._pin(opened.image, (), wanted.spec), step=opened)
             if (image := views.images.find(reference)) is None:
                 image = await views.images.pull(reference, lambda _: None)
         except PrismError as error:
@@ -136,9 +149,6 @@ class ViewReader:
         if snapshot.has_disk or snapshot.is_machine:
             raise files_in_disk(f"snapshot {plain_name(name)}")
         state = self._pin(image, snapshot.blobs, snapshot.spec)
-        if step:
-            files = await views.snapshots.files_of_step(snapshot, int(step), self._hold)
-            return FileState(image, files.blobs, state.spec)
         await views.snapshots.fetch_missing_chunks(snapshot)
         return state
 
@@ -232,7 +242,10 @@ class ViewReader:
         return [image.real_path(os.fsencode(each)) for each in paths]
 
     def _view(self, state: FileState, layout: Layout) -> View:
-        tree, read = self._layers.tree(state.blobs), partial(self._layers.read, state.blobs)
+        if state.step is not None:
+            tree, read = state.step.files.tree, self._views.steps.piece_reader(state.step)
+        else:
+            tree, read = self._layers.tree(state.blobs), partial(self._layers.read, state.blobs)
         return View(self._files, state.image, tree, read, layout, self._check_stop)
 
     def _check_stop(self) -> None:

@@ -7,7 +7,7 @@ from google.protobuf import duration_pb2, timestamp_pb2
 from prism.agent.v1 import agent_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
-from prism_agent.reconciler.model import Desired, Recovery, WantedRestore, WantedSandbox
+from prism_agent.reconciler.model import Desired, Recovery, Stream, WantedRestore, WantedSandbox
 from prism_agent.storage.journal import is_safe_id
 from prism_contract import limits
 from prism_contract.names import shorten
@@ -67,7 +67,13 @@ def to_wanted(message: agent_pb2.Assignment) -> WantedSandbox:
         message.next_step,
         _to_recovery(message.recovery) if message.HasField("recovery") else None,
         tuple(message.mounted),
+        _to_stream(message.stream) if message.HasField("stream") else None,
     )
+
+
+def _to_stream(message: agent_pb2.Stream) -> Stream:
+    layers = tuple(message.base_layers)
+    return Stream(message.id, message.log, layers, message.is_leaving, message.quota_bytes)
 
 
 def _to_recovery(message: agent_pb2.Recovery) -> Recovery:

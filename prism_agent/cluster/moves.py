@@ -178,6 +178,8 @@ class Moves:
                 offer.disks[key].image = record.image
                 offer.disks[key].layers.extend(bases.setdefault(key, record.layers))
                 offer.disks[key].began_with_disk = record.began_with_disk
+                if (recorder := self._sandboxes.histories.find(key)) is not None:
+                    offer.disks[key].next_step = recorder.next_number
                 for blob_id in record.layers:
                     move.offered[blob_id] = await move.run(self._layers.chunks.open, blob_id)
                 if record.has_memory:
@@ -450,4 +452,5 @@ def _record(sandbox: agent_pb2.MovedSandbox, offer: agent_pb2.OfferMoveResponse)
         image=image,
         layers=tuple(offer.disks[wanted.sandbox_id].layers),
         began_with_disk=offer.disks[wanted.sandbox_id].began_with_disk,
+        next_step=offer.disks[wanted.sandbox_id].next_step,
     )

@@ -80,4 +80,3 @@ class Rescue:
                 blobs = self._sandboxes.layers_below(key)
                 self._set_aside(key, self._data.sandboxes / key / DISK, blobs)
         save_state(self._data, must_rescue=False)
-        self._sandboxes.histories.offer_again()

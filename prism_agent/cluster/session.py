@@ -149,7 +149,6 @@ class Session:
             images: Returns the images and snapshots on this node, always in the same order.
         """
         self._node = node
-        self._sandboxes.histories.on_due = self.report_images
         self._images = ReportedImages(images)
         await self._sandboxes.started.wait()
         self._lease.restore()
@@ -422,10 +421,7 @@ class Session:
             self._heartbeat_times_s[sequence] = time.monotonic()
             if len(self._heartbeat_times_s) > _HEARTBEATS_MAX:
                 del self._heartbeat_times_s[min(self._heartbeat_times_s)]
-            urgent, due = self._sandboxes.histories.due()
             heartbeat = agent_pb2.Heartbeat(
-                urgent_histories=urgent,
-                due_histories=due,
                 sequence=sequence,
                 used=used,
                 load_per_core=load_per_core,

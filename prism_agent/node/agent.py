@@ -36,6 +36,8 @@ logger = logging.getLogger(__name__)
 _DRAIN_S: Final = 1.0
 #: Time to delete the sandboxes with --on-exit=delete. The next agent process deletes the rest.
 _DELETE_TIMEOUT_S: Final = 30.0
+#: How long the last steps of histories may take to reach their replicas.
+_FLUSH_TIMEOUT_S: Final = 10.0
 #: After the agent starts, reads of missing data wait up to this time for a session.
 _FIRST_SESSION_S: Final = 20.0
 _POLL_INTERVAL_S: Final = 0.05
@@ -147,6 +149,7 @@ class Agent:
                 logger.warning(
                     "some sandboxes are not deleted; prism-agent deletes them at its next start"
                 )
+            await sandboxes.histories.logs.flush_all(_FLUSH_TIMEOUT_S)
             sandboxes.close()
             networks.dns_servers.stop()
 

@@ -25,7 +25,8 @@ from prism_agent.api.resources import Resources
 from prism_agent.api.services import add_services
 from prism_agent.api.snapshot_files import SnapshotFileService
 from prism_agent.api.snapshots import SnapshotService
-from prism_agent.api.steps import StepService
+from prism_agent.api.step_files import StepOpener
+from prism_agent.api.steps import SegmentService, StepService
 from prism_agent.api.views import Views
 from prism_agent.cluster.moves import Moves
 from prism_agent.cluster.registration import NodeData
@@ -39,6 +40,7 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.images.manifests import ARCHITECTURE
 from prism_agent.data.images.source import NodeImages, names_to_report
 from prism_agent.data.images.store import ImageStore
+from prism_agent.data.logs.store import LogStore
 from prism_agent.data.object_store.bucket import Bucket
 from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.replicas.inventory import build_inventory
@@ -156,6 +158,7 @@ class AgentParts:
 
         # The parts that the leader and its clients talk to.
         node = self._describe_node(machine)
+        node.log_key = sandboxes.histories.logs.public_key
         _offer_devices(node.capacity, machine.devices.counts())
         statuses = machine.runtimes.statuses
         resources = Resources(
@@ -261,6 +264,7 @@ class AgentParts:
             machine.devices,
             None if machine.cgroups is None else machine.cgroups.shared_memory,
             snapshots.layers,
+            LogStore(self._data.path / "steps", self._bucket),
         )
         return self._sandboxes
 
@@ -329,14 +333,16 @@ class AgentParts:
         transfers = ImageTransferService(store, snapshots, self._bucket, self._settings.name)
         transfers.find_moving = moves.find_disk
         committer = Committer(store, snapshots, sandboxes, self._data.frozen)
+        steps = StepOpener(sandboxes.histories, snapshots, images)
         add_services(
             server,
             AgentService(sandboxes, direct, local.machine.networks.connections),
             node_service,
             ImageService(store, id_and_name, committer, images),
             SnapshotService(snapshots, sandboxes, images, id_and_name),
-            SnapshotFileService(Views(snapshots, sandboxes, images, store)),
-            StepService(sandboxes.histories, snapshots, images),
+            SnapshotFileService(Views(snapshots, sandboxes, images, store, steps)),
+            StepService(sandboxes.histories, steps, snapshots, images),
+            SegmentService(sandboxes.histories.logs),
             transfers,
             ObjectStoreService(self._bucket, store, snapshots),
             VolumeService(volumes),  # type: ignore[abstract]  # it has no other calls

@@ -80,6 +80,16 @@ class Recovery(msgspec.Struct, frozen=True):
     earlier_steps: tuple[int, ...] = ()
 
 
+class Stream(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Where the steps of a sandbox go; see prism.agent.v1.Stream."""
+
+    id: str = ""
+    log: str = ""
+    base_layers: tuple[str, ...] = ()
+    is_leaving: bool = False
+    quota_bytes: int = 0
+
+
 class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     """The state that the leader wants one sandbox to have.
 
@@ -88,8 +98,8 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     another node when this node is lost. `project` only decides in which order sandboxes start. If
     `resumes` is set, the start resumes the saved memory. Otherwise the saved memory is discarded.
     `pin` is the object from which the sandbox starts, if any. If `restore` is set, the start with
-    `start_count` is a restore that has not taken effect yet. `next_step`, `recovery` and `mounted`
-    are described in prism.agent.v1.Assignment.
+    `start_count` is a restore that has not taken effect yet. The fields from `next_step` on are
+    described in prism.agent.v1.Assignment.
     """
 
     sandbox_id: str
@@ -108,6 +118,12 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
     next_step: int = 0
     recovery: Recovery | None = None
     mounted: tuple[str, ...] = ()
+    stream: Stream | None = None
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether the start with `start_count` goes on from a step of the sandbox's history."""
+        return self.recovery is not None and self.start_count == 1
 
     def restored(self) -> "WantedSandbox":
         """Return a copy in which the restore has taken effect."""
@@ -137,6 +153,7 @@ class WantedSandbox(msgspec.Struct, frozen=True, omit_defaults=True):
             pin=old.pin,
             recovery=old.recovery,
             mounted=old.mounted,
+            stream=self.stream or old.stream,
         )
 
 

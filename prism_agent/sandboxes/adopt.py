@@ -105,11 +105,12 @@ class AdoptHandler:
                 log_warning("cannot kill a sandbox yet", record, error)
         handle.has_processes = handle.running is not None
         if handle.running is None:
+            has_run = record.phase in UP | {Phase.FAILED}
+            _mark_stopped_if_up(record)  # first, because a recorder looks at the reason
             handle.execs.mark_ended()
             handle.execs.is_saved = record.has_memory
-            if record.phase in UP | {Phase.FAILED}:
+            if has_run:
                 await handle.execs.move_output_to_disk()
-            _mark_stopped_if_up(record)
         self._state.journal.put(record)
         logger.info(
             "adopted",

@@ -84,6 +84,8 @@ class SandboxHandle:
     may_be_frozen: bool = True
     #: Whether the limits or the network rules of `spec` may not be in force yet.
     is_resizing: bool = False
+    #: For a recovery: whether this node has loaded all files, so that no other node is needed.
+    has_all_data: bool = False
     #: The journal must be synced up to this position before the sandbox is reported as READY.
     start_position: int = 0
     #: Waits until the processes of the sandbox end.

@@ -19,6 +19,7 @@ from prism.agent.v1 import agent_pb2
 from prism_agent.data.disks.disk import DISK
 from prism_agent.data.images.errors import ImageForgedError
 from prism_agent.data.images.source import HostImage, ImageSource
+from prism_agent.data.logs.store import LogStore
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.linux.devices.pool import DevicePool
 from prism_agent.metrics import AgentMetrics
@@ -101,6 +102,7 @@ class SandboxManager:
         shared_memory: Returns the memory limit of all sandboxes together, and how much of it they
             need; None: run no memory guard and no disk guard.
         layers: The layers of snapshots; None: no sandbox has layers or a history.
+        logs: Stores the steps of histories. Needed with `layers`.
     """
 
     def __init__(
@@ -116,6 +118,7 @@ class SandboxManager:
         devices: DevicePool | None = None,
         shared_memory: Callable[[], tuple[int, int]] | None = None,
         layers: SnapshotLayers | None = None,
+        logs: LogStore | None = None,
     ) -> None:
         self.reconciler = reconciler
         self._reports = reports
@@ -133,9 +136,14 @@ class SandboxManager:
         self.ledger = state.ledger
         self.expiry = state.expiry
         self.histories = Histories(
-            state, cast("SnapshotLayers", layers), dependencies.images, self.secrets
+            state,
+            cast("SnapshotLayers", layers),
+            cast("LogStore", logs),
+            dependencies.images,
+            self.secrets,
         )
-        if layers is not None:
+        self._has_logs = logs is not None
+        if self._has_logs:
             state.on_add, state.on_forget = self.histories.add, self.histories.remove
         self._leases = Leases(state.handles)
         self._reporter = Reporter(state, reports)
@@ -204,7 +212,8 @@ class SandboxManager:
                     self._continue_adopted(handle)
                 self.started.set()
                 group.create_task(usage.keep_ledger(self._state))
-                group.create_task(self.histories.run())
+                if self._has_logs:
+                    group.create_task(self.histories.run())
                 for guard in self._guards:
                     group.create_task(guard.run())
                 await self._closing.wait()
@@ -232,7 +241,7 @@ class SandboxManager:
 
     async def delete_all(self, timeout_s: float) -> bool:
         """Delete all sandboxes; return False if some are left after the timeout."""
-        self.histories.give_up()
+        self.histories.is_shutting_down = True
         self.perform(self.reconciler.assign(self.reconciler.term, (), complete=True))
         try:
             async with asyncio.timeout(timeout_s):
@@ -294,14 +303,14 @@ class SandboxManager:
     def layers_in_use(self) -> dict[str, tuple[str, ...]]:
         """Return the `Record.layers` of each sandbox, by its `Record.disk_key`.
 
-        The blobs of histories and of mounted snapshots have other keys. Thread-safe.
+        The blobs of mounted snapshots have other keys. Thread-safe.
         """
         handles = list(self._state.handles.values())
         layers = {each.record.disk_key: each.record.layers for each in handles}
         for record in (each.record for each in handles if each.record.mounted):
             for number, (_, blobs) in enumerate(record.mounted):
                 layers[f"{record.sandbox_id}/mount-{number}"] = blobs
-        return layers | self.histories.blobs_in_use()
+        return layers
 
     def layers_below(self, sandbox_id: str) -> tuple[str, ...]:
         """Return the `Record.layers` of a sandbox."""

@@ -24,12 +24,8 @@ logger = logging.getLogger(__name__)
 
 #: Time between two reports about a pull. Each is an entry in the log of the control plane.
 _REPORT_INTERVAL_S: Final = 2.0
-#: How long a pull retries while its source node is unavailable, and the retry interval. After this
-#: time the node is back, or the leader has declared it lost and chooses an earlier step.
-_SOURCE_WAIT_S, _RETRY_S = 30.0, 1.0
-_SOURCE_UNAVAILABLE_REASONS: Final = frozenset(
-    {"SNAPSHOT_UNKNOWN", "SNAPSHOT_FAILED", DATA_UNAVAILABLE}
-)
+#: Pause before a sandbox reports that it cannot get its step, and is then placed again.
+_RECOVERY_RETRY_S: Final = 2.0
 
 
 class PullHandler:
@@ -69,12 +65,16 @@ class PullHandler:
                 state.perform(state.reconciler.pull_progressed(sandbox_id, _describe(latest)))
 
         reason = message = ""
+        handle = state.handles[sandbox_id]
+        is_recovering = handle.record.wanted.is_recovering
         async with asyncio.TaskGroup() as tasks:
             reporter = tasks.create_task(report())
             try:
                 if not self._waits_only_for_mounts(sandbox_id):
                     with tracing.sandbox_span("pull image", sandbox_id), known_as(image):
-                        pulled = await self._pull_with_retries(sandbox_id, pin or image, record)
+                        pulled = await self._images.pull(pin or image, record)
+                        if is_recovering:
+                            await self._images.complete(pulled, record)
                     if pulled.disk or pulled.make_disk:
                         await self._copy_disk(sandbox_id, pulled, record)
                 await self._mounted.pull(state.handles[sandbox_id], record)
@@ -89,27 +89,16 @@ class PullHandler:
                 )
             finally:
                 reporter.cancel()
+        if reason and is_recovering and pin:
+            reason = DATA_UNAVAILABLE
+            await asyncio.sleep(_RECOVERY_RETRY_S)
+        handle.has_all_data = is_recovering and not reason
         self._tasks.pop(sandbox_id, None)
         if reason:
             logger.warning("pull failed", extra={"sandbox": sandbox_id, "error": message})
             state.perform(state.reconciler.pull_failed(sandbox_id, reason, message))
         else:
             state.perform(state.reconciler.pulled(sandbox_id))
-
-    async def _pull_with_retries(
-        self, sandbox_id: str, reference: str, record: Callable[[PullProgress], None]
-    ) -> Image:
-        """Pull an image. During a recovery to a step, retry while the source is unavailable."""
-        wanted, loop = self._state.handles[sandbox_id].record.wanted, asyncio.get_running_loop()
-        is_recovering = wanted.recovery is not None and wanted.start_count == 1
-        end_s = loop.time() + _SOURCE_WAIT_S * is_recovering
-        while True:
-            try:
-                return await self._images.pull(reference, record)
-            except PrismError as error:
-                if error.reason not in _SOURCE_UNAVAILABLE_REASONS or loop.time() >= end_s:
-                    raise
-            await asyncio.sleep(_RETRY_S)
 
     def _waits_only_for_mounts(self, sandbox_id: str) -> bool:
         """Return whether only mounts are missing.

@@ -30,7 +30,6 @@ from prism_agent.sandboxes.monitor import kill
 from prism_agent.sandboxes.state import AgentState, log_warning
 from prism_agent.storage.record import Record
 from prism_contract.errors import PrismError
-from prism_contract.names import HOST_IMAGE
 from prism_daemon_base import tracing
 from prism_daemon_base.capabilities import Capability
 from prism_daemon_base.objects import known_as
@@ -74,6 +73,12 @@ class RestoreHandler:
             name = parse_spec(action.restore.spec).image
             with tracing.sandbox_span("get snapshot", sandbox_id), known_as(name):
                 image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
+                if self._histories.find(sandbox_id) is not None:
+                    # Otherwise the sandbox would depend on the node that has the snapshot.
+                    await self._histories.layers.complete(
+                        [it.blob for it in image.saved if not image.is_machine],
+                        state.project_of(sandbox_id),
+                    )
             await self._check(sandbox_id, image)
         except (PrismError, StartError, OSError) as error:
             failure = str(error) or type(error).__name__
@@ -139,22 +144,10 @@ class RestoreHandler:
                     await asyncio.sleep(retry_s)
                     retry_s = min(2 * retry_s, limits.DELETE_RETRY_MAX_S)
         handle.execs.is_saved = False
-        await self._end_history(handle)
+        if (history := self._histories.find(record.sandbox_id)) is not None:
+            await history.is_idle.wait()
         _forget_files(record)
         state.perform(state.reconciler.discarded(record.sandbox_id))
-
-    async def _end_history(self, handle: SandboxHandle) -> None:
-        """End the current part of a history if the image changes: a part has only one image."""
-        record, history = handle.record, self._histories.find(handle.record.sandbox_id)
-        if history is None:
-            return
-        await history.is_idle.wait()
-        with contextlib.suppress(PrismError):
-            image = self._images.find(record.wanted.pin)
-            if image is not None and (image.digest or HOST_IMAGE) == (record.image or HOST_IMAGE):
-                return
-        await self._histories.flush(history)
-        history.end_part()
 
     async def _disconnect(self, handle: SandboxHandle) -> None:
         """End the file calls, forwards and execs of a sandbox."""

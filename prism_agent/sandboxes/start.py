@@ -118,6 +118,8 @@ class StartHandler:
         record.disk_number += is_copy
         history = self._histories.find(record.sandbox_id)
         has_new_disk = history is not None and not disk.exists()
+        if record.wanted.is_recovering and is_copy and not handle.has_all_data:
+            return False
         image = self._choose_image(handle, is_copy)
         if image is None:
             return False

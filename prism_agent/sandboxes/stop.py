@@ -118,21 +118,23 @@ class StopHandler:
             state.perform(state.reconciler.stopped(handle.record.sandbox_id))
 
     async def _end_history(self, history: Recorder, delete: bool) -> None:
-        """Record the last step, and wait until the catalogue has it."""
+        """Record the last step."""
         sandbox = self._state.reconciler.sandboxes[history.handle.record.sandbox_id]
         why = f": {sandbox.message}" if sandbox.message else ""
-        await history.ended(("deleted" if delete else "stopped") + why, is_deleted=delete)
-        await self._histories.flush(history)
+        await history.ended(("deleted" if delete else "stopped") + why)
 
     def _finish_delete(self, handle: SandboxHandle) -> None:
         state = self._state
         sandbox_id = handle.record.sandbox_id
         actions = state.reconciler.deleted(sandbox_id)
         sandbox = state.reconciler.sandboxes.get(sandbox_id)
+        # The last report tells the leader which pulled image the history needs.
+        must_report_image = handle.record.wanted.stream and not handle.record.wanted.pin
+        is_plain = not (must_report_image and handle.record.image)
         if (
             sandbox is None
             or sandbox.phase is not Phase.DELETED
-            or (sandbox.wanted.desired is Desired.DELETED and not sandbox.reason)
+            or (sandbox.wanted.desired is Desired.DELETED and not sandbox.reason and is_plain)
         ):
             # Either a new generation with its own record replaces the sandbox, or the leader asked
             # for this deletion. In that case no record is needed: if the next agent process does

@@ -36,6 +36,8 @@ class Record(RecordedState, kw_only=True, omit_defaults=True):
     mounted_s: float = 0.0
     #: The `start_count` of an unfinished start that resumes saved memory; 0 if there is none.
     resuming_start: int = 0
+    #: If it was moved here with a history: the number of its next step at that time.
+    next_step: int = 0
     #: Full names of its devices, such as nvidia.com/gpu=0.
     devices: tuple[str, ...] = ()
 

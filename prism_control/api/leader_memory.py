@@ -2,7 +2,7 @@
 
 import asyncio
 import secrets
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from prism_control.scheduler.moves import MovePlanner
 
@@ -19,10 +19,6 @@ class LeaderMemory:
         #: References of the objects that were committed since the planner's last pass.
         self.new_rows: set[str] = set()
         self.has_new_rows = asyncio.Event()
-        #: By node id: the ids of the sandboxes whose histories are urgent, and the ids of the other
-        #: sandboxes whose histories are due.
-        self.due_histories: dict[str, tuple[Sequence[str], Sequence[str]]] = {}
-        self.has_due_histories = asyncio.Event()
         #: Set when a call may have left garbage for the collector.
         self.has_garbage = asyncio.Event()
         #: Chooses the moves of volumes and stopped sandboxes, and knows why some have failed.
@@ -32,8 +28,3 @@ class LeaderMemory:
         """Wake the replica planner to examine new objects now."""
         self.new_rows.update(references)
         self.has_new_rows.set()
-
-    def record_histories(self, node_id: str, urgent: Sequence[str], others: Sequence[str]) -> None:
-        """Record the histories that a heartbeat has reported as due."""
-        self.due_histories[node_id] = urgent, others
-        self.has_due_histories.set()

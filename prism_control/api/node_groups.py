@@ -13,6 +13,7 @@ from prism_control.api.forward import Context
 from prism_control.api.validation import parse_duration_ms
 from prism_control.encoding.rows import amounts_proto, duration, timestamp
 from prism_control.scaling.schedules import parse_schedule
+from prism_control.scheduler.logs import LogPlanner
 from prism_control.scheduler.replicas import count_moving
 from prism_control.state.machine import Machine
 from prism_control.state.node_groups import GroupNote, NodeGroupRow, PutNodeGroup, RemoveNodeGroup
@@ -171,7 +172,7 @@ def _note(note: GroupNote) -> pb.NodeGroupNote:
 
 
 def _proto(machine: Machine, row: NodeGroupRow, copies: OnlyCopies) -> pb.NodeGroup:
-    instances, moving = [], count_moving(machine)
+    instances, moving, logs = [], count_moving(machine), LogPlanner(machine)
     for each in machine.instances():
         if each.group == row.name:
             node = machine.node(each.name)
@@ -182,7 +183,7 @@ def _proto(machine: Machine, row: NodeGroupRow, copies: OnlyCopies) -> pb.NodeGr
                     create_time=timestamp(each.create_ms),
                     node_id="" if node is None else node.id,
                     only_copies=() if node is None else copies.on(node),
-                    moving=0 if node is None else moving[node.id],
+                    moving=0 if node is None else moving[node.id] + logs.count_moving(node.id),
                 )
             )
     return pb.NodeGroup(

@@ -21,8 +21,10 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.forward import Context, time_left_s
+from prism_control.api.histories.protection import lag_of_node
 from prism_control.batching.rates import WatchRates
 from prism_control.encoding.rows import node_proto
+from prism_control.scheduler.logs import LogPlanner
 from prism_control.scheduler.replicas import count_moving
 from prism_control.state import commands
 from prism_control.state.commands import Command
@@ -214,7 +216,11 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         node = self._proto(machine, row)
         if caller.identity.get().role >= caller.Role.OPERATOR:
             node.only_copies.extend(machine.only_copies().on(row))
-            node.moving = count_moving(machine)[row.id] if node.only_copies else 0
+            node.moving = (
+                count_moving(machine)[row.id] + LogPlanner(machine).count_moving(row.id)
+                if node.only_copies
+                else 0
+            )
             progress = self._api.memory.moves.progress(machine, [row.id])[row.id]
             node.moving += progress.moving
             node.staying.extend(progress.staying)
@@ -234,6 +240,8 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
             machine.catalogue.name_of,
         )
         self._add_reported(node)
+        if (lag := lag_of_node(machine, row.id)) is not None:
+            node.protection_lag.CopyFrom(lag)
         return node
 
 

@@ -91,12 +91,7 @@ def image_row(
 
 
 def snapshot_save(
-    api: ApiContext,
-    lease: str,
-    name: str,
-    snapshot: snapshot_pb2.Snapshot,
-    node: NodeRow,
-    part: int = 0,
+    api: ApiContext, lease: str, name: str, snapshot: snapshot_pb2.Snapshot, node: NodeRow
 ) -> FinishSave:
     """Return the command that adds a snapshot, and its image as the next part of the lease.
 
@@ -105,8 +100,8 @@ def snapshot_save(
     digests = snapshot.image_digest, snapshot.image_content_digest
     check_ids(node.name, snapshot.id, snapshot.content_digest, *digests)
     owner, now_ms = split_owner(name)[0], time.time_ns() // 1_000_000
-    # Another region must not add a history.
-    kind = Kind(snapshot.kind) if snapshot.kind < Kind.HISTORY else Kind.SNAPSHOT
+    # Another region must not add a step.
+    kind = Kind(snapshot.kind) if 0 <= snapshot.kind <= Kind.TEMPLATE else Kind.SNAPSHOT
     details = snapshot_pb2.Snapshot()
     details.CopyFrom(snapshot)
     details.name, details.spec.image = name.removeprefix(SNAPSHOT), name
@@ -115,13 +110,13 @@ def snapshot_save(
     for field in ("copies", "content_digest", "redundancy"):
         details.ClearField(field)
     row = SavedRow(
-        object_reference(owner, lease, part, is_snapshot=True), name, kind,
+        object_reference(owner, lease, is_snapshot=True), name, kind,
         snapshot.id, snapshot.content_digest, snapshot.data_bytes, now_ms, node.id,
         origin=snapshot.origin, expire_ms=snapshot.expire_time.ToMilliseconds(),
         details=details.SerializeToString(),
     )  # fmt: skip
     base = SavedRow(
-        object_reference(owner, lease, part + 1), details.image, Kind.BASE, *digests,
+        object_reference(owner, lease, 1), details.image, Kind.BASE, *digests,
         snapshot.image_bytes, now_ms, node.id, is_named=False,
     )  # fmt: skip
     row = replace(row, copies=api.copies_wanted if row.is_durable else 1)

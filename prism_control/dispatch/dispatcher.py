@@ -20,7 +20,7 @@ from prism_contract.errors import (
     QueueFullError,
     WrongStateError,
 )
-from prism_contract.limits import BATCH_REPORTS_MAX, DUE_HISTORIES_MAX, REPORT_BATCHES_IN_FLIGHT_MAX
+from prism_contract.limits import BATCH_REPORTS_MAX, REPORT_BATCHES_IN_FLIGHT_MAX
 from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.inventory import InventoryTracker
 from prism_control.dispatch.messages import parse_images, parse_reports, welcome
@@ -91,8 +91,6 @@ class Dispatcher:
         #: Node id → session.
         self._sessions: dict[str, Session] = {}
         self._pace = NodePace()
-        #: Takes a node id, and the urgent and the other due histories in its heartbeat.
-        self.on_histories: Callable[[str, Sequence[str], Sequence[str]], None] = lambda *_: None
 
     # ── Leadership ───────────────────────────────────────────────────────────────────────────
 
@@ -258,6 +256,7 @@ class Dispatcher:
             heartbeat_ms=heartbeat_ms,
             reports=parse_reports(register.sandboxes),
             inventory=inventory.take_changes()[0],
+            log_key=register.log_key[:32],
         )
         async with asyncio.timeout(_REGISTER_TIMEOUT_S):
             result = await context.submit(command, register.ByteSize())
@@ -371,10 +370,6 @@ class Dispatcher:
         # A negative load would attract all sandboxes. NaN is not >= 0 either.
         load = heartbeat.load_per_core if heartbeat.load_per_core >= 0 else 1.0
         context.record_load(node_id, load, session.shortage)
-        if heartbeat.urgent_histories or heartbeat.due_histories:
-            lists = heartbeat.urgent_histories, heartbeat.due_histories
-            urgent, others = ([it[:64] for it in each[:DUE_HISTORIES_MAX]] for each in lists)
-            self.on_histories(node_id, urgent, others)
         if heartbeat.HasField("usage"):
             # Ignore unknown projects, with which an agent could fill the usage table.
             totals = (

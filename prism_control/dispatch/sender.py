@@ -18,6 +18,7 @@ from prism_control.dispatch.session import (
     Write,
     pause,
 )
+from prism_control.encoding.logs import set_stream
 from prism_control.encoding.rows import (
     assignment_proto,
 )
@@ -189,7 +190,7 @@ class Sender:
         )
         for number, row in enumerate(assignments):
             if row.spec.history_ms:
-                batch.assignments[number].next_step = context.machine.catalogue.next_step(row.id)
+                set_stream(batch.assignments[number], context.machine, row)
         await write(agent_pb2.SessionResponse(assignments=batch))
 
     async def _send_secret(self, context: LeaderContext, name: str, write: Write) -> None:

@@ -203,7 +203,7 @@ def sandbox_proto(row: SandboxRow) -> sandbox_pb2.Sandbox:
         proto.runtime = row.runtime
     if row.image_digest:
         proto.image_digest = row.image_digest
-    if row.recovery is not None:
+    if row.recovery is not None and row.recovery.count:
         proto.restored_step, proto.recoveries = row.recovery.step, row.recovery.count
     if row.project:
         proto.project = row.project

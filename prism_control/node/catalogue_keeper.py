@@ -8,7 +8,8 @@ from prism_control.api.context import ApiContext
 from prism_control.api.copies.table import CopyTable
 from prism_control.metrics import LeaderMetrics
 from prism_control.node.collector import Collector
-from prism_control.node.history_keeper import HistoryKeeper
+from prism_control.node.log_keeper import LogKeeper
+from prism_control.node.recoveries import Recoveries
 from prism_control.node.replicator import Replicator
 from prism_control.node.saved_copies import SavedCopies
 
@@ -52,7 +53,8 @@ class CatalogueKeeper:
             is_replicating = replicator.is_replicating
             duties = (
                 replicator, Collector(api, is_replicating), SavedCopies(api),
-                HistoryKeeper(api, is_replicating),
+                LogKeeper(api, self._short_nodes, self._metrics),
+                Recoveries(api, self._copies.pulling),
             )  # fmt: skip
             tasks = [group.create_task(each.run()) for each in duties]
             while api.forwarder.leads:  # noqa: ASYNC110 - no event signals the loss of leadership
@@ -60,3 +62,4 @@ class CatalogueKeeper:
             for task in tasks:
                 task.cancel()
         self._metrics.copies_missing.set(0)
+        self._metrics.history_lag.set(0)

@@ -33,8 +33,9 @@ from prism_control.api.snapshots.messages import snapshots_of
 from prism_control.scheduler.replicas import replaced_versions
 from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command
+from prism_control.state.histories import RemoveHistories
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
-from prism_control.state.objects import EndLeases, RemoveNames, SavedRow
+from prism_control.state.objects import EndLeases, Kind, RemoveNames, SavedRow
 from prism_control.state.recordings import by_recording
 from prism_control.state.stored import Folder, ForgetFolders
 
@@ -110,27 +111,31 @@ class Collector:
             machine, now_ms = self._api.machine(), time.time_ns() // 1_000_000
             rows = machine.catalogue.rows.values()
             ended = [row for row in rows if row.is_named and self._has_ended(row, now_ms)]
-            for key in machine.catalogue.history_ids():
-                last = machine.catalogue.versions(key)[-1]
-                if last.create_ms + last.steps.keep_ms <= now_ms and not machine.sandbox_exists(
-                    key
-                ):
-                    ended += machine.catalogue.versions(key)
             ended += replaced_versions(machine, by_recording(rows).values())
             # Skip versions that are being replicated. Otherwise a recording that grows fast would
             # never get its second replica.
             references = [row.reference for row in ended if not self._is_replicating(row.reference)]
             await self._propose(RemoveNames, references)
+            histories = machine.histories.rows.values()
+            expired = [row.id for row in histories if 0 < row.expire_ms <= now_ms]
+            await self._propose(RemoveHistories, expired)
 
     def _has_ended(self, row: SavedRow, now_ms: int) -> bool:
         """Return whether an object has expired, or is temporary and on no node any more."""
         if not (row.is_cache or row.expire_ms):
             return False
         catalogue = self._api.machine().catalogue
+        if row.kind is Kind.STEP and not self._is_reachable(row):
+            return True  # the next start makes it again from the log
         may_exist = catalogue.reporters(row.reference) or catalogue.unlisted(row.node_id)
         return 0 < row.expire_ms <= now_ms or (
             not may_exist and now_ms > row.create_ms + _REPORT_TIMEOUT_MS
         )
+
+    def _is_reachable(self, row: SavedRow) -> bool:
+        machine = self._api.machine()
+        nodes = map(machine.node, machine.catalogue.holders(row) or [row.node_id])
+        return any(it is not None and it.state is NodeState.READY for it in nodes)
 
     # ── nodes ──
 

@@ -411,7 +411,6 @@ class ControlNode:
             RegionPlacer(context, own, self._regions, self._region_calls),
             self._peers,
         )
-        dispatcher.on_histories = context.memory.record_histories
         await server.start()
         short, metrics = dispatcher.short_nodes, self._metrics.leader
         return CatalogueKeeper(context, copies, short, metrics), Mover(context, short, metrics)

@@ -93,7 +93,7 @@ def add_services(
             files_pb2_grpc.add_SnapshotFileServiceServicer_to_server,
             SnapshotFileServicer(context, copies),
         ),
-        (history_pb2_grpc.add_HistoryServiceServicer_to_server, HistoryServicer(context, copies)),
+        (history_pb2_grpc.add_HistoryServiceServicer_to_server, HistoryServicer(context)),
         (recording_pb2_grpc.add_RecordingServiceServicer_to_server, RecordingServicer(context)),
         (volume_pb2_grpc.add_VolumeServiceServicer_to_server, VolumeServicer(context)),
         (

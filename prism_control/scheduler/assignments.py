@@ -164,6 +164,8 @@ class AgentDispatch:
         key, is_start = row.id, _is_start(row)
         if not is_start:
             self._start_ended(key)
+        elif row.awaits_history:
+            return
         sent = self._sent.get(key)
         # After a failed save, a node only retries if it receives the assignment again.
         is_due = row.desired is DesiredState.SAVED and key in self._updates

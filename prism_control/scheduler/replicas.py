@@ -5,11 +5,11 @@ from __future__ import annotations
 import zlib
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from prism_contract.downloads import owned_downloads, parse_version
-from prism_contract.limits import INVENTORY_OBJECTS_MAX, MIB
+from prism_contract.limits import INVENTORY_OBJECTS_MAX
 from prism_control.state.catalogue import Catalogue
 from prism_control.state.machine import Machine
 from prism_control.state.node_groups import InstanceState
@@ -28,11 +28,6 @@ from prism_control.state.recordings import superseded
 COPIES_MAX, UPLOADS_MAX = 8, 16
 #: Maximum concurrent copies on one node; the same limit applies to its uploads.
 _NODE_TASKS_MAX: Final = 2
-#: Versions of histories that add at most this size have their own concurrency limits, in the
-#: cluster and on one node. Each sandbox creates one every few seconds, and copying it mostly waits
-#: for responses and syncs.
-_SMALL_BYTES_MAX: Final = 16 * MIB
-_SMALL_MAX, _NODE_SMALL_MAX = 256, 16
 #: Maximum number of earlier copies in which an upload looks for its chunks. The node reads the
 #: indexes of each.
 _BASES_MAX: Final = 3
@@ -53,24 +48,6 @@ class _Gap(NamedTuple):
     in_store: bool
 
 
-class _Lane(NamedTuple):
-    """The tasks that share a limit, for the cluster and for each node."""
-
-    in_store: bool
-    is_small: bool
-
-    @property
-    def tasks_max(self) -> int:
-        return _SMALL_MAX if self.is_small else UPLOADS_MAX if self.in_store else COPIES_MAX
-
-
-def _lane_of(catalogue: Catalogue, gap: _Gap) -> _Lane:
-    row = catalogue.rows[gap.reference]
-    previous = catalogue.rows.get(row.previous)
-    added_bytes = row.size_bytes - (0 if previous is None else previous.size_bytes)
-    return _Lane(gap.in_store, row.kind is Kind.HISTORY and added_bytes <= _SMALL_BYTES_MAX)
-
-
 class ReplicaTask(NamedTuple):
     """An order for a node to fetch a replica; or, with `store`, to upload its replica there."""
 
@@ -84,7 +61,7 @@ class ReplicaTask(NamedTuple):
         return _Gap(self.row.reference, bool(self.store))
 
 
-class _Nodes:
+class NodeRoles:
     """The nodes, grouped by their role in one replication pass."""
 
     def __init__(self, machine: Machine, short_of_space: Collection[str]) -> None:
@@ -96,9 +73,10 @@ class _Nodes:
         #: no sandboxes.
         self.grouped: set[str] = set()
         self.idle: set[str] = set()
-        #: Ids of the nodes that can send replicas; the nodes that accept replicas; and those among
-        #: them that run as root.
+        #: Ids of the nodes that can send replicas; the nodes that accept logs; those that accept
+        #: objects; and those among them that run as root.
         self.sources: set[str] = set()
+        self.receivers: list[NodeRow] = []
         self._targets: list[NodeRow] = []
         self._targets_with_root: list[NodeRow] = []
         #: The object stores that nodes have, and those that a node can read now.
@@ -122,6 +100,8 @@ class _Nodes:
                 self._add_ready(node, takes=takes)
 
     def _add_ready(self, node: NodeRow, *, takes: bool) -> None:
+        if takes:
+            self.receivers.append(node)
         # A copy that the node could not report would not count.
         takes = takes and len(self._machine.catalogue.reported(node.id)) < INVENTORY_OBJECTS_MAX
         self.sources.add(node.id)
@@ -151,10 +131,10 @@ class ReplicaPlanner:
         self._unexamined: list[str] = []
         #: An ordered set of possibly missing replicas for each owner. Owners take turns.
         self._missing_by_owner: dict[str, dict[_Gap, None]] = {}
-        self._running: dict[_Gap, _Lane] = {}
-        #: By lane: how many tasks run for each owner, and on each node.
-        self._tasks_by_owner = defaultdict[_Lane, Counter[str]](Counter)
-        self._tasks_by_node = defaultdict[_Lane, Counter[str]](Counter)
+        self._running: set[_Gap] = set()
+        #: By `_Gap.in_store`: how many tasks run for each owner, and on each node.
+        self._tasks_by_owner = defaultdict[bool, Counter[str]](Counter)
+        self._tasks_by_node = defaultdict[bool, Counter[str]](Counter)
         #: A node that has made a replica and not reported it yet, and until when it may do so.
         self._unreported: dict[_Gap, tuple[str, int]] = {}
         #: By node id: the last backoff after a failure, and when it ends.
@@ -182,7 +162,7 @@ class ReplicaPlanner:
         if not machine.catalogue.rows and not self._missing_by_owner:
             self._unexamined.clear()
             return []
-        nodes = _Nodes(machine, short_of_space)
+        nodes = NodeRoles(machine, short_of_space)
         self._examine(machine, nodes)
         tasks: list[ReplicaTask] = []
         for _ in range(min(_ROWS_PER_PASS, self.wanting_count)):
@@ -190,17 +170,17 @@ class ReplicaPlanner:
             if gap is None or not self._may_begin(machine, gap, now_ms):
                 continue
             if (task := self._choose(machine, nodes, gap, now_ms)) is not None:
-                self._running[gap] = lane = _lane_of(machine.catalogue, gap)
-                self._tasks_by_owner[lane][task.row.owner] += 1
-                self._tasks_by_node[lane][task.node_id] += 1
+                self._running.add(gap)
+                self._tasks_by_owner[gap.in_store][task.row.owner] += 1
+                self._tasks_by_node[gap.in_store][task.node_id] += 1
                 tasks.append(task)
         return tasks
 
     def finish(self, task: ReplicaTask, now_ms: int, *, succeeded: bool) -> None:
         """Record that a task has ended."""
-        lane = self._running.pop(task.gap)
-        self._tasks_by_owner[lane] -= Counter((task.row.owner,))
-        self._tasks_by_node[lane] -= Counter((task.node_id,))
+        self._running.remove(task.gap)
+        self._tasks_by_owner[task.gap.in_store] -= Counter((task.row.owner,))
+        self._tasks_by_node[task.gap.in_store] -= Counter((task.node_id,))
         if task.gap not in self._missing_by_owner.get(task.row.owner, ()):
             return
         if succeeded and not task.store:
@@ -211,7 +191,7 @@ class ReplicaPlanner:
         pause_ms = min(max(2 * pauses.get(task.node_id, (0, 0))[0], _RETRY_MIN_MS), _RETRY_MAX_MS)
         pauses[task.node_id] = pause_ms, now_ms + pause_ms
 
-    def _examine(self, machine: Machine, nodes: _Nodes) -> None:
+    def _examine(self, machine: Machine, nodes: NodeRoles) -> None:
         """Continue the scan over all objects."""
         rows = machine.catalogue.rows
         if not self._unexamined:
@@ -222,7 +202,7 @@ class ReplicaPlanner:
                     self._missing_by_owner.setdefault(row.owner, {})[gap] = None
         del self._unexamined[-_ROWS_PER_PASS:]
 
-    def _next_gap(self, machine: Machine, nodes: _Nodes) -> _Gap | None:
+    def _next_gap(self, machine: Machine, nodes: NodeRoles) -> _Gap | None:
         """Return the replica whose turn it is; None if it is not missing any more."""
         owner = next(iter(self._missing_by_owner))
         gaps = self._missing_by_owner.pop(owner)
@@ -244,18 +224,18 @@ class ReplicaPlanner:
             if node_id not in machine.catalogue.holders(row) and now_ms < until_ms:
                 return False
             del self._unreported[gap]
-        lane = _lane_of(machine.catalogue, gap)
-        running, limit = self._tasks_by_owner[lane], lane.tasks_max
+        running = self._tasks_by_owner[gap.in_store]
+        limit = UPLOADS_MAX if gap.in_store else COPIES_MAX
         has_room = running.total() < limit and running[row.owner] < limit // 2
         return has_room and gap not in self._running
 
     def _choose(
-        self, machine: Machine, nodes: _Nodes, gap: _Gap, now_ms: int
+        self, machine: Machine, nodes: NodeRoles, gap: _Gap, now_ms: int
     ) -> ReplicaTask | None:
         """Return the task that fills a gap; None means that no node can do that now."""
         catalogue, pauses = machine.catalogue, self._backoffs.get(gap, {})
         row = catalogue.rows[gap.reference]
-        busy = self._tasks_by_node[lane := _lane_of(catalogue, gap)]
+        busy = self._tasks_by_node[gap.in_store]
         previous = catalogue.rows.get(row.previous)
         # Nodes that have the previous object need only the changed chunks.
         have_previous = () if previous is None else catalogue.holders(previous)
@@ -280,12 +260,12 @@ class ReplicaPlanner:
         # If the best node is busy, the task waits: from a worse node, the replica may have to move
         # again.
         best = min(suitable, key=rank, default=None)
-        if best is None or busy[best.id] >= (_NODE_SMALL_MAX if lane.is_small else _NODE_TASKS_MAX):
+        if best is None or busy[best.id] >= _NODE_TASKS_MAX:
             return None
         return ReplicaTask(row, best.id, object_store_of(best) if gap.in_store else "")
 
 
-def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
+def _receivers(machine: Machine, nodes: NodeRoles, row: SavedRow) -> list[NodeRow]:
     """Return the nodes that can get a replica now."""
     catalogue = machine.catalogue
     holders, sources = set(catalogue.holders(row)), nodes.sources
@@ -298,7 +278,7 @@ def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
         if catalogue.is_pinned(row):
             cache_nodes.add(row.node_id)
         return [machine.find_node(each) for each in sorted(cache_nodes & sources)]
-    only_leaves_group = len(holders & nodes.staying) >= row.copies
+    only_leaves_group = len(holders & nodes.staying) >= _copies_of(catalogue, row)
     return [
         node
         for node in nodes.targets_for(row)
@@ -306,7 +286,7 @@ def _receivers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
     ]
 
 
-def _writers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
+def _writers(machine: Machine, nodes: NodeRoles, row: SavedRow) -> list[NodeRow]:
     """Return the nodes that can write an object to their object store now."""
     catalogue = machine.catalogue
     # Otherwise the store would count as a replica from which no sandbox can start.
@@ -318,7 +298,7 @@ def _writers(machine: Machine, nodes: _Nodes, row: SavedRow) -> list[NodeRow]:
 
 def count_moving(machine: Machine) -> Counter[str]:
     """Return by node id how many objects are being replicated so that the node can be removed."""
-    nodes, catalogue = _Nodes(machine, ()), machine.catalogue
+    nodes, catalogue = NodeRoles(machine, ()), machine.catalogue
     leaving = nodes.sources - (nodes.staying - nodes.idle)
     moving = Counter(row.node_id for row in catalogue.unreported() if row.node_id in leaving)
     for node_id in leaving:
@@ -341,7 +321,7 @@ def replaced_versions(machine: Machine, recordings: Collection[list[SavedRow]]) 
     """Return the versions of recordings that later versions with enough replicas supersede."""
     if not recordings:
         return []
-    nodes, catalogue = _Nodes(machine, ()), machine.catalogue
+    nodes, catalogue = NodeRoles(machine, ()), machine.catalogue
     ready = nodes.staying & {it.id for it in machine.nodes() if it.state is NodeState.READY}
 
     def is_stored(row: SavedRow) -> bool:
@@ -379,7 +359,7 @@ def _loading(machine: Machine, versions: list[SavedRow]) -> set[str]:
     }
 
 
-def _is_missing(machine: Machine, nodes: _Nodes, gap: _Gap) -> bool:
+def _is_missing(machine: Machine, nodes: NodeRoles, gap: _Gap) -> bool:
     catalogue = machine.catalogue
     if (row := catalogue.rows.get(gap.reference)) is None:
         return False
@@ -387,17 +367,24 @@ def _is_missing(machine: Machine, nodes: _Nodes, gap: _Gap) -> bool:
         return _needs_node_replica(machine, nodes, row)
     if not nodes.stores or catalogue.store_of(row) in nodes.stores:
         return False
-    return row.is_durable or any(child.is_durable for child in catalogue.children(row))
+    users = chain((row,), catalogue.children(row))
+    return any(each.is_durable or catalogue.is_kept_for_history(each) for each in users)
 
 
-def _needs_node_replica(machine: Machine, nodes: _Nodes, row: SavedRow) -> bool:
-    if row.origin or row.kind is Kind.BUILD_CACHE:
+def _copies_of(catalogue: Catalogue, row: SavedRow) -> int:
+    return max(row.copies, 2) if catalogue.is_kept_for_history(row) else row.copies
+
+
+def _needs_node_replica(machine: Machine, nodes: NodeRoles, row: SavedRow) -> bool:
+    is_cache = row.origin or row.kind is Kind.BUILD_CACHE
+    if is_cache and not machine.catalogue.is_kept_for_history(row):
         return False
+    copies = _copies_of(machine.catalogue, row)
     staying = nodes.staying.intersection(machine.catalogue.holders(row))
     if machine.catalogue.store_of(row) in nodes.stores:
-        return len(staying) + 1 < row.copies
+        return len(staying) + 1 < copies
     has_fixed_node = not nodes.staying <= nodes.grouped
-    return len(staying) < row.copies or (has_fixed_node and staying <= nodes.idle)
+    return len(staying) < copies or (has_fixed_node and staying <= nodes.idle)
 
 
 def fingerprints_of(texts: Iterable[str]) -> tuple[int, ...]:

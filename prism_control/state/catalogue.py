@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -85,9 +85,8 @@ class Catalogue:
         self._by_owner: dict[str, dict[str, SavedRow]] = {}
         #: By owner and `SavedRow.id`: an ordered set of references.
         self._by_id: dict[tuple[str, str], dict[str, None]] = {}
-        #: The named versions of each history: by sandbox id, and by owner and sandbox id.
-        self._versions: dict[str, list[SavedRow]] = {}
-        self._histories: dict[str, dict[str, list[SavedRow]]] = {}
+        #: By reference and owner: how many of its pins belong to histories and logs.
+        self._history_pins: dict[str, Counter[str]] = {}
         self._bytes = Counter[str]()
         self._all_bytes = 0
         #: By reference: the ids of the nodes that report it.
@@ -125,7 +124,9 @@ class Catalogue:
         ]
 
     def _is_needed_by(self, owner: str, row: SavedRow) -> bool:
-        return any(row.reference in (each.parent, *each.mounted) for each in self.of_owner(owner))
+        return owner in self._history_pins.get(row.reference, ()) or any(
+            row.reference in (each.parent, *each.mounted) for each in self.of_owner(owner)
+        )
 
     def reference_of(self, name: str) -> str:
         """Return the reference to which a name or a digest resolves, even of an UNKNOWN object.
@@ -226,30 +227,20 @@ class Catalogue:
 
     # ── Histories ────────────────────────────────────────────────────────────────────────────
 
-    def versions(self, sandbox_id: str) -> Sequence[SavedRow]:
-        """Return the versions of the history of a sandbox, the oldest first."""
-        return self._versions.get(sandbox_id, ())
+    def keep_for_history(self, owner: str, added: Iterable[str], dropped: Iterable[str]) -> None:
+        """Add and drop pins of histories. Ignores empty references."""
+        for reference in filter(None, added):
+            self._history_pins.setdefault(reference, Counter())[owner] += 1
+            self.pin(reference)
+        for reference in filter(None, dropped):
+            self._history_pins[reference] -= Counter((owner,))
+            if not self._history_pins[reference]:
+                del self._history_pins[reference]
+            self.unpin(reference)
 
-    def histories(self, owner: str) -> Iterable[Sequence[SavedRow]]:
-        """Return the `versions` of each history of an owner."""
-        return self._histories.get(owner, {}).values()
-
-    def history_ids(self) -> Iterable[str]:
-        """Return the ids of all sandboxes that have a history."""
-        return self._versions.keys()
-
-    def next_step(self, sandbox_id: str) -> int:
-        """Return the number that follows the last known step of a sandbox."""
-        versions = self._versions.get(sandbox_id)
-        return versions[-1].steps.last + 1 if versions else 0
-
-    def keep_history(self, sandbox_id: str, now_ms: int) -> None:
-        """Start the retention period of a history now, instead of at its last version."""
-        if versions := self._versions.get(sandbox_id):
-            last = self.rows[versions[-1].reference]
-            keep_ms = last.steps.keep_ms + max(0, now_ms - last.create_ms)
-            versions[-1] = replace(last, steps=replace(last.steps, keep_ms=keep_ms))
-            self._put(versions[-1])
+    def is_kept_for_history(self, row: SavedRow) -> bool:
+        """Return whether steps need an object, which must then survive a node as they do."""
+        return row.reference in self._history_pins
 
     # ── Replicas ─────────────────────────────────────────────────────────────────────────────
 
@@ -341,10 +332,6 @@ class Catalogue:
         if row.is_named:
             self.remove_name(self._names.get(row.name, ""))
             self._names[row.name] = row.reference
-        if row.is_named and row.kind is Kind.HISTORY:
-            versions = self._versions.setdefault(row.sandbox_id, [])
-            self._histories.setdefault(row.owner, {})[row.sandbox_id] = versions
-            versions.append(row)
 
     def remove_name(self, reference: str) -> bool:
         """Remove the name of an object. Return whether the object had a name."""
@@ -352,13 +339,6 @@ class Catalogue:
         if row is None or not row.is_named:
             return False
         del self._names[row.name]
-        if row.kind is Kind.HISTORY:
-            versions = self._versions[row.sandbox_id]
-            versions[:] = (each for each in versions if each.reference != reference)
-            if not versions:
-                del self._versions[row.sandbox_id], self._histories[row.owner][row.sandbox_id]
-                if not self._histories[row.owner]:
-                    del self._histories[row.owner]
         self._put(replace(row, is_named=False))
         self._collect(reference)
         return True

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from prism_contract.image_names import SHARED, project_of_owner, short_name
+from prism_control.state.history_handlers import is_in_history
 from prism_control.state.model import has_unresolved_image, is_pending_or_starting
 from prism_control.state.objects import (
     BeginSave,
@@ -72,7 +73,10 @@ def _check_save(tables: Tables, command: FinishSave) -> Refused | None:
         if row.owner not in (SHARED, tables.image_owner(project)):
             text = f"project: {project!r} was removed meanwhile"
             return Refused(RefusalKind.NOT_FOUND, text, "project")
-        if not row.origin and _may_be_gone(tables, row):
+        if row.kind is Kind.STEP and not is_in_history(tables, row):
+            return Refused(RefusalKind.NOT_FOUND, "the step is not in the history any more")
+        # The snapshot of a step can be made again.
+        if not row.origin and row.kind is not Kind.STEP and _may_be_gone(tables, row):
             text = (
                 f"the node that has {row.plain_name} is drained or removed: save it on another node"
             )
@@ -176,7 +180,9 @@ def forget_folders(tables: Tables, command: ForgetFolders) -> Applied:
 
 
 def remove_owner(tables: Tables, owner: str) -> None:
-    """Remove all names of a project that is deleted."""
+    """Remove all names and histories of a project that is deleted."""
+    histories = tables.histories.of_owner(owner).values()
+    tables.histories.remove([row for row in histories if row.expire_ms], tables.now_ms)
     for row in list(tables.catalogue.of_owner(owner)):
         tables.catalogue.remove_name(row.reference)
 

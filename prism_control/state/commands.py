@@ -19,7 +19,9 @@ import msgspec
 from msgspec import Struct
 
 from prism_contract.errors import PrismError
+from prism_control.state.histories import DelayHistory, RemoveHistories, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
+from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import ObservedState, PlacementRefusal
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import ChangeInstances, PutNodeGroup, RemoveNodeGroup
@@ -31,7 +33,6 @@ from prism_control.state.objects import (
     PinMounts,
     PinSandboxes,
     RemoveNames,
-    SaveHistories,
     SetContentDigest,
 )
 from prism_control.state.projects import CreateProject, DeleteProject, UpdateProject
@@ -275,6 +276,7 @@ class RegisterNode(Struct, frozen=True, array_like=True, gc=False, tag=7):
     heartbeat_ms: int
     reports: tuple[Report, ...] = ()
     inventory: Inventory = EMPTY_INVENTORY
+    log_key: bytes = b""
 
 
 class SuspectNode(Struct, frozen=True, array_like=True, gc=False, tag=8):
@@ -496,7 +498,11 @@ Command: TypeAlias = (
     | CancelMove
     | BeginSave
     | FinishSave
-    | SaveHistories
+    | ChangeLog
+    | PinLogImage
+    | ResumeHistory
+    | DelayHistory
+    | RemoveHistories
     | EndLeases
     | RemoveNames
     | PinSandboxes
@@ -550,6 +556,10 @@ INTERNAL: Final[frozenset[type]] = frozenset(
         EndLeases,
         PinSandboxes,
         PinMounts,
+        ChangeLog,
+        PinLogImage,
+        ResumeHistory,
+        DelayHistory,
         RecordUsage,
         ChangeInstances,
         PutRegions,

@@ -9,7 +9,7 @@ from typing import Any, Final
 from prism_control.state import (
     catalogue_handlers,
     commands,
-    histories,
+    history_handlers,
     move_handlers,
     node_group_handlers,
     node_handlers,
@@ -24,7 +24,9 @@ from prism_control.state import (
     volume_handlers,
 )
 from prism_control.state.commands import Command
+from prism_control.state.histories import DelayHistory, RemoveHistories, ResumeHistory
 from prism_control.state.joining import AdmitAgent, PutJoinToken, RemoveJoinTokens
+from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.moves import BeginMove, CancelMove, FinishMove
 from prism_control.state.node_groups import (
     ChangeInstances,
@@ -38,7 +40,6 @@ from prism_control.state.objects import (
     PinMounts,
     PinSandboxes,
     RemoveNames,
-    SaveHistories,
     SetContentDigest,
 )
 from prism_control.state.projects import (
@@ -136,7 +137,11 @@ _OTHER_HANDLERS: Final[dict[type, _Handler]] = {
     DistrustCopies: saving_handlers.distrust,
     BeginSave: catalogue_handlers.begin_save,
     FinishSave: catalogue_handlers.finish_save,
-    SaveHistories: histories.save,
+    ChangeLog: history_handlers.change_log,
+    PinLogImage: history_handlers.pin_image,
+    ResumeHistory: history_handlers.resume,
+    DelayHistory: history_handlers.delay,
+    RemoveHistories: history_handlers.remove,
     EndLeases: catalogue_handlers.end_leases,
     RemoveNames: catalogue_handlers.remove_names,
     PinMounts: catalogue_handlers.pin_mounts,

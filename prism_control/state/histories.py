@@ -1,151 +1,240 @@
-"""The histories in the catalogue, and the step from which a sandbox recovers (docs/adr/0200).
+"""The histories of sandboxes: in which logs their steps are (docs/adr/0200).
 
-A history has one *part* for each time that its sandbox was placed on a node, or got another image.
-Each part has *versions*. A version is an object that contains all steps of the earlier versions.
+A history has one *stream* for each time that its sandbox was placed on a node.
 
-Messages written here are part of the replicated state; see `machine` before you change one.
+See `state.commands` before you change a command, and `state.model` before you change a row.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from itertools import groupby
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from typing import Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
-from prism_contract.image_names import SNAPSHOT, add_owner, step_name
-from prism_control.state.catalogue import OWNER_BYTES_MAX
-from prism_control.state.model import FailedRestore, Recovery, SandboxRow, SandboxState, is_placed
-from prism_control.state.nodes import NodeState, object_store_of
-from prism_control.state.objects import NO_STEPS, HistoryVersion, SavedRow, SaveHistories
-from prism_control.state.results import HistoriesSaved
-from prism_control.state.specs import OnNodeLoss, mounted_by
-from prism_control.state.tables import Tables
+from prism_contract.limits import MIB
+from prism_control.state.catalogue import Catalogue
+from prism_control.state.logs import LogTable, PulledImage
+from prism_control.state.model import SandboxRow, SandboxState, is_placed
+from prism_control.state.nodes import NodeRow
+from prism_control.state.objects import Kind
+from prism_control.state.sizes import spec_bytes
+from prism_control.state.specs import OnNodeLoss, Spec, mounted_by
 
-#: This part of a project's catalogue quota is reserved for images and snapshots.
-_RESERVED_BYTES: Final = OWNER_BYTES_MAX // 4
-#: Number of earlier recoveries that a row lists, for clients that have missed them.
-_EARLIER_STEPS_MAX: Final = 32
-
-
-def save(tables: Tables, command: SaveHistories) -> HistoriesSaved:
-    """Add versions of histories."""
-    catalogue, refusals = tables.catalogue, []
-    for version in command.versions:
-        sandbox, base = tables.sandboxes.get(version.row.sandbox_id), version.base
-        refusals.append(_check(tables, command.lease, sandbox, version))
-        if refusals[-1] or sandbox is None:
-            continue
-        if base is not None:
-            base = catalogue.find_base(base, sandbox.pin) or base
-            if base.reference not in catalogue.rows:
-                catalogue.add(base)
-        parent = "" if base is None else base.reference
-        catalogue.add(replace(version.row, parent=parent, mounted=mounted_by(sandbox.spec)))
-    catalogue.end_lease(command.lease)
-    return HistoriesSaved(tuple(refusals))
+#: Maximum size of all rows, which each control node keeps in memory, and of the rows of one owner.
+HISTORIES_BYTES_MAX, OWNER_HISTORIES_BYTES_MAX = 256 * MIB, 64 * MIB
+_ROW_BYTES: Final = 768
 
 
-def _check(tables: Tables, lease: str, sandbox: SandboxRow | None, version: HistoryVersion) -> str:
-    """Return why a version is refused; empty if it is accepted."""
-    row, catalogue = version.row, tables.catalogue
-    if lease not in catalogue.leases:
-        return HistoriesSaved.AGAIN
-    # A node that was lost must not add steps after the sandbox has left it.
-    place = row.node_id, version.generation
-    if sandbox is None or not is_placed(sandbox) or (sandbox.node_id, sandbox.generation) != place:
-        return "the sandbox is not on this node any more"
-    last = next((each.steps for each in reversed(catalogue.versions(sandbox.id))), NO_STEPS)
-    is_later = row.steps.first == last.first and row.steps.last >= last.last
-    if not (is_later or row.steps.first > last.last):
-        return "the catalogue already has different steps with these numbers"
-    # A sandbox that needs its history for a recovery may use the reserved room too.
-    is_needed = last is not NO_STEPS and sandbox.spec.on_node_loss is OnNodeLoss.RESTORE
-    size_bytes = row.row_bytes + (version.base.row_bytes if version.base else 0)
-    if not catalogue.has_room(row.owner, size_bytes + (0 if is_needed else _RESERVED_BYTES)):
-        return "the cluster cannot record more histories: remove some with `prismctl history rm`"
-    return ""
+class Stream(Struct, frozen=True, array_like=True, gc=False):
+    """The steps that a sandbox has written to one log.
+
+    Attributes:
+        last_step: Set when the sandbox has gone on elsewhere. Later steps in the log do not count.
+    """
+
+    id: str
+    log_id: str
+    generation: int
+    last_step: int | None = None
+
+    def may_have(self, step: int) -> bool:
+        """Return whether a step of this stream would count."""
+        return self.last_step is None or step <= self.last_step
 
 
-def parts(versions: Iterable[SavedRow]) -> list[list[SavedRow]]:
-    """Return the versions of one history by their parts, the oldest first."""
-    return [[*rows] for _, rows in groupby(versions, lambda row: row.steps.first)]
+class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
+    """The history of one sandbox. `id`, `name`, `spec` and `create_ms` are those of the sandbox.
+
+    Attributes:
+        streams: The oldest first.
+        is_open: Whether a node may still write to the last stream.
+        base: The snapshot whose data the logs do not repeat; empty if there is none.
+        pins: The images and the mounts that its steps need.
+        image: The one of these that is the latest image of the sandbox.
+        pulled: The digest of its image, if a node has pulled that from a registry.
+        origin: While the sandbox can be restored: its first `Spec.image` and `Spec.image_object`.
+        expire_ms: When it is removed; 0 while the sandbox exists.
+    """
+
+    id: str
+    name: str
+    owner: str
+    spec: Spec
+    create_ms: int
+    streams: tuple[Stream, ...] = ()
+    is_open: bool = False
+    base: str = ""
+    pins: tuple[str, ...] = ()
+    image: str = ""
+    pulled: str = ""
+    origin: tuple[str, str] = ("", "")
+    expire_ms: int = 0
 
 
-def replica_count(tables: Tables, row: SavedRow) -> int:
-    """Count the replicas of an object on nodes that are not LOST, plus one for an object store."""
-    catalogue, nodes = tables.catalogue, tables.nodes
-    holders = {*catalogue.holders(row), *[row.node_id] * (row.reference in catalogue.awaited)}
-    count = sum(each in nodes and nodes[each].state is not NodeState.LOST for each in holders)
-    store = catalogue.store_of(row)
-    return count + bool(store and store in map(object_store_of, nodes.values()))
+class ResumeHistory(Struct, frozen=True, array_like=True, gc=False, tag=138):
+    """Lets a sandbox that `awaits_history` start. Result: Applied, or Refused.
+
+    Attributes:
+        ends: The id and the `last_step` of each stream that was read; -1 for an empty stream.
+        step: For a sandbox that is restored: the step from which it starts.
+        pin: The snapshot of that step. Empty means that no step has files.
+    """
+
+    sandbox_id: str
+    generation: int
+    ends: tuple[tuple[str, int], ...]
+    step: int = 0
+    pin: str = ""
 
 
-def superseded(tables: Tables, sandbox_id: str) -> list[SavedRow]:
-    """Return the versions of a history that a later version with enough replicas supersedes."""
-    obsolete = []
-    for versions in parts(tables.catalogue.versions(sandbox_id)):
-        best = 0
-        for row in reversed(versions):
-            # Replicas on lost nodes count for the older version, because these nodes can return.
-            kept = len(tables.catalogue.holders(row)) + bool(tables.catalogue.store_of(row))
-            if min(max(kept, 1), row.copies) <= best:
-                obsolete.append(row)
-            best = max(best, replica_count(tables, row))
-    return obsolete
+class DelayHistory(Struct, frozen=True, array_like=True, gc=False, tag=139):
+    """Records what a sandbox that `awaits_history` waits for. Result: Applied.
+
+    Attributes:
+        is_final: All nodes with its steps were removed, so the sandbox fails.
+    """
+
+    sandbox_id: str
+    generation: int
+    message: str
+    is_final: bool = False
 
 
-def _last_usable(tables: Tables, row: SandboxRow) -> SavedRow | None:
-    """Return the latest version from which a sandbox can recover."""
-    catalogue, earlier = tables.catalogue, row.recovery or Recovery()
-    # Steps that an earlier recovery has rolled back are not part of the sandbox's state.
-    start_version = catalogue.rows.get(row.spec.image_object) if row.recovery else None
-    own = [
-        each
-        for each in catalogue.versions(row.id)
-        if each.steps.first >= earlier.next_step
-        or (
-            start_version
-            and each.steps.first == start_version.steps.first
-            and each.steps.files <= earlier.step
+class RemoveHistories(Struct, frozen=True, array_like=True, gc=False, tag=141):
+    """Removes the histories of deleted sandboxes. Result: Applied."""
+
+    sandbox_ids: tuple[str, ...]
+
+
+class HistoryTable:
+    """All histories, and their logs. Only commands may change them."""
+
+    def __init__(self, catalogue: Catalogue, nodes: Mapping[str, NodeRow]) -> None:
+        self._catalogue, self._nodes = catalogue, nodes
+        # Durable.
+        #: By the id of the sandbox, the oldest first.
+        self.rows: dict[str, HistoryRow] = {}
+        self.logs = LogTable(catalogue)
+
+        # Derived.
+        #: The ids of the sandboxes that are placed, and for which `awaits_history` is set.
+        self.awaited: set[str] = set()
+        #: By the id of a log: how many streams it has that histories need, and that are open.
+        self._streams, self._open_streams = Counter[str](), Counter[str]()
+        self._by_owner: dict[str, dict[str, HistoryRow]] = {}
+        self._bytes = Counter[str]()
+
+    def of_owner(self, owner: str) -> Mapping[str, HistoryRow]:
+        """Return the histories of an owner by their ids, the oldest first."""
+        return self._by_owner.get(owner, {})
+
+    def is_written(self, log_id: str) -> bool:
+        """Return whether a sandbox may still add steps to a log."""
+        return self._open_streams[log_id] > 0
+
+    def has_room(self, owner: str, spec: Spec) -> bool:
+        """Return whether the limits allow one more history."""
+        more_bytes = _ROW_BYTES + spec_bytes(spec)
+        return (
+            self._bytes[owner] + more_bytes <= OWNER_HISTORIES_BYTES_MAX
+            and self._bytes.total() + more_bytes <= HISTORIES_BYTES_MAX
         )
-    ]
-    usable = (it for it in reversed(own) if it.steps.files >= 0 and replica_count(tables, it))
-    return next(usable, None)
 
+    def follow(self, row: SandboxRow, owner: str, now_ms: int) -> None:
+        """Update the history of a sandbox after the sandbox was created or has changed."""
+        spec, is_deleted = row.spec, row.state is SandboxState.DELETED
+        old = self.rows.get(row.id)
+        if is_deleted and (old is None or old.expire_ms):
+            return
+        new = old or HistoryRow(row.id, row.name, owner, spec, row.create_ms)
+        if row.recovery is None and not row.restored_revision and row.pin == spec.image_object:
+            new = replace(new, base=new.base or self._choose_base(spec))
+            if spec.on_node_loss is OnNodeLoss.RESTORE:
+                new = replace(new, origin=(spec.image, spec.image_object))
+        if is_placed(row) and not self._is_writing(row, new):
+            key = f"{row.id}.{now_ms:x}.{row.revision:x}"
+            log_id = self.logs.open_stream(
+                key, owner, self._nodes[row.node_id], self._nodes.values(), now_ms
+            )
+            new = replace(new, streams=(*new.streams, Stream(key, log_id, row.generation)))
+        images = map(self._catalogue.image_of, (row.pin, row.restore.pin if row.restore else ""))
+        pins = tuple(filter(None, dict.fromkeys((*new.pins, *images, *mounted_by(spec)))))
+        # The node of a LOST sandbox can return with it.
+        is_open = bool(new.streams) and (is_placed(row) or row.state is SandboxState.LOST)
+        new = replace(new, spec=spec, pins=pins, is_open=is_open)
+        if row.pin:
+            new = replace(new, image=self._catalogue.image_of(row.pin))
+        if is_deleted:
+            new = replace(new, origin=("", ""), expire_ms=now_ms + spec.history_ms)
+        if new != old:
+            self.put(new, now_ms)
+        self.index(row)
 
-def roll_back(tables: Tables, row: SandboxRow, cause: str, why: str) -> SandboxRow:
-    """Roll a sandbox back to its latest available step, from which its next placement starts."""
-    catalogue, earlier = tables.catalogue, row.recovery or Recovery()
-    changes: dict[str, object] = {}
-    if row.restore is not None:
-        changes = {"restore": None, "failed_restore": FailedRestore(row.restore.revision, why)}
-    step = earlier.step
-    if (version := _last_usable(tables, row)) is not None:
-        step = version.steps.files
-        name = add_owner(version.owner, SNAPSHOT + step_name(row.id, step))
-        spec = replace(row.spec, image=name, image_object=version.reference, memory_format="")
-        changes |= {"spec": tables.intern(spec), "pin": version.reference}
-    steps = (*earlier.earlier_steps, earlier.step) if row.recovery else ()
-    if len(steps) > _EARLIER_STEPS_MAX:
-        steps = min(steps[:2]), *steps[2:]
-    recovery = Recovery(step, cause, why, catalogue.next_step(row.id), earlier.count + 1, steps)
-    return tables.update_sandbox(row, recovery=recovery, **changes)
+    def index(self, row: SandboxRow) -> None:
+        """Update `awaited` for a sandbox."""
+        is_awaited = row.awaits_history and row.state is SandboxState.SCHEDULED
+        (self.awaited.add if is_awaited else self.awaited.discard)(row.id)
 
+    def _is_writing(self, row: SandboxRow, history: HistoryRow) -> bool:
+        return any(
+            it.generation == row.generation and self.logs.rows[it.log_id].writer == row.node_id
+            for it in history.streams[-1:]
+        )
 
-def needs_earlier_step(tables: Tables, row: SandboxRow) -> bool:
-    """Return whether a sandbox's start version is lost, but an earlier version is usable."""
-    version = tables.catalogue.rows.get(row.pin)
-    if row.recovery is None or version is None or replica_count(tables, version):
-        return False
-    return row.start_count == 1 and not row.ready_ms and _last_usable(tables, row) is not None
+    def _choose_base(self, spec: Spec) -> str:
+        start = self._catalogue.rows.get(spec.image_object)
+        if start is None or not start.is_snapshot or spec.memory_format:
+            return ""
+        if start.kind is Kind.SNAPSHOT and start.is_durable:
+            return start.reference
+        # Temporary snapshots are too many to keep, but have the lower layers of their source.
+        source = self.rows.get(start.sandbox_id)
+        return "" if source is None else source.base
 
+    def note_image(self, row: SandboxRow, digest: str, now_ms: int) -> None:
+        """Record the digest of a tag that a sandbox's node has pulled."""
+        history = self.rows.get(row.id)
+        if history is None or not history.is_open or row.spec.image_object:
+            return
+        if history.pulled != digest:
+            self.put(replace(history, pulled=digest), now_ms)
+        log = self.logs.rows[history.streams[-1].log_id]
+        if len(log.images) < log.streams and all(it.digest != digest for it in log.images):
+            self.logs.put(replace(log, images=(*log.images, PulledImage(digest, row.spec.image))))
 
-def roll_back_further(tables: Tables) -> None:
-    """After a node loss, choose earlier steps for PENDING sandboxes whose step has no replica."""
-    waiting = map(tables.sandboxes.__getitem__, tables.by_state[SandboxState.PENDING])
-    for row in sorted((it for it in waiting if it.recovery), key=lambda it: it.create_revision):
-        version = tables.catalogue.rows.get(row.pin)
-        if row.recovery and version is not None and not replica_count(tables, version):
-            roll_back(tables, row, row.recovery.cause, row.recovery.message)
+    def put(self, row: HistoryRow, now_ms: int) -> None:
+        """Add or replace a history."""
+        old = self.rows.get(row.id)
+        self.rows[row.id] = self._by_owner.setdefault(row.owner, {})[row.id] = row
+        self._count(row, 1)
+        self._catalogue.keep_for_history(row.owner, (row.base, *row.pins), ())
+        self._catalogue.pin(row.origin[1])
+        if old is not None:
+            self._release(old, now_ms)
+
+    def remove(self, rows: Iterable[HistoryRow], now_ms: int) -> None:
+        """Remove histories. A log goes with its last history."""
+        for row in rows:
+            del self.rows[row.id], self._by_owner[row.owner][row.id]
+            self._release(row, now_ms)
+            if not self._by_owner[row.owner]:
+                del self._by_owner[row.owner], self._bytes[row.owner]
+
+    def _release(self, row: HistoryRow, now_ms: int) -> None:
+        self._count(row, -1)
+        self._catalogue.keep_for_history(row.owner, (), (row.base, *row.pins))
+        self._catalogue.unpin(row.origin[1])
+        for log_id in dict.fromkeys(it.log_id for it in row.streams):
+            if not self._streams[log_id]:
+                del self._streams[log_id], self._open_streams[log_id]
+                self.logs.release(log_id, now_ms)
+
+    def _count(self, row: HistoryRow, sign: int) -> None:
+        self._bytes[row.owner] += sign * (_ROW_BYTES + spec_bytes(row.spec))
+        for stream in row.streams:
+            self._streams[stream.log_id] += sign
+        if row.is_open:
+            self._open_streams[row.streams[-1].log_id] += sign

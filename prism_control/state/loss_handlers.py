@@ -5,7 +5,7 @@ Messages written here are part of the replicated state; see `machine` before you
 
 from __future__ import annotations
 
-from prism_control.state import histories, restores
+from prism_control.state import history_handlers, restores
 from prism_control.state.model import (
     DesiredState,
     SandboxRow,
@@ -61,11 +61,10 @@ def reschedule(
     tables: Tables, row: SandboxRow, state: SandboxState, reason: str, message: str
 ) -> None:
     """Make a sandbox PENDING again, with the next generation."""
-    if row.spec.on_node_loss is OnNodeLoss.RESTORE:
-        row = histories.roll_back(tables, row, reason, message)
-    elif row.restore is not None:
+    if row.restore is not None and row.spec.on_node_loss is not OnNodeLoss.RESTORE:
         # The sandbox starts from scratch, so it has no files to keep.
         row = restores.adopt(tables, row, row.restore)
+    changes = history_handlers.leave_node(tables, row, reason, message)
     tables.update_sandbox(
         row,
         state=state,
@@ -83,4 +82,5 @@ def reschedule(
         acknowledged=False,
         memory_format="",
         saved=None,
+        **changes,
     )

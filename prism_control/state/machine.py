@@ -15,7 +15,6 @@ from prism_contract.limits import PAGE_SIZE_MAX
 from prism_contract.regions import matches
 from prism_control.state import (
     commands,
-    histories,
     node_group_handlers,
     project_handlers,
     volume_handlers,
@@ -24,6 +23,7 @@ from prism_control.state.catalogue import Catalogue
 from prism_control.state.commands import Proposal
 from prism_control.state.events import Event
 from prism_control.state.execution import CHANGED_LIST_BY_COMMAND, execute, find_request
+from prism_control.state.histories import HistoryTable
 from prism_control.state.joining import JoinTable
 from prism_control.state.model import STOPPING_STATES, SandboxRow, SandboxState
 from prism_control.state.moves import MoveRow
@@ -33,7 +33,6 @@ from prism_control.state.node_groups import (
     NodeGroupRow,
 )
 from prism_control.state.nodes import NodeRow
-from prism_control.state.objects import SavedRow
 from prism_control.state.only_copies import OnlyCopies
 from prism_control.state.prefixes import MATCHES_MAX, single_match
 from prism_control.state.projects import (
@@ -489,18 +488,10 @@ class Machine:
         """Return an index of the data that only one node has. Examines all nodes and volumes."""
         return OnlyCopies(self._tables)
 
-    def replica_count(self, row: SavedRow) -> int:
-        """Count the replicas of an object on nodes that are not LOST, and in an object store."""
-        return histories.replica_count(self._tables, row)
-
-    def superseded_versions(self, sandbox_id: str) -> list[SavedRow]:
-        """Return the versions of a history that a later version with enough replicas supersedes."""
-        return histories.superseded(self._tables, sandbox_id)
-
-    def sandbox_exists(self, sandbox_id: str) -> bool:
-        """Return whether a sandbox exists. While it does, its history must not expire."""
-        row = self._tables.sandboxes.get(sandbox_id)
-        return row is not None and row.state is not SandboxState.DELETED
+    @property
+    def histories(self) -> HistoryTable:
+        """The histories of sandboxes, and their logs. Only commands may change them."""
+        return self._tables.histories
 
     def volumes(self) -> list[VolumeRow]:
         """Return all volumes, ordered by name."""

@@ -189,8 +189,9 @@ class Recovery(Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         cause: The reason code for which the sandbox has left its node.
         message: The same reason as a message for users.
-        next_step: The number of the first step after the recovery.
-        count: The number of recoveries, including this one.
+        pin: The snapshot of that step. Empty if the sandbox started from its first image again,
+            or its owner has restored other files since.
+        count: The number of recoveries whose step is chosen.
         earlier_steps: The `step` of the most recent earlier recoveries, the oldest first. If the
             list was shortened, its first item is the lowest step of the omitted recoveries.
     """
@@ -198,7 +199,7 @@ class Recovery(Struct, frozen=True, array_like=True, gc=False):
     step: int = 0
     cause: str = ""
     message: str = ""
-    next_step: int = 0
+    pin: str = ""
     count: int = 0
     earlier_steps: tuple[int, ...] = ()
 
@@ -243,6 +244,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
         recovery: Set if it has recovered from a step of its history.
         wait_reason: NO_SUITABLE_NODE or NODE_GROUP_CANNOT_GROW if `message` describes one of these
             cases; otherwise empty.
+        awaits_history: It must not start before the leader has read where its history ends.
+        next_step: The number of the first step of this generation.
     """
 
     id: str
@@ -283,6 +286,8 @@ class SandboxRow(Struct, frozen=True, array_like=True, gc=False):
     failed_restore: FailedRestore | None = None
     recovery: Recovery | None = None
     wait_reason: str = ""
+    awaits_history: bool = False
+    next_step: int = 0
 
 
 #: The first generation of a sandbox.

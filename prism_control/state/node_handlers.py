@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_control.state import histories
 from prism_control.state.commands import (
     VERSION,
     CordonNode,
@@ -41,7 +40,7 @@ from prism_control.state.model import (
 )
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import CERTIFIED_LABEL, IMAGE_LABEL, NodeRow, NodeState, RuntimeRow
-from prism_control.state.only_copies import OnlyCopies, only_copy_of
+from prism_control.state.only_copies import OnlyCopies, has_last_log, only_copy_of
 from prism_control.state.report_handlers import apply_registration
 from prism_control.state.results import Applied, NodeOk, RefusalKind, Refused
 from prism_control.state.sandbox_handlers import GRACE_MS_DEFAULT, remove
@@ -117,6 +116,7 @@ def register(tables: Tables, command: RegisterNode) -> NodeOk | Refused:
             last_seen_ms=tables.now_ms,
             cordoned=is_leaving or any(each.cordoned for each in earlier_rows),
             drain_ms=max((each.drain_ms for each in earlier_rows), default=0),
+            log_key=command.log_key,
         )
     )
     if previous is None or _offer(previous) != _offer(node):
@@ -195,7 +195,6 @@ def lose(tables: Tables, command: LoseNode) -> Applied:
     tables.put_node(replace(node, state=NodeState.LOST, last_seen_ms=seen_ms))
     for row in tables.placed_on(node.id):
         lose_sandbox(tables, row, NODE_LOST, f"its node {row.node_name!r} was lost", seen_ms)
-    histories.roll_back_further(tables)
     return Applied()
 
 
@@ -349,5 +348,5 @@ def _drop_old_lost_nodes(tables: Tables, node_id: str) -> None:
     for node in list(tables.nodes.values()):
         is_old = node.state is NodeState.LOST and node.last_seen_ms < horizon
         is_kept = node.cordoned or node.name in tables.joining.admissions
-        if is_old and not is_kept and node.id != node_id:
+        if is_old and not is_kept and node.id != node_id and not has_last_log(tables, node):
             tables.drop_node(node)

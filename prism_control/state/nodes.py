@@ -104,6 +104,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
         heartbeat_ms: Heartbeat interval that the node has received.
         last_seen_ms: When a leader last heard from the node, as of the last change of this row.
         drain_ms: If the node is draining: when its remaining sandboxes are deleted; otherwise 0.
+        log_key: The public key with which it signs its logs.
     """
 
     id: str
@@ -122,6 +123,7 @@ class NodeRow(Struct, frozen=True, array_like=True, gc=False):
     last_seen_ms: int
     cordoned: bool = False
     drain_ms: int = 0
+    log_key: bytes = b""
 
     @property
     def is_certified(self) -> bool:

@@ -12,7 +12,6 @@ from msgspec import Struct
 
 from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_control.state.nodes import Inventory
-from prism_control.state.specs import Pairs
 
 _ROW_BYTES: Final = 1024
 
@@ -27,9 +26,6 @@ class Kind(enum.IntEnum):
     PAUSED = 2
     #: A template whose program is already running. The gateway can build it again.
     TEMPLATE = 3
-    #: One saved version of one part of a sandbox's history. A sandbox can start from the files of
-    #: its last step.
-    HISTORY = 4
     #: The files after one step of a history, for the sandboxes that start from them.
     STEP = 5
     #: An image that was imported, committed or built.
@@ -48,33 +44,6 @@ class Kind(enum.IntEnum):
 #: them from garbage collection.
 SANDBOX_OWNED_KINDS: Final = frozenset({Kind.FORK, Kind.PAUSED})
 _TEMPORARY: Final = frozenset({Kind.FORK, Kind.BASE, Kind.BUILD_CACHE})
-
-
-class Steps(Struct, frozen=True, array_like=True, gc=False):
-    """The summary of a version of a history, for lists and for recovery decisions.
-
-    Attributes:
-        first, last, files, commands, failed, with_files, last_exit_code: As in
-            prism.snapshot.v1.HistoryPart. `files` is -1 if no step has saved files.
-        sandbox_name, image, labels, create_ms: The values of the recorded sandbox.
-        keep_ms: How long the history stays after its last version, if the sandbox is gone.
-    """
-
-    first: int = -1
-    last: int = -1
-    files: int = -1
-    commands: int = 0
-    failed: int = 0
-    with_files: int = 0
-    last_exit_code: int | None = None
-    sandbox_name: str = ""
-    image: str = ""
-    labels: Pairs = ()
-    create_ms: int = 0
-    keep_ms: int = 0
-
-
-NO_STEPS: Final = Steps()
 
 
 class SavedRow(Struct, frozen=True, array_like=True, gc=False):
@@ -97,7 +66,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
             it. For an image: the reference of an equal image that `node_id` also has.
         parent: The reference of the object that it needs: the image of a snapshot. Empty: none.
         is_named: Whether `name` still points to it.
-        steps: The summary of a history. Not used for other kinds.
+        stream: For a step: the id of its stream.
         mounted: For a snapshot: the references of the objects that its sandbox had mounted.
     """
 
@@ -118,7 +87,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     previous: str = ""
     parent: str = ""
     is_named: bool = True
-    steps: Steps = NO_STEPS
+    stream: str = ""
     mounted: tuple[str, ...] = ()
 
     @property
@@ -139,7 +108,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def is_listed(self) -> bool:
         """Whether users find it by its name in the lists of snapshots and images."""
-        return self.is_named and self.kind is not Kind.HISTORY and self.kind is not Kind.STEP
+        return self.is_named and self.kind is not Kind.STEP
 
     @property
     def is_cache(self) -> bool:
@@ -159,7 +128,7 @@ class SavedRow(Struct, frozen=True, array_like=True, gc=False):
     @property
     def row_bytes(self) -> int:
         """About how much memory the row takes."""
-        return _ROW_BYTES + len(self.details) + sum(len(a) + len(b) for a, b in self.steps.labels)
+        return _ROW_BYTES + len(self.details)
 
 
 class Lease(Struct, frozen=True, array_like=True, gc=False):
@@ -233,26 +202,6 @@ class FinishSave(Struct, frozen=True, array_like=True, gc=False, tag=131):
     lease: str
     rows: tuple[SavedRow, ...]
     base: SavedRow | None = None
-
-
-class HistoryVersion(Struct, frozen=True, array_like=True, gc=False):
-    """A new version of a history.
-
-    Attributes:
-        generation: The generation of the sandbox when the steps were recorded.
-        base: As in `FinishSave`.
-    """
-
-    generation: int
-    row: SavedRow
-    base: SavedRow | None = None
-
-
-class SaveHistories(Struct, frozen=True, array_like=True, gc=False, tag=135):
-    """Adds versions of histories, and ends their lease. Result: HistoriesSaved."""
-
-    lease: str
-    versions: tuple[HistoryVersion, ...]
 
 
 class EndLeases(Struct, frozen=True, array_like=True, gc=False, tag=132):

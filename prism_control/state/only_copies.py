@@ -12,6 +12,7 @@ from typing import Final
 from prism_contract.downloads import parse_version
 from prism_contract.image_names import BUILD_CACHE_VOLUME, OTHER_DATA, SHARED, SNAPSHOT, split_owner
 from prism_control.state.catalogue import Status
+from prism_control.state.logs import LogRow
 from prism_control.state.node_groups import InstanceState
 from prism_control.state.nodes import NodeRow, NodeState, ReportedObject, object_store_of
 from prism_control.state.objects import Kind
@@ -35,6 +36,7 @@ class OnlyCopies:
     def __init__(self, tables: Tables) -> None:
         self._catalogue = tables.catalogue
         self._nodes = tables.nodes
+        self._logs = tables.histories.logs
         self._sandboxes = tables.sandboxes
         self._unreported = tables.catalogue.unreported()
         #: The local volumes, by the id of their node.
@@ -63,8 +65,18 @@ class OnlyCopies:
             ReportedObject(it.reference) for it in self._unreported if it.node_id == node.id
         )
         losses += sorted(text for each in reported if (text := self._describe_loss(node.id, each)))
+        owners = {log.owner for log in self._logs.held_by(node.id) if self._needs(log, node)}
+        losses += sorted(f"histories{of_project(each.rpartition('.')[0])}" for each in owners)
         more = len(losses[_NAMED_MAX:]) + self._catalogue.unlisted(node.id)
         return [*losses[:_NAMED_MAX], f"{more} more"] if more else losses
+
+    def _needs(self, log: LogRow, node: NodeRow) -> bool:
+        """Return whether steps of a log would be lost with one of its holders."""
+        if not log.is_complete and log.writer == node.id and node.state is not NodeState.LOST:
+            return True
+        return log.store not in self._stores and self._staying.isdisjoint(
+            {*log.holders} - {node.id}
+        )
 
     def _describe_loss(self, node_id: str, item: ReportedObject) -> str:
         """Describe a reported object if it would be lost with the node; otherwise return ""."""
@@ -85,11 +97,9 @@ class OnlyCopies:
             and self._pinning_nodes.get(row.reference, set()) - {node_id, *others}
         )
         is_stored = catalogue.store_of(row) in self._stores
-        if is_stored or row.is_cache or is_covered or not self._staying.isdisjoint(others):
+        is_spare = (row.is_cache or is_covered) and not catalogue.is_kept_for_history(row)
+        if is_stored or is_spare or not self._staying.isdisjoint(others):
             return ""
-        if row.kind is Kind.HISTORY:
-            text = f"history {row.steps.sandbox_name}{of_project(row.owner.rpartition('.')[0])}"
-            return text + (_why_not_counted(self._nodes[others[0]]) if others else "")
         text = _describe(row.name) + ("" if row.is_named else " (still in use)")
         return text + (_why_not_counted(self._nodes[others[0]]) if others else "")
 
@@ -105,6 +115,13 @@ class OnlyCopies:
     def exclude_node(self, node: NodeRow) -> None:
         """Stop counting the replicas on a node, because the node was chosen for removal."""
         self._staying.discard(node.id)
+
+
+def has_last_log(tables: Tables, node: NodeRow) -> bool:
+    """Return whether a LOST node has a log of which no replica can be reached."""
+    alive = {key for key, each in tables.nodes.items() if each.state is not NodeState.LOST}
+    logs = tables.histories.logs.held_by(node.id)
+    return any(not log.store and alive.isdisjoint(log.holders) for log in logs)
 
 
 def is_build_cache(volume: VolumeRow) -> bool:

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 
 from msgspec.structs import replace
 
-from prism_control.state import histories, restores
+from prism_control.state import restores
 from prism_control.state.commands import (
     Report,
     ReportSandboxes,
@@ -33,6 +33,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
     SavedMemory,
+    is_recovering_from_history,
     starts_from_saved_copy,
 )
 from prism_control.state.nodes import NodeRow, NodeState
@@ -53,7 +54,8 @@ from prism_control.state.transitions import (
 #: Temporary reasons of a running sandbox.
 _TEMPORARY_REASONS: Final = frozenset({LIMITS_NOT_HELD, DATA_UNAVAILABLE})
 NODE_FORGOT: Final = "NODE_FORGOT"
-_NODE_REBOOTED: Final = "NODE_REBOOTED"
+#: The reasons for which a node ends a sandbox that is then restored, and what the node has done.
+_CRASHES: Final = {"NODE_REBOOTED": "was rebooted", "PROCESS_LOST": "has lost its processes"}
 #: Maximum length of a message from an agent, so that rows stay small.
 _MESSAGE_LENGTH_MAX: Final = 500
 #: The highest `start_count` that is accepted from a report. Later counts must still fit into
@@ -111,6 +113,8 @@ def _report(tables: Tables, node_id: str, report: Report) -> None:
     row = tables.sandboxes.get(report.sandbox_id)
     if row is None or row.node_id != node_id or row.generation != report.generation:
         return
+    if row.spec.history_ms and report.image_digest and not report.restored_start:
+        tables.histories.note_image(row, report.image_digest, tables.now_ms)
     if row.restore is not None and report.start_count >= row.start_count:
         row = restores.settle(tables, row, row.restore, report)
     if report.start_count > row.start_count and row.saved is not None:
@@ -188,9 +192,16 @@ def _lease_expired(row: SandboxRow, report: Report) -> bool:
     return report.reason == LEASE_EXPIRED and row.spec.reschedules and is_meant_to_run(row)
 
 
-def _must_recover_after_reboot(row: SandboxRow, report: Report) -> bool:
+def _must_recover_after_crash(row: SandboxRow, report: Report) -> bool:
     is_restored = row.spec.on_node_loss is OnNodeLoss.RESTORE
-    return report.reason == _NODE_REBOOTED and is_restored and is_meant_to_run(row)
+    return report.reason in _CRASHES and is_restored and is_meant_to_run(row)
+
+
+def _must_repeat_recovery(row: SandboxRow, report: Report) -> bool:
+    """Return whether a sandbox lacked its data, or was preempted, before it could start again."""
+    if row.state is SandboxState.STOPPING_TO_QUEUE:
+        return row.awaits_history or (row.recovery is not None and not row.ready_ms)
+    return report.reason == DATA_UNAVAILABLE and is_recovering_from_history(row)
 
 
 def _is_saved(row: SandboxRow, report: Report) -> bool:
@@ -258,10 +269,6 @@ def _record_leaving(tables: Tables, row: SandboxRow, report: Report, state: Sand
 
 def _record_end(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
     """Record that a sandbox has ended. The agent's reason, if any, replaces the row's."""
-    has_failed = state is SandboxState.FAILED and is_meant_to_run(row)
-    if has_failed and row.recovery and histories.needs_earlier_step(tables, row):
-        reschedule(tables, row, SandboxState.PENDING, row.recovery.cause, row.recovery.message)
-        return
     if (
         state is SandboxState.DELETED
         and not report.reason
@@ -341,11 +348,16 @@ def _start_elsewhere(tables: Tables, row: SandboxRow, report: Report, state: San
     reschedule(tables, row, SandboxState.PENDING, LEASE_EXPIRED, message)
 
 
-def _recover_after_reboot(
+def _recover_after_crash(
     tables: Tables, row: SandboxRow, report: Report, state: SandboxState
 ) -> None:
-    message = f"its node {row.node_name!r} was rebooted"
-    reschedule(tables, row, SandboxState.PENDING, _NODE_REBOOTED, message)
+    message = f"its node {row.node_name!r} {_CRASHES[report.reason]}"
+    reschedule(tables, row, SandboxState.PENDING, report.reason, message)
+
+
+def _repeat_recovery(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
+    message = row.preemption if row.recovery is None else row.recovery.message
+    reschedule(tables, row, SandboxState.PENDING, row.interrupted_by, message)
 
 
 def _recover_lost(tables: Tables, row: SandboxRow, report: Report, state: SandboxState) -> None:
@@ -437,7 +449,8 @@ _RULES: Final[Mapping[_ReportKind, Sequence[tuple[_Condition | None, _Action]]]]
     _ReportKind.ENDED: [
         (_state_in(SandboxState.STOPPING_TO_RESCHEDULE), _move),
         (_lease_expired, _start_elsewhere),
-        (_must_recover_after_reboot, _recover_after_reboot),
+        (_must_recover_after_crash, _recover_after_crash),
+        (_must_repeat_recovery, _repeat_recovery),
         (_is_saved, _record_saved),
         (_OTHERWISE, _record_end),
     ],

@@ -50,5 +50,6 @@ def adopt(tables: Tables, row: SandboxRow, restore: Restore, **changes: object) 
         image_digest="" if image is None else image.id,
         restore=None,
         restored_revision=restore.revision,
+        recovery=row.recovery and replace(row.recovery, pin=""),
         **changes,
     )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from typing import ClassVar, Final, TypeAlias
+from typing import Final, TypeAlias
 
 from msgspec import Struct
 
@@ -107,15 +107,6 @@ class Leased(Struct, frozen=True, gc=False):
     lease: str
 
 
-class HistoriesSaved(Struct, frozen=True, gc=False):
-    """For each version of a history: why it was refused; empty means that it was added."""
-
-    #: A refusal after which the node may offer the same steps again.
-    AGAIN: ClassVar[str] = "the leader has changed meanwhile"
-
-    refusals: tuple[str, ...]
-
-
 class Created(Struct, frozen=True, array_like=True, gc=False, tag=3):
     """The stored result of a create, from which the first answer can be rebuilt.
 
@@ -150,9 +141,7 @@ class Created(Struct, frozen=True, array_like=True, gc=False, tag=3):
 
 #: The result of a user's command.
 UserResult: TypeAlias = Ok | Refused
-Result: TypeAlias = (
-    Ok | Refused | GangOk | NodeOk | ProjectOk | Assigned | Leased | HistoriesSaved | Applied
-)
+Result: TypeAlias = Ok | Refused | GangOk | NodeOk | ProjectOk | Assigned | Leased | Applied
 
 
 class RequestRow(Struct, frozen=True, array_like=True, gc=False):

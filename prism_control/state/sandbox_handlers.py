@@ -33,6 +33,7 @@ from prism_control.state.model import (
     SandboxState,
     has_saved_memory,
     is_placed,
+    is_recovering_from_history,
     is_waiting,
     new_sandbox,
     starts_from_saved_copy,
@@ -90,6 +91,9 @@ def create(tables: Tables, command: CreateSandbox) -> Ok | Refused:
             return refused
     if (refused := check_row_bytes(tables, project, ROW_BYTES + spec_bytes(spec))) is not None:
         return refused
+    if spec.history_ms and not tables.histories.has_room(tables.image_owner(project), spec):
+        text = "the cluster cannot record more histories: remove some with `prismctl history rm`"
+        return Refused(RefusalKind.QUOTA_EXCEEDED, text, "spec.history")
     if spec.secrets:
         refused = check_secrets(tables, spec)
         if refused is not None:
@@ -131,6 +135,9 @@ def stop(tables: Tables, command: StopSandbox) -> Ok | Refused:
     state = next_state(row.state, Cause.STOP)
     if state is None:
         return wrong_state(row, "stopped")
+    if row.awaits_history or (is_recovering_from_history(row) and not row.ready_ms):
+        text = f"sandbox {row.name!r} has not started on its new node yet: stop it when it runs"
+        return Refused(RefusalKind.WRONG_STATE, text, "sandbox")
     if starts_from_saved_copy(row) or not is_placed(row):
         text = f"sandbox {row.name!r} has lost its node: resume it, and stop it when it runs"
         return Refused(RefusalKind.WRONG_STATE, text, "sandbox")

@@ -108,6 +108,7 @@ def fall_back_on_copy(tables: Tables, row: SandboxRow, message: str) -> bool:
         claimed_node_id="",
         acknowledged=False,
         end_ms=0 if is_queued else row.end_ms,
+        awaits_history=bool(row.spec.history_ms),
     )
     return True
 

@@ -21,7 +21,9 @@ from msgspec.structs import force_setattr, replace
 
 from prism_contract.errors import PrismError
 from prism_control.state.commands import VERSION
+from prism_control.state.histories import HistoryRow
 from prism_control.state.joining import Admission, JoinToken
+from prism_control.state.logs import LogRow
 from prism_control.state.model import PlacementRefusal, SandboxRow
 from prism_control.state.moves import MoveRow
 from prism_control.state.node_groups import InstanceRow, NodeGroupRow
@@ -87,6 +89,8 @@ class SnapshotView(Struct, frozen=True):
     stored: Sequence[StoredCopy] = ()
     uploads: Sequence[Folder] = ()
     garbage: Sequence[Folder] = ()
+    logs: Sequence[LogRow] = ()
+    histories: Sequence[HistoryRow] = ()
 
 
 class Header(Struct, frozen=True, array_like=True):
@@ -132,6 +136,8 @@ _ROWS: Final[dict[int, tuple[str, type[Struct]]]] = {
     38: ("series", Series),
     39: ("awaited", ReportedObject),
     40: ("moves", MoveRow),
+    41: ("logs", LogRow),
+    42: ("histories", HistoryRow),
 }
 
 

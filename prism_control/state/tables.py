@@ -33,6 +33,7 @@ from prism_control.state.events import (
     VolumeChanged,
     VolumeRemoved,
 )
+from prism_control.state.histories import HistoryTable
 from prism_control.state.joining import JoinTable
 from prism_control.state.model import (
     HOLDS_ALL_RESOURCES,
@@ -53,7 +54,7 @@ from prism_control.state.search import CreationOrder, SandboxFilter
 from prism_control.state.secrets import RegistryLogin, SecretRow
 from prism_control.state.sizes import ROW_BYTES, spec_bytes
 from prism_control.state.snapshot import SnapshotView
-from prism_control.state.specs import Spec, may_be_rescheduled
+from prism_control.state.specs import OnNodeLoss, Spec, may_be_rescheduled
 from prism_control.state.tokens import OPERATOR, TokenRow, TokenTable
 from prism_control.state.usage import UsageTable
 from prism_control.state.volumes import VolumeRow
@@ -110,6 +111,7 @@ class Tables:
         self.secrets: dict[str, SecretRow] = {}
         self.usage = UsageTable()
         self.catalogue = Catalogue()
+        self.histories = HistoryTable(self.catalogue, self.nodes)
         #: By id, in the order of their beginning.
         self.moves: dict[str, MoveRow] = {}
 
@@ -277,6 +279,8 @@ class Tables:
         """
         self._emit(SandboxChanged(row, None))
         self._add(row, index)
+        if row.spec.history_ms:
+            self.histories.follow(row, self.image_owner(row.project), self.now_ms)
         return row
 
     def update_sandbox(self, row: SandboxRow, **changes: object) -> SandboxRow:
@@ -291,8 +295,8 @@ class Tables:
         self._emit(SandboxChanged(updated, row))
         self.sandboxes[updated.id] = updated
         self._reindex(row, updated)
-        if updated.state is SandboxState.DELETED and row.state is not updated.state:
-            self.catalogue.keep_history(row.id, self.now_ms)
+        if row.spec.history_ms:
+            self.histories.follow(updated, self.image_owner(row.project), self.now_ms)
         if row.spec.volumes and is_placed(row) and not is_placed(updated):
             self._release_volumes(row)
         if self.moves:
@@ -324,7 +328,9 @@ class Tables:
         The node keeps that data for it from then on, whatever happens to the snapshot.
         """
         snapshot = self.catalogue.rows.get(row.pin)
-        if snapshot is None or not snapshot.is_snapshot or may_be_rescheduled(row.spec):
+        if snapshot is None or not snapshot.is_snapshot:
+            return False
+        if may_be_rescheduled(row.spec) and row.spec.on_node_loss is not OnNodeLoss.RESTORE:
             return False
         is_origin_node = snapshot.node_id == row.node_id and row.pin in self.catalogue.awaited
         has_all = is_origin_node or row.node_id in self.catalogue.holders(snapshot)
@@ -546,6 +552,8 @@ class Tables:
             stored=tuple(self.catalogue.stored.copies.values()),
             uploads=tuple(self.catalogue.stored.uploads.values()),
             garbage=tuple(self.catalogue.stored.garbage.values()),
+            logs=tuple(self.histories.logs.rows.values()),
+            histories=tuple(self.histories.rows.values()),
         )
 
     def load(self, view: SnapshotView) -> None:
@@ -558,11 +566,17 @@ class Tables:
         self.catalogue.load(view.saved, view.leases, view.series, view.node_reports)
         self.catalogue.awaited = {each.reference for each in view.awaited}
         self.catalogue.stored.load(view.stored, view.uploads, view.garbage)
+        for log in view.logs:
+            self.histories.logs.put(log)
+        for history in view.histories:
+            self.histories.put(replace(history, spec=self.intern(history.spec)), self.now_ms)
         for project in view.projects:
             self._load_project(project)
         for row in view.sandboxes:
             self.intern(row.spec)
             self._add(row, self.project_indexes[row.project])
+            if row.awaits_history:
+                self.histories.index(row)
         deleted = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
         deleted.sort(key=attrgetter("revision"))
         self.tombstones.extend(row.id for row in deleted)

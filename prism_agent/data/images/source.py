@@ -45,6 +45,9 @@ class ImageSource(Protocol):
             ImageError: The image cannot be used.
         """
 
+    async def complete(self, image: Image, on_progress: Callable[[PullProgress], None]) -> None:
+        """Get all data of a result of `pull` that this node lacks. Raises a PrismError."""
+
 
 class HostImage:
     """Provides only the image `host`.
@@ -69,6 +72,9 @@ class HostImage:
         """Raise an ImageUnusableError."""
         raise ImageUnusableError(f"image {reference}: this node only has the image `host`")
 
+    async def complete(self, image: Image, on_progress: Callable[[PullProgress], None]) -> None:
+        """Do nothing, because the image `host` is complete."""
+
 
 class NodeImages(HostImage):
     """Provides the image `host` and the images of a store."""
@@ -88,6 +94,11 @@ class NodeImages(HostImage):
     async def pull(self, reference: str, on_progress: Callable[[PullProgress], None]) -> Image:
         """Fetch an image from its registry."""
         return await self._store.pull(reference, on_progress)
+
+    async def complete(self, image: Image, on_progress: Callable[[PullProgress], None]) -> None:
+        """Get all data of an image that this node lacks."""
+        if image.digest:
+            await self._store.complete(image, on_progress)
 
 
 def names_to_report(store: ImageStore, snapshots: Callable[[], list[str]] = list) -> list[str]:

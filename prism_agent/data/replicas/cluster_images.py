@@ -127,6 +127,10 @@ class ClusterImages:
                 return found
             raise
 
+    async def complete(self, image: Image, on_progress: Callable[[PullProgress], None]) -> None:
+        """Get all data of an image that this node lacks."""
+        await self._images.complete(image, on_progress)
+
     async def wait_for_pin(self, name: str, digest: str, on_progress: OnProgress) -> None:
         """Ask the leader to pin the object behind a mounted name. Runs until cancelled.
 

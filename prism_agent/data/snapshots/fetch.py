@@ -80,7 +80,7 @@ class SnapshotFetcher:
         offers |= self._offers.copy()
         # The leader sends only what the sandboxes of this node refer to.
         used, failed = self._layers_in_use(), list[Source]()
-        in_use = {it.name for it in incomplete if it.mounted in used}
+        in_use = {it.name for it in incomplete if it.blobs in used}
         names = [name for name in reversed(offers) if blob_id in offers[name][0]]
         names.sort(key=lambda name: name not in self._arriving and name not in in_use)
         for name in names[:_ASKED_SNAPSHOTS_MAX]:
@@ -116,9 +116,7 @@ class SnapshotFetcher:
                 for name in self._offers.keys() - incomplete.keys() - self._arriving:
                     del self._offers[name]
                 used = self._layers_in_use() if incomplete else ()
-                wanted = {
-                    name for name, each in incomplete.items() if (each.mounted or None) in used
-                }
+                wanted = {name for name, each in incomplete.items() if (each.blobs or None) in used}
                 for name in sorted((wanted & previously_wanted) - loading):
                     loading.add(name)
                     group.create_task(load(incomplete[name]))
@@ -175,7 +173,7 @@ class SnapshotFetcher:
         layers = self._store.layers
         if not snapshot.has_disk and layers_digest(snapshot.blobs) != found.content_digest:
             raise _described_wrongly(snapshot)
-        await layers.prepare(snapshot.mounted)
+        await layers.prepare(snapshot.blobs)
         if snapshot.is_machine:
             layers.prefetch_memory(snapshot.blobs[0])
         # Fetch everything now if the sources may disappear: another region sends only to a waiting

@@ -46,12 +46,13 @@ def read_tables(disk: int, inodes_max: int) -> Tables | None:
     except OSError:
         return None
     try:
-        return _read(device, inodes_max) if os.fstat(device).st_rdev == number else None
+        return read_device(device, inodes_max) if os.fstat(device).st_rdev == number else None
     finally:
         os.close(device)
 
 
-def _read(device: int, inodes_max: int) -> Tables | None:
+def read_device(device: int, inodes_max: int) -> Tables | None:
+    """Like `read_tables`, for a descriptor of the block device."""
     os.posix_fadvise(device, 0, 0, os.POSIX_FADV_RANDOM)
     superblock = _SUPERBLOCK.unpack(os.pread(device, _SUPERBLOCK.size, _SUPERBLOCK_OFFSET))
     inodes, block_log, per_group, magic, inode_bytes, features, ro_compat_features, group_bytes = (

@@ -94,7 +94,7 @@ def encode(changes: Sequence[Change], tree: Tree) -> Encoded:
     Raises:
         ValueError: Its files are too many or too large.
     """
-    first, data = _manifest(changes), _data_chunk_sizes(changes)
+    first, data = _manifest(changes), data_chunk_sizes(changes)
     positions, end = dict[bytes, int](), sum(map(len, first))
     for chunk, size in data.items():
         positions[chunk], end = end, end + size
@@ -114,14 +114,19 @@ def encode_files(changes: Sequence[Change]) -> tuple[bytes, list[bytes]]:
     Only the manifest's chunks count as content. Raises a ValueError like `encode`.
     """
     first = _manifest(changes)
-    return _index(first, _data_chunk_sizes(changes), [], sum(map(len, first)), 0, b""), first
+    return _index(first, data_chunk_sizes(changes), [], sum(map(len, first)), 0, b""), first
 
 
 def _manifest(changes: Sequence[Change]) -> list[bytes]:
+    return _split_into_chunks(encode_manifest(changes))
+
+
+def encode_manifest(changes: Sequence[Change]) -> bytes:
+    """Return the manifest of a layer. Raises a ValueError like `encode`."""
     frames = b"".join(_SIZE.pack(len(each)) + each for each in _frames(changes))
     if _SIZE.size + len(frames) > MANIFEST_BYTES_MAX:
         raise ValueError("it has too many files")
-    return _split_into_chunks(_SIZE.pack(len(frames)) + frames)
+    return _SIZE.pack(len(frames)) + frames
 
 
 def _frames(changes: Sequence[Change]) -> Iterator[bytes]:
@@ -147,7 +152,8 @@ def _frames(changes: Sequence[Change]) -> Iterator[bytes]:
     yield from _frames(changes[half:])
 
 
-def _data_chunk_sizes(changes: Sequence[Change]) -> dict[bytes, int]:
+def data_chunk_sizes(changes: Sequence[Change]) -> dict[bytes, int]:
+    """Return the sizes of the chunks with the data of a layer's files, by their digests."""
     files = (file for change in changes for file in change.directory.files.values())
     return {piece.chunk: piece.chunk_bytes for file in files for piece in file.pieces}
 
@@ -219,9 +225,18 @@ def read_manifest(blob: Blob, size_bytes_max: int = MANIFEST_BYTES_MAX) -> list[
             parts.append(chunk[offset : offset + part_bytes])
         return b"".join(parts)
 
+    return _decode(read)
+
+
+def decode_manifest(data: bytes) -> list[Change]:
+    """Undo `encode_manifest`. Raises a ValueError like `read_manifest`."""
+    return _decode(lambda start, size: data[start : start + size])
+
+
+def _decode(read: Callable[[int, int], bytes]) -> list[Change]:
     try:
         return _join(_read_frames(read))
-    except (IndexError, msgspec.MsgspecError) as error:
+    except (IndexError, RecursionError, struct.error, msgspec.MsgspecError) as error:
         raise ValueError(f"its manifest is damaged: {error}") from None
 
 

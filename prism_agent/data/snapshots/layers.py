@@ -22,9 +22,9 @@ from prism_agent.data.images.loading import fetch_all, fetch_first_reads
 from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.snapshots.filling import files_needed_on_disk, fill, new_disk
 from prism_agent.data.snapshots.machines import SavedBlob, fetch_memory, save_machine
-from prism_agent.data.snapshots.saving import Level, Saved, Saver, describe, read_level
+from prism_agent.data.snapshots.saving import Level, Saved, Saver, describe, read_level, save_tree
 from prism_agent.data.snapshots.snapshot import SourceDisk
-from prism_agent.data.snapshots.tree import Piece, Tree, changed_files, memory_bytes_of
+from prism_agent.data.snapshots.tree import Piece, Tree, memory_bytes_of
 from prism_agent.storage.directory import sync_path
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.fairness import SharedSlots
@@ -60,7 +60,7 @@ class SnapshotLayers:
         #: For each block of `offered`: the blobs, and their sources.
         self._offers: list[tuple[Sequence[str], Sequence[Source]]] = []
         self.files = LayerFiles(directory / "unpacked", self.chunks, self.fetcher)
-        self.disks, self._marker_directory = Disks(templates), marker_directory
+        self.disks, self.marker_directory = Disks(templates), marker_directory
         self._loaders = ThreadPoolExecutor(_LOADERS_MAX, "layer-loader")
         self._readers = ThreadPoolExecutor(_SAVES_MAX, "layer-saver")
         self._load_turns = SharedSlots(_LOADERS_MAX // 2)
@@ -144,7 +144,7 @@ class SnapshotLayers:
                 del self._savers[key]
             else:
                 referenced.update(saver.blobs)
-                size += saver.memory_bytes
+                size += saver.reader.memory_bytes
         directories = {}
         with self._lock:
             for blob_id in self._present - referenced - self._pin_counts.keys():
@@ -296,26 +296,9 @@ class SnapshotLayers:
                 sizes[key[0]] = max(sizes.get(key[0], 0), size_bytes)
         return level
 
-    def describe(self, blobs: Sequence[str]) -> Saved:
-        """Return the `Saved` that describes existing layers. Raises the errors of `tree`."""
-        levels = [self._level(tuple(blobs[: end + 1])) for end in range(len(blobs))]
-        return describe(levels, levels) if levels else Saved((), 0, 0, (), False)
-
-    def changed_paths(self, key: str, old: Sequence[str], new: Sequence[str]) -> Iterator[bytes]:
-        """Return `changed_files` for two lists of layers of a disk. Raises like `tree`.
-
-        The disk's saver caches the new tree for the next call, because a busy node would evict it
-        from the shared cache.
-        """
-        if old == new:
-            return iter(())
-        saver = self._savers.get(key, (None,))[0]
-        if saver is None:
-            return changed_files(self.tree(old), self.tree(new))
-        before = saver.compared[1] if saver.compared[0] == old else self.tree(old)
-        is_latest = saver.blobs == [*new] and new
-        saver.compared = new, saver.levels[-1].tree if is_latest else self.tree(new)
-        return changed_files(before, saver.compared[1])
+    def levels(self, blobs: Sequence[str]) -> list[Level]:
+        """Return the given layers with their trees. Raises the errors of `tree`."""
+        return [self._level(tuple(blobs[: end + 1])) for end in range(len(blobs))]
 
     def read(self, blobs: Sequence[str], piece: Piece) -> bytes:
         """Return a piece of a file in some layers. Blocking. Raises an OSError."""
@@ -377,25 +360,60 @@ class SnapshotLayers:
         def save() -> Saved:
             nonlocal saver
             if saver is None:
-                base = (source.layers[: end + 1] for end in range(len(source.layers)))
-                saver = Saver(self.chunks, source.key, [*map(self._level, base)])
-            saved = saver.save(source, self._marker_directory, hold, check_space)
-            for end, level in enumerate(saver.levels, 1):
-                self._cache_level(tuple(saver.blobs[:end]), level)
+                saver = Saver(self.chunks, source.key, self.levels(source.layers))
+            saved = saver.save(source, self.marker_directory, hold, check_space)
+            self._cache_levels(saver.levels)
             return saved
 
         for blob_id in (*source.layers, *(saver.blobs if saver else ())):
             hold(blob_id)
         if saver is None:
             self._loaders.submit(self.files.prepare)
+        try:
+            saved = await self.run_save(owner, save, source.stop)
+        finally:
+            self._savers.pop(source.key, None)
+            if saver is not None and saver.reader.memory_bytes:
+                self._savers[source.key] = saver, time.monotonic()
+        self._complete_blobs.update(blob_id for blob_id, _ in saved.layers)
+        return saved
+
+    def _cache_levels(self, levels: Sequence[Level]) -> None:
+        for end, level in enumerate(levels, 1):
+            self._cache_level(tuple(each.blob for each in levels[:end]), level)
+
+    async def run_save(
+        self, owner: str, work: Callable[[], _Result], stop: threading.Event
+    ) -> _Result:
+        """Read a disk in a thread, in the turn of a project. A cancellation sets `stop`."""
         async with self._save_turns.turn(owner):
-            saving = asyncio.get_running_loop().run_in_executor(self._readers, save)
-            try:
-                saved = await join_thread(saving, source.stop.set)
-            finally:
-                self._savers.pop(source.key, None)
-                if saver is not None and saver.memory_bytes:
-                    self._savers[source.key] = saver, time.monotonic()
+            saving = asyncio.get_running_loop().run_in_executor(self._readers, work)
+            return await join_thread(saving, stop.set)
+
+    async def save_tree(
+        self,
+        tree: Tree,
+        lower: Sequence[str],
+        others: Sequence[str],
+        read: Callable[[Sequence[bytes]], Iterable[bytes]],
+        owner: str,
+        hold: Callable[[str], None],
+    ) -> Saved:
+        """Store files as layers; see `saving.save_tree`. `hold` is from `holding`."""
+
+        def save() -> Saved:
+            earlier = self.levels(lower)
+            levels = save_tree(self.chunks, tree, earlier, self.levels(others), read, hold)
+            self._cache_levels(levels)
+            return describe(levels, earlier) if levels else Saved((), 0, 0, (), False)
+
+        for blob_id in (*lower, *others):
+            hold(blob_id)
+        self._loaders.submit(self.files.prepare)
+        async with self._load_turns.turn(owner):
+            saved = await join_thread(
+                asyncio.get_running_loop().run_in_executor(self._loaders, save)
+            )
         self._complete_blobs.update(blob_id for blob_id, _ in saved.layers)
         return saved
 
@@ -418,7 +436,7 @@ class SnapshotLayers:
             self.chunks,
             source,
             earlier,
-            self._marker_directory,
+            self.marker_directory,
             hold,
             check,
             with_memory,

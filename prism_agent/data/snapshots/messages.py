@@ -8,7 +8,7 @@ from prism_agent.data.chunks.store import ID
 from prism_agent.data.snapshots.snapshot import Snapshot, layers_digest
 from prism_agent.storage.journal import boot_id
 from prism_contract.errors import InvalidArgumentError
-from prism_contract.limits import DISK_BYTES_MAX, HISTORY_PACKS_MAX, SNAPSHOT_LAYERS_MAX
+from prism_contract.limits import DISK_BYTES_MAX, SNAPSHOT_LAYERS_MAX
 from prism_contract.names import generate_id
 
 
@@ -47,7 +47,6 @@ def to_proto(snapshot: Snapshot) -> snapshot_pb2.Snapshot:
         hole_bytes=snapshot.hole_bytes,
         added_bytes=snapshot.added_bytes,
         added_to=snapshot.added_to,
-        history=snapshot_pb2.HistoryPart.FromString(snapshot.history) if snapshot.history else None,
         content_digest="" if snapshot.has_disk else layers_digest(snapshot.blobs),
     )
 
@@ -64,10 +63,8 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         )
     blobs = [each.blob for each in proto.layers]
     is_valid = all(map(ID.fullmatch, blobs)) and len(set(blobs)) == len(blobs)
-    is_valid &= not proto.is_machine or (len(blobs), proto.history.packs) == (1, 0)
-    packs = proto.history.packs
-    is_valid &= 0 <= packs <= HISTORY_PACKS_MAX
-    if not is_valid or not 0 <= len(blobs) - packs <= SNAPSHOT_LAYERS_MAX:
+    is_valid &= not proto.is_machine or len(blobs) == 1
+    if not is_valid or len(blobs) > SNAPSHOT_LAYERS_MAX:
         raise InvalidArgumentError(
             "snapshot.layers: a blob id is invalid, or there are too many layers",
             field="snapshot.layers",
@@ -103,7 +100,6 @@ def from_proto(proto: snapshot_pb2.Snapshot, image_object: str = "") -> Snapshot
         needs_disk=proto.needs_disk,
         hole_bytes=proto.hole_bytes,
         is_partial=bool(blobs),
-        pack_count=packs,
     )
 
 

@@ -4,13 +4,14 @@ import contextlib
 import errno
 import os
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_agent.data.chunks.blob import INDEX, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore
 from prism_agent.data.disks.disk import Disks, mount_again, wait_until_released
+from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.disks.freeze import recording_freeze
 from prism_agent.data.snapshots import layer
 from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX, Budget
@@ -108,16 +109,10 @@ class Saver:
     """
 
     def __init__(self, chunks: ChunkStore, key: str, base: Sequence[Level]) -> None:
-        self._chunks, self._key = chunks, key
-        self._base: Tree = base[-1].tree if base else {}
-        #: The layers of the last save. They have the chunks of all files in `_known`.
+        self._chunks = chunks
+        #: The layers of the last save. They have the chunks of all files that `reader` knows.
         self.levels = [*base]
-        self._known: DirectoriesByInode = {}
-        self._scanner = Scanner()
-        #: Some layers and their tree, with which the caller will compare a later save.
-        self.compared: tuple[Sequence[str], Tree] = tuple(self.blobs), self._base
-        #: Approximate memory of the cached scan; 0 means that nothing was saved yet.
-        self.memory_bytes = 0
+        self.reader = DiskReader(key, base[-1].tree if base else {})
 
     @property
     def blobs(self) -> list[str]:
@@ -141,7 +136,95 @@ class Saver:
                 ends.
 
         Raises:
-            OSError: The disk cannot be read, or the layer cannot be stored.
+            OSError, PrismError: See `DiskReader.reading`; or the layer cannot be stored.
+        """
+        draft = _Draft(self._chunks, self.levels, check)
+        try:
+            with self.reader.reading(source, marker_directory, draft.store) as tree:
+                levels, changes = _plan(self.levels, tree)
+                if changes:
+                    levels.append(draft.finish(changes, tree, hold))
+            earlier, self.levels = self.levels, levels
+        finally:
+            self._chunks.remove(draft.directory)
+        return describe(levels, earlier)
+
+
+def save_tree(
+    chunks: ChunkStore,
+    tree: Tree,
+    lower: Sequence[Level],
+    others: Sequence[Level],
+    read: Callable[[Sequence[bytes]], Iterable[bytes]],
+    hold: Callable[[str], None],
+) -> list[Level]:
+    """Store files as layers. Blocking. Nothing is synced.
+
+    Args:
+        chunks: Stores the layers.
+        tree: The files, which may come from a hostile node.
+        lower: The layers with earlier files of the same sandbox.
+        others: More layers that have some of the chunks.
+        read: Takes the digests of the remaining chunks, and returns their verified data.
+        hold: Pins the new blob.
+
+    Raises:
+        OSError: The files are invalid, or cannot be stored.
+    """
+    levels, changes = _plan(lower, tree)
+    if not changes:
+        return levels
+    draft = _Draft(chunks, [*lower, *others], lambda _: check_reserve(chunks.directory))
+    try:
+        sizes = {name: size for each in (*lower, *others) for name, size in each.chunks.items()}
+        missing = [it for it in layer.data_chunk_sizes(changes) if it.hex() not in sizes]
+        sizes.update((draft.store(data).hex(), len(data)) for data in read(missing))
+        files = (file for each in changes for file in each.directory.files.values())
+        if any(sizes[it.chunk.hex()] != it.chunk_bytes for file in files for it in file.pieces):
+            raise OSError(errno.EIO, "a chunk has another size")
+        return [*levels, draft.finish(changes, tree, hold)]
+    finally:
+        chunks.remove(draft.directory)
+
+
+class DiskReader:
+    """Reads the files of one disk incrementally. For one thread at a time. Methods block.
+
+    Args:
+        key: The `SourceDisk.key`.
+        base: The tree of the layers below the disk.
+    """
+
+    def __init__(self, key: str, base: Tree) -> None:
+        self._key, self._base = key, base
+        self._known: DirectoriesByInode = {}
+        self._scanner = Scanner()
+        #: Whether `_known` is the result of the last scan.
+        self._is_current = False
+        #: Approximate memory of the cached scan and its tree; 0 means that nothing was read yet.
+        self.memory_bytes = 0
+
+    def is_unchanged(self, source: SourceDisk) -> bool:
+        """Return True if a running sandbox surely has the files of the last `reading`.
+
+        This needs no flush. The last pass has left no page dirty, so each write has set a ctime.
+        """
+        is_mounted = source.guest is not None
+        return self._is_current and is_mounted and self._scanner.is_unchanged(source.path)
+
+    @contextlib.contextmanager
+    def reading(
+        self, source: SourceDisk, marker_directory: Path, store: Callable[[bytes], bytes]
+    ) -> Iterator[Tree]:
+        """Return the files that the disk has now. Unless the block fails, they are not read again.
+
+        Args:
+            source: The disk.
+            marker_directory: The directory for the markers of `recording_freeze`.
+            store: Stores a chunk of a changed file, and returns its digest.
+
+        Raises:
+            OSError: The disk cannot be read.
             SandboxGoneError: `source.stop` was set.
             WrongStateError: The files keep changing, and the disk cannot be frozen.
         """
@@ -150,25 +233,17 @@ class Saver:
             if source.stop.is_set():
                 raise SandboxGoneError("the sandbox was stopped during the snapshot")
 
-        draft = _Draft(self._chunks, self.levels, check)
-        try:
-            with Budget(check_stop) as budget:
-                known = self._read(source, marker_directory, draft, check_stop, budget)
-                tree = build_tree(known, self._base, budget)
-                levels, changes = _plan(self.levels, tree)
-                if changes:
-                    levels.append(draft.finish(changes, tree, hold))
-        finally:
-            self._chunks.remove(draft.directory)
-        earlier, self.levels, self._known = self.levels, levels, known
-        self.memory_bytes = budget.used_bytes
-        return describe(levels, earlier)
+        self._is_current = False
+        with Budget(check_stop) as budget:
+            known = self._read(source, marker_directory, store, check_stop, budget)
+            yield build_tree(known, self._base, budget)
+        self._known, self._is_current, self.memory_bytes = known, True, budget.used_bytes
 
     def _read(
         self,
         source: SourceDisk,
         marker_directory: Path,
-        draft: "_Draft",
+        store: Callable[[bytes], bytes],
         check_stop: Callable[[], None],
         budget: Budget,
     ) -> DirectoriesByInode:
@@ -178,9 +253,7 @@ class Saver:
         def is_consistent(*, is_frozen: bool = False) -> bool:
             nonlocal known
             check_stop()
-            scan_pass = ScanPass(
-                disk, self._key, draft.store, check_stop, budget, is_frozen=is_frozen
-            )
+            scan_pass = ScanPass(disk, self._key, store, check_stop, budget, is_frozen=is_frozen)
             known, budget.used_bytes = scan_pass.read(known, self._scanner), 0
             return scan_pass.is_consistent
 

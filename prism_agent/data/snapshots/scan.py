@@ -11,11 +11,13 @@ import stat
 import struct
 import subprocess
 from collections.abc import Collection, Iterator
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from prism_agent.data.snapshots.budget import Budget
-from prism_agent.data.snapshots.inodes import Tables, changed_inodes, read_tables
+from prism_agent.data.snapshots.inodes import Tables, changed_inodes, read_device, read_tables
 from prism_agent.data.snapshots.tree import join
+from prism_agent.linux.loop_device import open_device
 from prism_agent.linux.open_inside import open_deep
 from prism_agent.paths import SUPERVISOR
 
@@ -111,6 +113,19 @@ class Scanner:
         #: The number of files at the last full scan.
         self._file_count = 0
 
+    @property
+    def _inodes_max(self) -> int:
+        return max(_INODES_MIN, _INODES_PER_FILE * self._file_count)
+
+    def is_unchanged(self, path: Path) -> bool:
+        """Return True if no inode of a mounted disk has changed since the last scan began."""
+        if not self._listings or self._recently_changed or (device := open_device(path)) is None:
+            return False
+        try:
+            return read_device(device, self._inodes_max) == self._tables
+        finally:
+            os.close(device)
+
     def scan(self, disk: int, began_ns: int, budget: Budget) -> tuple[Collection[Listing], bool]:
         """Return the directories of a disk, each after its parent, and whether all could be read.
 
@@ -125,7 +140,7 @@ class Scanner:
         if self._is_volume:
             return _scan_all(disk, budget, "volume")
         listings, self._listings = self._listings, {}
-        tables = read_tables(disk, max(_INODES_MIN, _INODES_PER_FILE * self._file_count))
+        tables = read_tables(disk, self._inodes_max)
         changed = changed_inodes(self._tables, tables or {})
         stale = self._recently_changed.union(changed)
         entries_max = max(_RELISTED_MIN, self._file_count // 4)

@@ -100,10 +100,6 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     boot_id: str = ""
     #: Whether this is a replica of a snapshot that another node created.
     is_copy: bool = False
-    #: For a history: how many of the last `layers` are packs, and its
-    #: prism.snapshot.v1.HistoryPart.
-    pack_count: int = 0
-    history: bytes = b""
 
     @property
     def reference(self) -> str:
@@ -114,16 +110,6 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def blobs(self) -> tuple[str, ...]:
         """The ids of its layers, the lowest first."""
         return tuple(blob_id for blob_id, _ in self.layers)
-
-    @property
-    def mounted(self) -> tuple[str, ...]:
-        """The ids of the layers that a sandbox mounts: `blobs` without the history packs."""
-        return self.blobs[: len(self.layers) - self.pack_count]
-
-    @property
-    def packs(self) -> tuple[str, ...]:
-        """The ids of the history packs."""
-        return self.blobs[len(self.layers) - self.pack_count :]
 
     @property
     def owner(self) -> str:

@@ -84,7 +84,7 @@ class ImagesAndSnapshots:
                 f"{without_owner(snapshot.image)} than the node that created the snapshot: remove "
                 "the image here with `prismctl image rm --node`, and tell an operator"
             )
-        layers, blobs = self._snapshots.layers, snapshot.mounted
+        layers, blobs = self._snapshots.layers, snapshot.blobs
         image = replace(image, reference=reference, disk_bytes=snapshot.disk_bytes)
         if snapshot.is_machine:
             make_disk = partial(machines.make_disk, layers.fetcher, blobs[0])
@@ -111,8 +111,7 @@ class ImagesAndSnapshots:
         """Get all data of a result of `pull` that this node does not have yet."""
         if (snapshot := self._snapshots.find(key_of(image.reference))) is not None:
             await self._snapshots.fetch_missing_chunks(snapshot, on_progress)
-        if image.digest:  # not the image `host` of a snapshot
-            await self._data.complete(image, on_progress)
+        await self._images.complete(image, on_progress)
 
     async def pull(self, reference: str, on_progress: Callable[[PullProgress], None]) -> Image:
         """Fetch an image from its registry, or a snapshot with its image.

@@ -25,13 +25,11 @@ from prism_agent.data.images.pull import OnProgress
 from prism_agent.data.snapshots.clones import DISK, INDEX, CloneIndexes, clone_disk
 from prism_agent.data.snapshots.layers import SnapshotLayers
 from prism_agent.data.snapshots.machines import SavedBlob
-from prism_agent.data.snapshots.packs import Files, read_steps, unpack
 from prism_agent.data.snapshots.snapshot import (
     VERSION,
     Snapshot,
     SnapshotError,
     SnapshotQuotaError,
-    SnapshotUnusableError,
     SourceDisk,
     explain,
     layers_digest,
@@ -126,12 +124,8 @@ class SnapshotStore:
         return sorted(self._snapshots.copy().values(), key=lambda each: -each.create_time_s)
 
     def references(self) -> list[str]:
-        """Return the references of the snapshots that a sandbox can start from, latest first."""
-        return [
-            each.reference
-            for each in self.all()
-            if len(each.layers) > each.pack_count or not each.pack_count
-        ]
+        """Return the references of the snapshots, the latest first."""
+        return [each.reference for each in self.all()]
 
     def images_in_use(self) -> set[str]:
         """Return the digests of the images that the snapshots need."""
@@ -268,38 +262,6 @@ class SnapshotStore:
         with self.add(snapshot) as draft:
             self.complete(snapshot, draft)
 
-    def put_all(self, snapshots: Sequence[Snapshot]) -> None:
-        """Add several snapshots with one sync. Nothing may refer to them before this returns."""
-        for snapshot in snapshots:
-            with self.add(snapshot) as draft:
-                self.complete(snapshot, draft, is_synced=False)
-        if snapshots:
-            sync_path(self._directory)
-
-    async def files_of_step(
-        self, history: Snapshot, number: int, hold: Callable[[str], None]
-    ) -> Files:
-        """Return the files after a step of a pinned history. `hold` pins their layers.
-
-        Raises:
-            PrismError: The step has no files, or the history cannot be loaded.
-            OSError: The history is damaged.
-        """
-        await self.fetch_missing_chunks(history)
-        chunks = self.layers.chunks
-
-        def find() -> Files:
-            step = next(read_steps(chunks, history.packs, number), None)
-            if step is None or step.number != number or step.files is None:
-                text = f"step {number} of sandbox {history.sandbox_name} has no files"
-                raise SnapshotUnusableError(f"{text}: use another one", reason="STEP_HAS_GAP")
-            unpack(chunks, history.packs, step.files, hold)
-            return step.files
-
-        files = await join_thread(asyncio.get_running_loop().run_in_executor(None, find))
-        await self.layers.complete(files.blobs, history.owner)
-        return files
-
     def _save_disk(
         self, snapshot: Snapshot, source: SourceDisk, check_quota: Callable[[int], None]
     ) -> Snapshot:
@@ -338,9 +300,7 @@ class SnapshotStore:
             if draft.exists():
                 remove_tree(draft)
 
-    def complete(
-        self, snapshot: Snapshot, draft: Path, index: bytes = b"", *, is_synced: bool = True
-    ) -> None:
+    def complete(self, snapshot: Snapshot, draft: Path, index: bytes = b"") -> None:
         """Make a snapshot usable whose disk, if any, is in the directory of `add`. Blocking.
 
         A replica of a disk comes with its `index`.
@@ -349,7 +309,7 @@ class SnapshotStore:
             OSError: The disk or the record cannot be written.
         """
         # A temporary snapshot is removed after a reboot, so it need not survive one.
-        is_durable = is_synced and not snapshot.boot_id
+        is_durable = not snapshot.boot_id
         if is_durable and snapshot.has_disk:
             sync_path(draft / DISK)
         if is_durable and snapshot.layers and not snapshot.is_partial:
@@ -404,9 +364,6 @@ class SnapshotStore:
         """Remove a snapshot, and the layers that only it needs. Raises an OSError."""
         async with self._write_lock:
             await asyncio.to_thread(self.remove, snapshot)
-        if snapshot.pack_count:  # versions are replaced all the time, so collect them together
-            self.on_change()
-            return
         if snapshot.kind != SNAPSHOT_KIND_FORK:  # the next fork will want its layers
             others = (each.blobs for each in self._snapshots.copy().values())
             if snapshot.blobs not in others:

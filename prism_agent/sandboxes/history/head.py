@@ -1,14 +1,11 @@
-"""The latest state of the history of a sandbox on this node, and its file."""
+"""What a restarted agent must know about a history besides its log."""
 
 import contextlib
-from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 import msgspec
-from prism.history.v1 import history_pb2 as pb
 
-from prism_agent.data.snapshots.packs import Files, Pack
 from prism_agent.storage.journal import boot_id
 from prism_daemon_base.files import write_atomically
 
@@ -17,50 +14,14 @@ _FILE_CALL: Final = "history-file-call"
 
 
 class Head(msgspec.Struct, kw_only=True):
-    """The summary of the stored steps of one part of a history.
+    """The state of a recorder. The field names are part of the file format."""
 
-    The field names are part of the file format.
-
-    Fields without a comment are described in prism.snapshot.v1.HistoryPart.
-    """
-
-    #: The file is not synced before the catalogue gets the head, so it is invalid after a reboot.
+    #: Neither this file nor those of execs are synced, so they are invalid after a reboot.
     boot_id: str = msgspec.field(default_factory=boot_id)
-    first_step: int
-    last_step: int
-    #: Wall clock time at which the part began.
+    #: Wall clock time of the first start on this node since its boot.
     began_s: float
-    packs: tuple[Pack, ...] = ()
-    commands: int = 0
-    failed_commands: int = 0
-    steps_with_files: int = 0
-    last_exit_code: int | None = None
-    #: The latest files that were read, and their step. The packs lack them if the quota is full.
-    files: Files = msgspec.field(default_factory=Files)
-    files_step: int = -1
-    #: The latest files in the packs, and their step.
-    packed: Files = msgspec.field(default_factory=Files)
-    packed_step: int = -1
-    #: Whether the last step is the end of the sandbox, and whether the sandbox is being deleted.
-    has_ended: bool = False
-    is_deleted: bool = False
     #: Whether no client has been notified yet that the sandbox was restored to a step.
     must_tell: bool = False
-
-    @property
-    def blobs(self) -> tuple[str, ...]:
-        """The ids of the blobs that this head pins."""
-        return (*self.files.blobs, *self.packed.blobs, *(each.blob for each in self.packs))
-
-    def count(self, steps: Sequence[pb.Step]) -> None:
-        """Update the counters with steps that were stored."""
-        for step in steps:
-            self.last_step, self.has_ended = step.number, step.kind == pb.STEP_KIND_END
-            self.steps_with_files += not step.gap
-            if step.kind == pb.STEP_KIND_COMMAND:
-                self.last_exit_code = step.exit.exit_code if step.HasField("exit") else None
-                self.commands += 1
-                self.failed_commands += self.last_exit_code != 0
 
 
 def read_head(directory: Path) -> Head | None:
@@ -71,11 +32,9 @@ def read_head(directory: Path) -> Head | None:
     return None
 
 
-def write_head(directory: Path, head: Head | None) -> None:
-    """Store a head, or remove the stored head if `head` is None. Raises OSError."""
-    if head is None:
-        (directory / _FILE).unlink(missing_ok=True)
-    else:
+def write_head(directory: Path, head: Head) -> None:
+    """Store a head. Errors are ignored."""
+    with contextlib.suppress(OSError):
         write_atomically(directory / _FILE, msgspec.json.encode(head), durable=False)
 
 

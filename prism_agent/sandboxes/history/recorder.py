@@ -6,22 +6,30 @@ task then reads the files and stores the step. The next command waits until the 
 
 import asyncio
 import contextlib
-import copy
 import logging
+import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
 from typing import Final, Protocol
 
+import msgspec
 from prism.history.v1 import history_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
+from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
+from prism_agent.data.logs import segment
+from prism_agent.data.logs.log import LogWriter
+from prism_agent.data.logs.steps import Checkpoint, StepRecord
+from prism_agent.data.logs.store import LogStore
+from prism_agent.data.logs.tracker import Changes, FileTracker
 from prism_agent.data.snapshots.layers import SnapshotLayers
-from prism_agent.data.snapshots.packs import Files, PackedStep, Packer
 from prism_agent.data.snapshots.snapshot import SnapshotQuotaError, SourceDisk
-from prism_agent.reconciler.model import UP
+from prism_agent.reconciler.model import LEASE_EXPIRED, UP, Stream
 from prism_agent.sandboxes.execs.exec import Exec
 from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
@@ -52,6 +60,10 @@ _FILES_WAIT_S: Final = 10.0
 _UNSTORED_STEPS_MAX: Final = 1000
 #: Polling interval for a sandbox whose processes are ending.
 _POLL_INTERVAL_S: Final = 0.01
+#: How long a drain or a preemption waits until the last step has its replica.
+_LEAVE_WAIT_S: Final = 5.0
+#: The reasons of a sandbox whose programs were cut off, and which the leader restores.
+_CUT_OFF: Final = frozenset({LEASE_EXPIRED, "NODE_REBOOTED", "PROCESS_LOST"})
 _QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
 
 
@@ -60,16 +72,16 @@ class RecorderHost(Protocol):
 
     state: AgentState
     layers: SnapshotLayers
+    logs: LogStore
     images: ImageSource
     secrets: SecretStore
     #: The remaining quota for new files in bytes, by project. Other projects have no limit.
     quota_left: dict[str, int]
+    #: Whether the agent deletes all sandboxes, because it stops.
+    is_shutting_down: bool
 
     def wake(self, recorder: "Recorder") -> None:
         """Start a task that runs `Recorder.work`."""
-
-    def mark_unsaved(self, recorder: "Recorder") -> None:
-        """Schedule a commit of a recorder's new steps to the catalogue."""
 
 
 @dataclass(slots=True)
@@ -93,22 +105,21 @@ class Recorder:
     def __init__(self, node: RecorderHost, handle: SandboxHandle) -> None:
         self._node, self.handle = node, handle
         self._directory = node.state.journal.directory(handle.record.sandbox_id)
-        #: The summary of the stored steps; None means that no step has begun.
-        self.head = read_head(self._directory)
-        #: A version number, which rises with each change that the catalogue should get.
-        self.serial = int(self.head is not None and bool(self.head.packs))
-        #: The last `serial` that the catalogue has accepted or refused.
-        self.saved_serial = 0
-        #: Why the catalogue has refused that version. Empty if it has accepted the version.
-        self.refusal = ""
-        #: The last `serial` that was offered to the catalogue.
-        self.offered_serial = 0
+        #: None until the sandbox starts on this node.
+        self._head = read_head(self._directory)
         #: Why the last step has no files to restore, or was not stored. Empty if all is well.
         self.gap = ""
-        self._next_number = 0 if self.head is None else self.head.last_step + 1
+        self.tracker: FileTracker | None = None
+        self._log: LogWriter | None = None
+        self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
+        #: The number of the last step that has files, or -1; and whether the last one is an end.
+        self._files_number, self._has_ended = -1, True
+        if handle.record.boot_id:
+            self._continue_stream()
         #: The number of the last step that was processed, and a notifier for its changes.
-        self._processed_number, self._progress = self._next_number - 1, Notifier()
-        self._packer: Packer | None = None
+        self._processed_number, self._progress = self.next_number - 1, Notifier()
+        #: A `Record.disk_key`, and what lies below that disk.
+        self._checkpoint = "", Checkpoint("", "", (), ())
         self._running = RunningCalls()
         self._redactor = texts.Redactor()
         #: Steps whose files are not read yet, and steps that could not be stored.
@@ -121,20 +132,59 @@ class Recorder:
         #: The request that got the SandboxRestoredError. A retry of it gets the same error.
         self._notified_request = ""
 
+    def _continue_stream(self) -> None:
+        """Find the steps that an earlier agent process has stored."""
+        try:
+            entries = self._open_log().entries(self.stream.id)
+        except (OSError, PrismError) as error:
+            self.gap = f"its log cannot be read: {error}"
+            return
+        for entry in entries:
+            self.next_number, self._has_ended = entry.number + 1, bool(entry.flags & segment.END)
+            self.gap = "" if entry.flags & segment.HAS_FILES else "its files were not recorded"
+            self._files_number = self._files_number if self.gap else entry.number
+
+    def _open_log(self) -> LogWriter:
+        self._log = self._log or self._node.logs.attach(self.stream.log)
+        return self._log
+
+    def close(self) -> None:
+        """Release the log, because the sandbox is gone."""
+        if self._log is not None:
+            self._node.logs.detach(self._log)
+
     @property
-    def blobs(self) -> tuple[str, ...]:
-        """The ids of the blobs that this history pins. Thread-safe."""
-        return () if (head := self.head) is None else head.blobs
+    def stream(self) -> Stream:
+        """Where the steps go. A stopped sandbox that has moved here learns that a little later."""
+        sandbox = self._node.state.reconciler.sandboxes.get(self.handle.record.sandbox_id)
+        is_same = sandbox is not None and sandbox.generation == self.handle.record.generation
+        return (sandbox if sandbox and is_same else self.handle.record).wanted.stream or Stream()
+
+    @property
+    def last_stored(self) -> int:
+        """The number of the last step that is in a log, unless there is a `gap`."""
+        return max(0, self._processed_number)
+
+    @property
+    def segments(self) -> int:
+        """The number of segments that a replica needs to have all stored steps."""
+        entry = self._log and self._log.last_entry(self.stream.id)
+        return entry.segment + 1 if entry else 0
 
     @property
     def problem(self) -> str:
-        """Why steps are missing from the catalogue after `Histories.flush`; empty if none are."""
-        return self.refusal or (self.gap if self._unstored else "")
+        """Why steps are missing from the log; empty if none are."""
+        return self.gap if self._unstored else ""
 
     @property
-    def restores_on_node_loss(self) -> bool:
-        """Whether the sandbox would be restored from its history if this node were lost."""
-        return self.handle.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
+    def is_abandoned(self) -> bool:
+        """Whether the sandbox goes on elsewhere, without the files of a cut-off command."""
+        if self.handle.spec.on_node_loss != sandbox_pb2.ON_NODE_LOSS_RESTORE:
+            return False
+        sandbox = self._node.state.reconciler.sandboxes.get(self.handle.record.sandbox_id)
+        reason = (sandbox or self.handle.record).reason
+        is_unassigned = reason == "NOT_ASSIGNED" and not self._node.is_shutting_down
+        return reason in _CUT_OFF or is_unassigned or bool(sandbox and sandbox.successor)
 
     # ── before a call ──
 
@@ -147,18 +197,15 @@ class Recorder:
         Args:
             request_id: A retry of the first call with the same id gets the same error.
         """
-        head, wanted = self.head, self.handle.record.wanted
+        head, wanted = self._head, self.handle.record.wanted
         if (recovery := wanted.recovery) is None:
             return
         is_repeated = request_id and request_id == self._notified_request
         is_behind = int(caller.known_recoveries() or recovery.count) < recovery.count
         if head is not None and head.must_tell:
             head.must_tell, self._notified_request = False, request_id
-            # If the background task is active, `work` writes the head.
-            if self.is_idle.is_set():
-                # If the write fails, the next agent process raises the error again.
-                with contextlib.suppress(OSError):
-                    write_head(self._directory, head)
+            # If the write fails, the next agent process raises the error again.
+            write_head(self._directory, head)
         elif not (is_repeated or is_behind):
             return
         raise restored(
@@ -175,7 +222,8 @@ class Recorder:
 
     async def wait_until_stored(self) -> None:
         """Wait until the steps so far are stored, or have failed. Later ones do not count."""
-        number = self._next_number - 1
+        self.handle.execs.listed(with_helpers=False)  # this calls `adopt`
+        number = self.next_number - 1
         while self._processed_number < number and not self.is_idle.is_set():
             await self._progress.wait()
 
@@ -200,26 +248,26 @@ class Recorder:
 
     def adopt(self, execs: Sequence[Exec]) -> None:
         """Record the steps that an earlier agent process has numbered, but not stored."""
-        if (head := self.head) is None:
+        if (head := self._head) is None or self.is_abandoned:
             return
-        if self._next_number == head.first_step:
+        if not self.segments:
             step = _new_step(pb.STEP_KIND_START)
             step.start_time.FromNanoseconds(int(head.began_s * 1e9))
             step.end_time.CopyFrom(step.start_time)
             step.message = "started, and then prism-agent has restarted"
             self._add(step)
-        execs_of_part = (each for each in execs if each.record.start_time_s >= head.began_s)
-        for exec_ in sorted(execs_of_part, key=lambda each: each.record.step):
-            if exec_.record.step >= max(1, self._next_number):
+        own = (each for each in execs if each.record.start_time_s >= head.began_s)
+        for exec_ in sorted(own, key=lambda each: each.record.step):
+            if exec_.record.step >= max(1, self.next_number):
                 exec_.refresh()
                 self._mark_unread_as_overlapping()
-                self._next_number = exec_.record.step
+                self.next_number = exec_.record.step
                 self._add(self._describe(exec_), exec_)
         # Record an unstored file call. Otherwise `sync` would succeed, although no step has the
         # files that the call wrote.
-        if (number := last_file_call(self._directory)) >= self._next_number:
+        if (number := last_file_call(self._directory)) >= self.next_number:
             self._mark_unread_as_overlapping()
-            step, self._next_number = _new_step(pb.STEP_KIND_FILE_CALL), number
+            step, self.next_number = _new_step(pb.STEP_KIND_FILE_CALL), number
             step.message = "prism-agent has restarted before the call was recorded"
             step.end_time.CopyFrom(step.start_time)
             self._add(step)
@@ -268,8 +316,14 @@ class Recorder:
         self.handle.execs.listed(with_helpers=False)
         record, step = self.handle.record, _new_step(pb.STEP_KIND_START)
         image, recovery = without_owner(self.handle.spec.image), record.wanted.recovery
-        if recovery is not None and record.start_count == 1:
-            self._begin_part().must_tell = True
+        is_recovery = recovery is not None and record.start_count == 1
+        if self._head is None:
+            self._head = Head(began_s=time.time(), must_tell=is_recovery)
+            write_head(self._directory, self._head)
+            record_file_call(self._directory, 0)
+        if self.stream.quota_bytes:
+            self._node.quota_left.setdefault(record.wanted.project, self.stream.quota_bytes)
+        if recovery is not None and is_recovery:
             step.message = f"went back to step {recovery.step}, because {recovery.message}"
         elif has_new_disk:
             kind = "snapshot" if image.startswith(SNAPSHOT) else "image"
@@ -277,35 +331,20 @@ class Recorder:
         else:
             step.message = "started again"
         step.end_time.CopyFrom(step.start_time)
-        if not (head := self._begin_part()).packs and self.is_idle.is_set():
-            # Storing the step can be slow. Write the head now, so that a restarted agent finds the
-            # new part and `must_tell`.
-            with contextlib.suppress(OSError):
-                write_head(self._directory, head)
         self._add(
             step, layers=record.layers if has_new_disk and not record.began_with_disk else None
         )
 
-    async def ended(self, message: str, *, is_deleted: bool) -> None:
+    async def ended(self, message: str) -> None:
         """Store the last step of a sandbox that has no processes any more."""
-        if self.head is None:  # it has never run here
-            return
-        if not (self.head.has_ended and self.is_idle.is_set()):
+        if not self._has_ended:
             step = _new_step(pb.STEP_KIND_END)
             step.message = message
             step.end_time.CopyFrom(step.start_time)
             self._add(step)
         await self.is_idle.wait()
-        if is_deleted:
-            self._begin_part().is_deleted = True
-            self._record_change()
-
-    def end_part(self) -> None:
-        """Let the next step begin a new part. The catalogue must have all steps so far."""
-        self.head = self._packer = None
-        self._unstored = []
-        with contextlib.suppress(OSError):  # the next step replaces the file
-            write_head(self._directory, None)
+        if self.stream.is_leaving:
+            await self._node.logs.flush(self.stream.log, self.segments, _LEAVE_WAIT_S)
 
     def _begin(self, key: object) -> None:
         self._mark_unread_as_overlapping()
@@ -315,18 +354,13 @@ class Recorder:
         for each in self._unread:
             each.step.overlaps |= each.layers is None
 
-    def _begin_part(self) -> Head:
-        if self.head is None:
-            self._next_number = first = max(self._next_number, self.handle.record.wanted.next_step)
-            self.head = Head(first_step=first, last_step=first - 1, began_s=time.time())
-            record_file_call(self._directory, 0)
-        return self.head
-
     def _add(
         self, step: pb.Step, exec_: Exec | None = None, layers: tuple[str, ...] | None = None
     ) -> int:
-        self._begin_part()
-        step.number, self._next_number = self._next_number, self._next_number + 1
+        if step.kind != pb.STEP_KIND_START and self.is_abandoned:
+            return 0
+        self._has_ended = step.kind == pb.STEP_KIND_END
+        step.number, self.next_number = self.next_number, self.next_number + 1
         self._unread.append(_PendingStep(step, self.handle.record.disk_key, exec_, layers))
         if layers is None:
             self._is_read.clear()
@@ -335,19 +369,14 @@ class Recorder:
             self._node.wake(self)
         return step.number
 
-    def _record_change(self) -> None:
-        self.serial += 1
-        self._node.mark_unsaved(self)
-
     # ── the background task ──
 
     async def work(self) -> None:
         """Store all steps that have ended. A failure here never affects the sandbox."""
         try:
             while self._unread:
-                with self._node.layers.holding() as hold:
-                    ended, files = await self._read(hold)
-                    await self._store(ended, files, hold)
+                ended, changes, gap = await self._read()
+                await self._store(ended, changes, gap)
                 self._processed_number = ended[-1].step.number
                 self._progress.notify()
         except Exception:  # the history must never end the agent
@@ -355,38 +384,28 @@ class Recorder:
                 "cannot record steps", extra={"sandbox": self.handle.record.sandbox_id}
             )
             self._unread, self.gap = [], "internal error; see the log of prism-agent"
+            self.tracker = None
         finally:
             self._is_read.set()
             self.is_idle.set()
             self._progress.notify()
 
-    async def _read(self, hold: Callable[[str], None]) -> tuple[list[_PendingStep], Files | None]:
-        """Dequeue the next steps that share the same files, and return the steps and the files."""
-        layers, project = self._node.layers, self.handle.record.wanted.project
-        first, count, files, gap, added_bytes = self._unread[0], 1, None, "", 0
+    async def _read(self) -> tuple[list[_PendingStep], Changes, str]:
+        """Dequeue the next steps that share their files. Return them, the changes and the gap."""
+        node, project = self._node, self.handle.record.wanted.project
+        first, count, changes, gap = self._unread[0], 1, Changes(), ""
         try:
-            if not (self._node.quota_left.get(project, 1) > 0 or self.restores_on_node_loss):
-                count = len(self._unread)
-                raise SnapshotQuotaError(_QUOTA_IS_FULL)
-            if first.layers is not None:
-                for blob_id in first.layers:
-                    hold(blob_id)
-                await layers.complete(first.layers, project)
-                saved = await layers.run(layers.describe, first.layers)
-            else:
-                async with self._disk(first.disk_key) as source:
-                    count = self._count_steps_sharing_files(first)
-                    saved = await layers.save(source, project, hold, self._check_quota)
-            files = Files(saved.layers, saved.needs_disk, saved.hole_bytes)
-            added_bytes = saved.added_bytes
-            if first.layers is None and (head := self.head) and head.files != head.packed:
-                # The last files were read, but not counted against the quota. So this step counts
-                # them too.
-                counted_blobs = (*self.handle.record.layers, *head.packed.blobs)
-                await layers.run(layers.new_bytes, counted_blobs, counted := set[str]())
-                added_bytes = await layers.run(layers.new_bytes, files.blobs, counted)
+            self._check_quota(1)
+            async with self._disk(first) as source:
+                count = max(1, self._count_steps_sharing_files(first))
+                tracker = self.tracker or FileTracker(node.layers, self._open_log(), self.stream.id)
+                self.tracker, is_new = tracker, first.layers is not None
+                read = partial(
+                    tracker.read, source, self._below(source), self._check_quota, is_new=is_new
+                )
+                changes = await node.layers.run_save(project, read, source.stop)
         except SandboxGoneError:  # a stop interrupted the read; retry after the processes end
-            return await self._read(hold)
+            return await self._read()
         except PrismError as error:
             gap = error.message
         except OSError as error:
@@ -394,14 +413,23 @@ class Recorder:
         dequeued, self._unread = self._unread[:count], self._unread[count:]
         if all(each.layers is not None for each in self._unread):
             self._is_read.set()
-        dequeued[0].step.added_bytes, self.gap = added_bytes, gap
-        if files is not None and project in self._node.quota_left:
-            room_bytes = self._node.quota_left[project]
-            gap = _QUOTA_IS_FULL if not room_bytes or added_bytes > room_bytes else ""
-            self._node.quota_left[project] -= 0 if gap else added_bytes
-        for each in dequeued:
-            each.step.gap = gap
-        return dequeued, files
+        if project in node.quota_left:
+            node.quota_left[project] -= changes.added_bytes
+        return dequeued, changes, gap
+
+    def _image(self) -> Image:
+        owner, name = split_owner(self.handle.spec.image)
+        if (image := self._node.images.load(self.handle.record.image, owner)) is None:
+            raise WrongStateError(f"image {name} of the sandbox was removed from its node")
+        return image
+
+    def _below(self, source: SourceDisk) -> Checkpoint:
+        if self._checkpoint[0] != source.key:
+            image, pairs = self._image(), zip(source.layers, self.stream.base_layers, strict=False)
+            kept = tuple(own for own, _ in takewhile(lambda it: it[0] == it[1], pairs))
+            below = Checkpoint(image.digest, image.content_digest, (*image.directories,), kept)
+            self._checkpoint = source.key, below
+        return self._checkpoint[1]
 
     def _count_steps_sharing_files(self, first: _PendingStep) -> int:
         """Return how many of the next steps share the files that are read now."""
@@ -413,22 +441,24 @@ class Recorder:
         return next(others, len(self._unread))
 
     def _check_quota(self, size_bytes: int) -> None:
-        # For a sandbox that is restored after the loss of its node, these files count against its
-        # disk quota instead.
         room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
-        if size_bytes > room_bytes and not self.restores_on_node_loss:
+        if size_bytes > room_bytes and not self.stream.is_leaving:
             raise SnapshotQuotaError(_QUOTA_IS_FULL)
 
     @contextlib.asynccontextmanager
-    async def _disk(self, key: str) -> AsyncIterator[SourceDisk]:
+    async def _disk(self, step: _PendingStep) -> AsyncIterator[SourceDisk]:
         """Hold the disk at a time when the sandbox runs, or has no processes.
 
         Raises:
             PrismError: The sandbox has another disk by now, or it cannot be read.
         """
         state, handle, record = self._node.state, self.handle, self.handle.record
+        key = step.disk_key
         while True:
             await self._node.layers.complete(record.layers, record.wanted.project)
+            if step.layers is not None:
+                yield SourceDisk(self._directory, None, threading.Event(), False, step.layers, key)
+                return
             async with handle.disk:
                 path, sandbox = (
                     self._directory / DISK,
@@ -447,86 +477,82 @@ class Recorder:
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _store(
-        self, ended: list[_PendingStep], files: Files | None, hold: Callable[[str], None]
-    ) -> None:
-        """Put steps into a pack, and replace the head."""
-        node, spec, record = self._node, self.handle.spec, self.handle.record
+    async def _store(self, ended: list[_PendingStep], changes: Changes, gap: str) -> None:
+        """Append steps to the log. The first one gets the changes."""
+        node, spec = self._node, self.handle.spec
         with contextlib.suppress(PrismError):
             await node.secrets.wait(spec)
         self._redactor.learn(values := node.secrets.values(spec))
         # A restarted agent that lacks the value of a secret cannot redact it, so it stores no
         # texts.
         cannot_redact = len(values) < sum(not use.hosts for use in spec.secrets)
-        image = None
-        with contextlib.suppress(PrismError):
-            image = node.images.load(record.image, split_owner(spec.image)[0])
-        image_and_mount_paths = (
-            [*image.directories] if image else [],
-            [it.path for it in spec.mounts if not it.file],
-        )
-        head = copy.copy(self._begin_part())
-        steps = [*self._unstored, *(each.step for each in ended)][-_UNSTORED_STEPS_MAX:]
+        waiting, stream = [*ended], self.stream.id
 
-        def store() -> None:
-            packed = [PackedStep(it.number, it.SerializeToString(), None) for it in self._unstored]
+        def store(log: LogWriter) -> None:
+            while self._unstored:
+                _append(log, stream, self._unstored[0], StepRecord())
+                del self._unstored[0]
             for each in ended:
-                step, step_files = each.step, None if each.step.gap else files
+                step, own = each.step, changes if each is ended[0] else Changes()
                 if each.exec_ is not None and not cannot_redact:
                     step.output = texts.last_output(each.exec_, self._redactor)
-                if step_files is not None:
-                    self._set_snapshot_fields(step, head, step_files, image_and_mount_paths)
-                if cannot_redact:
-                    del step.argv[:], step.changed_paths[:]
-                self._redactor.step(step)
-                if step.gap == _QUOTA_IS_FULL:
-                    texts.shorten(step)
-                packed.append(PackedStep(step.number, step.SerializeToString(), step_files))
-            self._packer = self._packer or Packer(node.layers.chunks, head.packs)
-            self._packer.add(packed[-_UNSTORED_STEPS_MAX:], hold)
-            head.packs = self._packer.packs
-            head.count(steps)
-            if files is not None:
-                head.files, head.files_step = files, steps[-1].number
-            write_head(self._directory, head)
+                if not gap:
+                    self._describe_files(step, own)
+                self._finish_texts(step, gap, cannot_redact=cannot_redact)
+                _append(log, stream, step, own.record)
+                self._files_number = self._files_number if gap else step.number
+                del waiting[0]
 
         try:
-            await join_thread(asyncio.get_running_loop().run_in_executor(None, store))
-        except OSError as error:
-            self.gap = f"it could not be stored: {error.strerror or error}"
-            for step in steps:
-                step.gap = step.gap or self.gap
+            loop, log = asyncio.get_running_loop(), self._open_log()
+            try:
+                await join_thread(loop.run_in_executor(None, store, log))
+            finally:
+                node.logs.commit_soon(log)
+        except (OSError, PrismError) as error:
+            gap = f"it could not be stored: {getattr(error, 'strerror', None) or error}"
+            for step in (each.step for each in waiting):
                 step.snapshot = step.previous_snapshot = ""
-                self._redactor.step(step)
+                self._finish_texts(step, gap, cannot_redact=cannot_redact)
                 texts.shorten(step)
-            self._unstored, self._packer = steps, None
-            return
-        was_notified = head.must_tell and not self._begin_part().must_tell
-        head.must_tell = self._begin_part().must_tell
-        self.head, self._unstored = head, []
-        if was_notified:
-            with contextlib.suppress(OSError):
-                write_head(self._directory, head)
-        self._record_change()
+                self._unstored.append(step)
+            self._unstored, self.tracker = self._unstored[-_UNSTORED_STEPS_MAX:], None
+        self.gap = gap
 
-    def _set_snapshot_fields(
-        self,
-        step: pb.Step,
-        head: Head,
-        files: Files,
-        directories_and_mounts: tuple[list[str], list[str]],
-    ) -> None:
-        """Set the snapshot names and the changed paths of a step that has files. Blocking."""
-        record = self.handle.record
-        step.snapshot = step_name(record.sandbox_id, step.number)
-        if head.packed_step >= 0:
-            step.previous_snapshot = step_name(record.sandbox_id, head.packed_step)
-            changed = self._node.layers.changed_paths(
-                record.disk_key, head.packed.blobs, files.blobs
-            )
-            paths = sorted(texts.shown_paths(changed, *directories_and_mounts))
+    def _finish_texts(self, step: pb.Step, gap: str, *, cannot_redact: bool) -> None:
+        step.gap = gap
+        if cannot_redact:
+            del step.argv[:], step.changed_paths[:]
+        self._redactor.step(step)
+        if gap == _QUOTA_IS_FULL:
+            texts.shorten(step)
+
+    def _describe_files(self, step: pb.Step, changes: Changes) -> None:
+        """Set the snapshot names and the changed paths of a step that has files."""
+        sandbox_id = self.handle.record.sandbox_id
+        step.snapshot, step.added_bytes = step_name(sandbox_id, step.number), changes.added_bytes
+        if self._files_number >= 0:
+            step.previous_snapshot = step_name(sandbox_id, self._files_number)
+        if changes.paths:
+            mounts = [it.path for it in self.handle.spec.mounts if not it.file]
+            directories = self._checkpoint[1].host_directories
+            paths = sorted(texts.shown_paths(changes.paths, directories, mounts))
             step.changed_paths[:], step.changed_count = paths[: texts.PATHS_MAX], len(paths)
-        head.packed, head.packed_step = files, step.number
+
+
+def _append(log: LogWriter, stream: str, step: pb.Step, record: StepRecord) -> None:
+    flags = (
+        segment.COMMAND * (step.kind == pb.STEP_KIND_COMMAND)
+        | segment.END * (step.kind == pb.STEP_KIND_END)
+        | segment.HAS_EXIT_CODE * step.HasField("exit")
+        | segment.HAS_FILES * (not step.gap)
+        | segment.HAS_CHANGES * bool(record.delta or record.delta_chunks)
+        | segment.CHECKPOINT * (record.checkpoint is not None)
+    )
+    now_ms = time.time_ns() // 1_000_000
+    entry = segment.Entry(step.number, flags, step.exit.exit_code, now_ms, step.added_bytes)
+    record = msgspec.structs.replace(record, message=step.SerializeToString())
+    log.append_step(stream, entry, msgspec.msgpack.encode(record))
 
 
 def _is_in_background(exec_: Exec) -> bool:

@@ -116,7 +116,7 @@ def last_output(exec_: Exec, redactor: Redactor) -> bytes:
 
 
 def shown_paths(
-    changed: Iterator[bytes], system_directories: Sequence[str], mounts: Collection[str]
+    changed: Sequence[bytes], system_directories: Sequence[str], mounts: Collection[str]
 ) -> Iterator[str]:
     """Yield the paths of a tree as its sandbox sees them, except the files that Prism writes."""
     names = ("", *system_directories)

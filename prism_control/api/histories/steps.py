@@ -1,252 +1,227 @@
-"""Finds the objects with the steps of a sandbox, and makes snapshots of steps."""
+"""Finds steps in the logs, and makes snapshots of them."""
 
 import contextlib
 import time
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Callable
+from typing import Final, NamedTuple, TypeAlias
 
 from msgspec.structs import replace
-from prism.agent.v1 import steps_pb2, steps_pb2_grpc
+from prism.agent.v1 import steps_pb2
+from prism.sandbox.v1 import sandbox_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
-from prism_contract.errors import AlreadyExistsError, NotFoundError, PrismError, WrongStateError
-from prism_contract.image_names import SNAPSHOT, parse_step_name, split_owner, step_name
+from prism_contract.errors import AlreadyExistsError, NotFoundError, WrongStateError
+from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name, split_owner, step_name
+from prism_contract.limits import SNAPSHOT_LAYERS_MAX
+from prism_contract.names import HOST_IMAGE
 from prism_control.api import records
 from prism_control.api.agent_answers import WrongAnswerError
-from prism_control.api.agent_calls import Answer, call_agent, call_options, ready_nodes
-from prism_control.api.context import ApiContext, commit, wait_for_writes
-from prism_control.api.copies.sources import not_found
-from prism_control.state.histories import parts
+from prism_control.api.agent_calls import call_agent, call_options
+from prism_control.api.context import ApiContext, commit
+from prism_control.api.histories.readers import (
+    ask_readers,
+    can_read,
+    log_of,
+    readers_of,
+    steps_of,
+    summarize,
+)
+from prism_control.encoding.logs import log_proto
+from prism_control.encoding.rows import assignment_proto, timestamp
+from prism_control.state.histories import HistoryRow, Stream
+from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxRow, is_placed
-from prism_control.state.nodes import PULLS_IMAGES_LABEL, NodeRow, NodeState
-from prism_control.state.objects import Kind, SavedRow
-from prism_daemon_base.objects import known_as, object_reference
+from prism_control.state.model import SandboxRow, new_sandbox
+from prism_control.state.nodes import NodeRow, NodeState
+from prism_control.state.objects import Kind, RemoveNames, SavedRow
+from prism_daemon_base.objects import known_as, no_step, object_reference
 
-#: How long a read waits for the latest steps of a sandbox. A large step takes longer to save.
-FLUSH_S: Final = 10.0
+#: `CopyTable.pulling`.
+Pulling: TypeAlias = Callable[[str, str], contextlib.AbstractContextManager[None]]
 #: The snapshot of a step keeps its name for this time. It is created again when it is needed.
 _STEP_SNAPSHOT_TTL_MS: Final = 600_000
-#: Timeout for saving a step. The node may first have to get the history from the object store.
+#: Timeout for saving a step. The node may first have to get its data from the object store.
 _SAVE_TIMEOUT_S: Final = 600.0
-#: Number of attempts, because a version can be replaced after it was chosen and before the node is
-#: called.
-_ATTEMPTS: Final = 3
+#: The fields of a step's snapshot that its node provides. The leader sets all others.
+_DATA_FIELDS: Final = (
+    "content_digest", "data_bytes", "needs_disk", "hole_bytes", "image_digest",
+    "image_content_digest", "image_bytes",
+)  # fmt: skip
 
 
-def steps_of(api: ApiContext, node: NodeRow) -> "steps_pb2_grpc.StepServiceAsyncStub":
-    """Return the service for the histories of one node."""
-    return steps_pb2_grpc.StepServiceStub(api.channel_to(node))
+class Step(NamedTuple):
+    """Where a step is, if it exists."""
+
+    history: HistoryRow
+    stream: Stream
+    log: LogRow
+    number: int
+
+    @property
+    def name(self) -> str:
+        """The name of its snapshot, with snapshot:// and the owner."""
+        return add_owner(self.history.owner, SNAPSHOT + step_name(self.history.id, self.number))
+
+    def needs(self, machine: Machine) -> list[SavedRow]:
+        """Return the objects that a node may have to fetch to read the step's files."""
+        pins = self.history.base, *self.history.pins, *(it.pin for it in self.log.images)
+        return [*filter(None, map(machine.catalogue.rows.get, pins))]
+
+    def for_node(self, machine: Machine, node: NodeRow) -> steps_pb2.StepFiles:
+        """Return what a node needs to read the step's files."""
+        files = steps_pb2.StepFiles(
+            log=log_proto(self.log, node.id), stream=self.stream.id, name=self.name,
+            base=self.history.base, spec=_spec_of(self.history).SerializeToString(),
+        )  # fmt: skip
+        for row in self.needs(machine):
+            if not row.is_snapshot:
+                files.images.add(digest=row.id, reference=row.reference)
+        for pulled in self.log.images:
+            files.images.add(digest=pulled.digest, reference=pulled.name)
+        return files
 
 
-async def flush(
-    api: ApiContext, sandbox: SandboxRow, timeout_s: float, *, tells_recovery: bool = False
-) -> steps_pb2.FlushHistoryResponse:
-    """Wait until this member's catalogue has the steps that a sandbox has made so far.
-
-    Raises:
-        PrismError: Its node or the leader has failed.
-    """
-    node = api.machine().find_node(sandbox.node_id)
-    request = steps_pb2.FlushHistoryRequest(sandbox_id=sandbox.id, tells_recovery=tells_recovery)
-    call = steps_of(api, node).FlushHistory(request, **call_options(timeout_s))
-    response = await call_agent(call, node.name)
-    await wait_for_writes(api.read_barrier, timeout_s)
-    return response
+def _spec_of(history: HistoryRow) -> sandbox_pb2.SandboxSpec:
+    return assignment_proto(new_sandbox(history.id, history.name, history.spec, 0, 0)).spec
 
 
-async def try_flush(api: ApiContext, sandbox_id: str, owner: str) -> str:
-    """Call `flush` if the sandbox is on a node.
-
-    Return the reason why steps may be missing, or an empty string if none are missing.
-    """
-    machine = api.machine()
-    row = machine.sandbox_by_id(sandbox_id)
-    if row is None or not (row.spec.history_ms and is_placed(row)):
-        return ""
-    if machine.image_owner(row.project) != owner:
-        return ""
-    if (state := machine.find_node(row.node_id).state) is not NodeState.READY:
-        return f"node {row.node_name} is {state.name}"
-    try:
-        return (await flush(api, row, FLUSH_S)).problem[:500]
-    except PrismError as error:
-        return "" if error.reason == NotFoundError.reason else error.message
+def image_name(machine: Machine, history: HistoryRow) -> str:
+    """Return the name of the latest image of a history's sandbox, with its owner."""
+    if not history.spec.image.startswith(SNAPSHOT):
+        return history.spec.image
+    row = machine.catalogue.rows.get(history.image)
+    return add_owner(history.owner, HOST_IMAGE) if row is None else row.name
 
 
-def readable_parts(machine: Machine, owner: str, sandbox_id: str) -> list[SavedRow]:
-    """Return the latest version of each part of a history, if possible one that can be read now."""
-    catalogue, ready = machine.catalogue, {node.id for node in ready_nodes(machine)}
-
-    def can_read(row: SavedRow) -> bool:
-        return bool(catalogue.store_of(row)) or not ready.isdisjoint(_holder_ids(machine, row))
-
-    own = (each for each in remaining_parts(machine, sandbox_id) if each[-1].owner == owner)
-    return [next(filter(can_read, reversed(each)), each[-1]) for each in own]
-
-
-def remaining_parts(machine: Machine, sandbox_id: str) -> list[list[SavedRow]]:
-    """Return the versions of a history by parts. Only the last part keeps lost versions."""
-    all_parts = parts(machine.catalogue.versions(sandbox_id))
-    earlier = ([*filter(machine.replica_count, each)] for each in all_parts[:-1])
-    return [*filter(None, earlier), *all_parts[-1:]]
-
-
-def start_before_recovery(machine: Machine, sandbox: SandboxRow) -> str:
+def start_before_recovery(sandbox: SandboxRow) -> str:
     """Return the name of the step with a sandbox's initial files.
 
-    The name is empty if the sandbox's node still has these files.
-
-    After a recovery, the node would mistake the step of the recovery for the start of the sandbox.
+    The name is empty if the sandbox's node still has these files. After a recovery, the node would
+    mistake the step of the recovery for the start of the sandbox.
 
     Raises:
         WrongStateError: That step is not known.
     """
-    start_object, recovery = machine.catalogue.rows.get(sandbox.spec.image_object), sandbox.recovery
-    if recovery is None or start_object is None or start_object.kind is not Kind.HISTORY:
+    if sandbox.recovery is None or not sandbox.recovery.pin:
         return ""
-    first = min((it[0].steps.first for it in remaining_parts(machine, sandbox.id)), default=0)
-    # If the first recovery went back to step 0, the next start had the same initial files.
-    if sandbox.restored_revision or (first and (*recovery.earlier_steps, recovery.step)[0]):
+    if sandbox.restored_revision:
         raise WrongStateError(
             f"sandbox {sandbox.name} has gone back to a step, and its initial files are not "
             "known: compare with a snapshot, or with a step of its history",
             reason="START_UNKNOWN",
         )
-    return step_name(sandbox.id, first)
+    return step_name(sandbox.id, 0)
 
 
-def _holder_ids(machine: Machine, row: SavedRow) -> list[str]:
-    # The node that created a new version reports it only after a moment.
-    is_new = row.reference in machine.catalogue.awaited
-    return [row.node_id] if is_new else machine.catalogue.holders(row)
-
-
-async def find_step(api: ApiContext, name: str) -> tuple[SavedRow, int] | None:
-    """Return the object and the number of a step; None if a name does not have that form.
+async def find_step(api: ApiContext, name: str, *, must_exist: bool = False) -> Step | None:
+    """Return where a step is; None if a name does not have that form.
 
     Args:
         api: This control node, whose state must be up to date.
         name: The name of a snapshot, with snapshot:// and its owner.
+        must_exist: Ask a node even if only one stream can have the step.
 
     Raises:
         NotFoundError: There is no such step.
     """
     owner, plain = split_owner(name)
-    if (step := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
+    if (parsed := parse_step_name(plain.removeprefix(SNAPSHOT))) is None:
         return None
-    sandbox_id, number = step
-    note = ""
-    if number >= api.machine().catalogue.next_step(sandbox_id):
-        note = await try_flush(api, sandbox_id, owner)
-    for row in readable_parts(api.machine(), owner, sandbox_id):
-        if row.steps.first <= number <= row.steps.last:
-            return row, number
-    error = not_found(name)
-    error.message = f"sandbox {sandbox_id} has no step {number}: see `prismctl history`"
-    error.message += note and f"; {note}"
-    raise error
+    (sandbox_id, number), note = parsed, ""
+    if (history := api.machine().histories.of_owner(owner).get(sandbox_id)) is None:
+        raise no_step(sandbox_id, number)
+    for stream in (it for it in history.streams if it.may_have(number)):
+        if must_exist or (stream.last_step is None and stream is not history.streams[-1]):
+            summary = (await summarize(api, [stream], waits=True))[stream]
+            if not (summary.steps and summary.first_step <= number <= summary.last_step):
+                note = note or summary.problem
+                continue
+        return Step(history, stream, log_of(api.machine(), stream), number)
+    raise no_step(sandbox_id, number, note)
 
 
-async def ask_holder(
-    api: ApiContext,
-    find: Callable[[], SavedRow],
-    ask: Callable[[SavedRow, NodeRow], Awaitable[Answer]],
-    *,
-    saves: bool = False,
-) -> Answer:
-    """Call a node that has a version or can fetch it, and return the response.
-
-    Args:
-        api: This control node.
-        find: Returns the version. It is called again if the version is replaced meanwhile.
-        ask: Calls the node.
-        saves: The call creates an object, which a drained node must not do.
-
-    Raises:
-        PrismError: No node can be reached, or the call has failed.
-    """
-    attempts_left = _ATTEMPTS
-    while True:
-        row, machine = find(), api.machine()
-        try:
-            return await ask(row, choose_reader(machine, row, saves=saves))
-        except PrismError as error:
-            attempts_left -= 1
-            if error.reason not in records.NOT_THERE or not attempts_left:
-                raise
-        await wait_for_writes(api.read_barrier, FLUSH_S)
-
-
-def choose_reader(machine: Machine, row: SavedRow, *, saves: bool = False) -> NodeRow:
-    """Return a node that has a version, or else one that can get it."""
-    holder_ids, nodes = _holder_ids(machine, row), ready_nodes(machine)
-    candidates = [node for node in nodes if node.id in holder_ids]
-    is_drained = saves and candidates and all(node.drain_ms for node in candidates)
-    if is_drained or (not candidates and machine.catalogue.store_of(row)):
-        candidates += (node for node in nodes if (PULLS_IMAGES_LABEL, "") in node.labels)
-    if not candidates:
-        why = records.why_unreachable(machine, row)
-        text = f"the history of sandbox {row.steps.sandbox_name}: {why}"
-        raise NotFoundError(text, reason="HISTORY_UNREACHABLE")
-    return min(candidates, key=lambda node: (bool(node.drain_ms), node.id != row.node_id))
-
-
-def describe_step(row: SavedRow, name: str) -> snapshot_pb2.Snapshot:
-    """Describe the snapshot of a step from the row of its history. `name` includes the owner."""
-    snapshot = snapshot_pb2.Snapshot.FromString(row.details)
-    for field in ("layers", "history", "data_bytes"):
-        snapshot.ClearField(field)
-    snapshot.name, snapshot.spec.image = name.removeprefix(SNAPSHOT), name
-    snapshot.id, snapshot.kind = snapshot.name.rpartition("/")[2], snapshot_pb2.SNAPSHOT_KIND_STEP
+def describe_step(machine: Machine, step: Step) -> snapshot_pb2.Snapshot:
+    """Describe the snapshot of a step without its data. Names include the owner."""
+    history = step.history
+    snapshot = snapshot_pb2.Snapshot(
+        id=step_name(history.id, step.number), name=step.name.removeprefix(SNAPSHOT),
+        kind=snapshot_pb2.SNAPSHOT_KIND_STEP, image=image_name(machine, history),
+        disk_bytes=history.spec.disk_bytes, sandbox_id=history.id, sandbox_name=history.name,
+        create_time=timestamp(history.create_ms), spec=_spec_of(history),
+    )  # fmt: skip
+    snapshot.spec.image = step.name
     return snapshot
 
 
-async def save_step(
-    api: ApiContext,
-    name: str,
-    pulling: Callable[[str, str], contextlib.AbstractContextManager[None]],
-) -> None:
-    """If `name` is a step, create a snapshot of it that lasts some minutes; else do nothing.
+async def save_step(api: ApiContext, name: str, pulling: Pulling) -> None:
+    """If `name` is a step, call `make_snapshot`; else do nothing. Raises a PrismError."""
+    if (step := await find_step(api, name)) is not None:
+        await make_snapshot(api, step, pulling)
+
+
+async def make_snapshot(
+    api: ApiContext, step: Step, pulling: Pulling, preferred: NodeRow | None = None
+) -> SavedRow:
+    """Return a snapshot of a step that a READY node has. Its name lasts some minutes.
 
     Args:
         api: The leader.
-        name: As for `find_step`.
-        pulling: `CopyTable.pulling`.
+        step: The step.
+        pulling: Lets the node fetch what it lacks.
+        preferred: The node that will use the snapshot.
 
     Raises:
-        PrismError: There is no such step, it has no files, or its node has failed.
+        PrismError: There is no such step, it has no files, or no node can read them.
     """
-    if api.machine().catalogue.named(name) or (found := await find_step(api, name)) is None:
-        return
-    first, number = found
+    machine = api.machine()
+    if (known := machine.catalogue.named(step.name)) is not None:
+        is_new = known.reference in machine.catalogue.awaited
+        holders = map(machine.node, [known.node_id] if is_new else machine.catalogue.holders(known))
+        if any(it is not None and it.state is NodeState.READY for it in holders):
+            return known
+        with contextlib.suppress(NotFoundError):
+            await commit(api, RemoveNames((known.reference,)), 128)
+    nodes = sorted(readers_of(machine, step.log), key=lambda it: bool(it.drain_ms))
+    if preferred is not None and can_read(preferred, step.log):
+        nodes = [preferred, *(it for it in nodes if it.id != preferred.id)]
+    await ask_readers(machine, step.log, lambda node: _save(api, step, node, pulling), nodes)
+    if (saved := api.machine().catalogue.named(step.name)) is None:
+        raise no_step(step.history.id, step.number)
+    return saved
 
-    def find() -> SavedRow:
-        rows = readable_parts(api.machine(), first.owner, first.sandbox_id)
-        return next((row for row in rows if row.steps.first == first.steps.first), first)
 
-    async def save(row: SavedRow, node: NodeRow) -> None:
-        async with records.leased(api) as lease:
-            request = steps_pb2.SaveStepRequest(
-                history=row.reference.removeprefix(SNAPSHOT), step=number,
-                name=object_reference(row.owner, lease, is_snapshot=True).removeprefix(SNAPSHOT),
-            )  # fmt: skip
-            with pulling(node.id, row.reference), known_as(name):
-                call = steps_of(api, node).SaveStep(request, **call_options(_SAVE_TIMEOUT_S))
-                saved = await call_agent(call, node.name)
-            if saved.name != request.name:
-                raise WrongAnswerError(f"node {node.name} has stored the step under another name")
-            snapshot = describe_step(row, name)
-            snapshot.layers.extend(saved.layers)
-            snapshot.content_digest, snapshot.data_bytes = saved.content_digest, saved.data_bytes
-            snapshot.needs_disk, snapshot.hole_bytes = saved.needs_disk, saved.hole_bytes
-            snapshot.expire_time.FromMilliseconds(
-                time.time_ns() // 1_000_000 + _STEP_SNAPSHOT_TTL_MS
-            )
-            command = records.snapshot_save(api, lease, name, snapshot, node)
-            step = replace(command.rows[0], kind=Kind.STEP, parent=row.parent, mounted=row.mounted)
-            # A concurrent call may have created the snapshot already.
-            with contextlib.suppress(AlreadyExistsError):
-                await commit(api, replace(command, rows=(step,), base=None), step.row_bytes)
-
-    await ask_holder(api, find, save, saves=True)
+async def _save(api: ApiContext, step: Step, node: NodeRow, pulling: Pulling) -> None:
+    machine, history = api.machine(), step.history
+    async with records.leased(api) as lease:
+        name = object_reference(history.owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
+        request = steps_pb2.SaveStepRequest(step=step.for_node(machine, node), name=name)
+        with contextlib.ExitStack() as stack, known_as(step.name):
+            for row in (needs := step.needs(machine)):
+                stack.enter_context(pulling(node.id, row.reference))
+            call = steps_of(api, node).SaveStep(request, **call_options(_SAVE_TIMEOUT_S))
+            saved = await call_agent(call, node.name)
+        if (
+            saved.name != name
+            or len(saved.layers) > SNAPSHOT_LAYERS_MAX
+            or saved.ByteSize() > 2**14
+        ):
+            raise WrongAnswerError(f"node {node.name} has described the step wrongly")
+        snapshot = describe_step(machine, step)
+        for field in _DATA_FIELDS:
+            setattr(snapshot, field, getattr(saved, field))
+        snapshot.layers.extend(saved.layers)
+        snapshot.host_directories.extend(saved.host_directories)
+        snapshot.expire_time.FromMilliseconds(time.time_ns() // 1_000_000 + _STEP_SNAPSHOT_TTL_MS)
+        content = saved.image_digest, saved.image_content_digest
+        image = next((it for it in needs if not it.is_snapshot and it.content == content), None)
+        snapshot.image = image.name if image else snapshot.image if content[0] else HOST_IMAGE
+        command = records.snapshot_save(api, lease, step.name, snapshot, node)
+        row = replace(
+            command.rows[0], kind=Kind.STEP, sandbox_id=history.id, stream=step.stream.id,
+            parent=image.reference if image else "",
+            mounted=tuple(it.pin for it in history.spec.image_mounts if it.pin),
+        )  # fmt: skip
+        command = replace(command, rows=(row,), base=None if image else command.base)
+        # A concurrent call may have created the snapshot already.
+        with contextlib.suppress(AlreadyExistsError):
+            await commit(api, command, row.row_bytes)

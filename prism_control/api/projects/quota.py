@@ -37,6 +37,7 @@ from prism_control.api.agent_calls import (
     call_options,
 )
 from prism_control.api.context import ApiContext, commit, image_owner
+from prism_control.api.histories.readers import readers_of, summarize_on
 from prism_control.api.projects.expected_images import ExpectedImages
 from prism_control.state.catalogue import Status
 from prism_control.state.commands import Command, CreateSandbox
@@ -104,7 +105,7 @@ class StoredAmounts:
         # A paused sandbox counts towards the disk quota instead.
         if row.kind is Kind.PAUSED:
             return
-        if row.kind is Kind.HISTORY or row.kind is Kind.STEP:
+        if row.kind is Kind.STEP:
             self.history_bytes += self._new_bytes(row)
         elif row.is_snapshot and row.is_named:
             self.snapshots[row.name.removeprefix(SNAPSHOT)] = self._new_bytes(row)
@@ -164,7 +165,16 @@ class StoredQuota:
             measured=[row.reference.removeprefix(SNAPSHOT) for row in counted_rows if snapshots],
         )
 
+        logs = machine.histories.logs
+        busy = map(logs.rows.__getitem__, sorted(logs.busy) if snapshots else ())
+        open_logs = [it for it in busy if it.owner == owner and it.holders and not it.is_complete]
+        stored.history_bytes = logs.complete_bytes[owner] + sum(it.size_bytes for it in open_logs)
+        measurers = {it.id: [node.id for node in readers_of(machine, it)[:1]] for it in open_logs}
+
         async def ask(node: NodeRow) -> None:
+            for log in (it for it in open_logs if node.id in measurers[it.id]):
+                size_bytes = (await summarize_on(self._api, node, log, ())).size_bytes
+                stored.history_bytes += max(0, size_bytes - log.size_bytes)
             channel, options = self._api.channel_to(node), call_options(AGENT_TIMEOUT_S)
             if images:
                 list_images = image_pb2_grpc.ImageServiceStub(channel).ListImages

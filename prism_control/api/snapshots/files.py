@@ -1,13 +1,13 @@
 """SnapshotFileService: forwards each call to a node that has the files, or can fetch them."""
 
 import contextlib
-from collections.abc import AsyncGenerator, Iterator, Sequence
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from prism.snapshot.v1 import files_pb2, files_pb2_grpc, snapshot_pb2
 
 from prism_contract.errors import InvalidArgumentError, PrismError
-from prism_contract.image_names import SNAPSHOT, add_owner, parse_step_name
+from prism_contract.image_names import SNAPSHOT, add_owner
 from prism_contract.names import validate_name
 from prism_control.api import validation
 from prism_control.api.agent_calls import call_leader, only, open_call, pass_on, ready_nodes
@@ -21,7 +21,8 @@ from prism_control.api.context import (
 from prism_control.api.copies.sources import not_found, unreachable
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
-from prism_control.api.histories.steps import find_step, start_before_recovery
+from prism_control.api.histories import readers
+from prism_control.api.histories.steps import Step, find_step, make_snapshot, start_before_recovery
 from prism_control.api.snapshots.saving import find_source_sandbox
 from prism_control.scheduler.views import NodeView
 from prism_control.state.machine import Machine
@@ -65,61 +66,47 @@ class SnapshotFileServicer(files_pb2_grpc.SnapshotFileServiceServicer):
 
     async def serve(self, path: str, request: Any, context: Context) -> AsyncGenerator[bytes, None]:
         """Yield the responses to a call of any method."""
-        # A later version can replace the object with a step before the node opens it.
-        for may_repeat in (True, True, False):
-            try:
-                async with contextlib.aclosing(self._serve(path, request, context)) as responses:
-                    async for response in responses:
-                        may_repeat = False
-                        yield response
-            except PrismError as error:
-                has_step = any(map(parse_step_name, _check(request).values()))
-                if not (may_repeat and has_step and error.reason == "SNAPSHOT_NOT_FOUND"):
-                    raise
-            else:
-                return
-
-    async def _find(self, name: str) -> tuple[SavedRow, str]:
-        """Return the object with a snapshot of the project, and the name to send to its node."""
-        owned_name = add_owner(image_owner(self._api.machine()), SNAPSHOT + name)
-        if (step := await find_step(self._api, owned_name)) is not None:
-            return step[0], f"{step[0].reference}{STEP_SEPARATOR}{step[1]}"
-        row = _find(self._api.machine(), name)
-        return row, row.reference
-
-    async def _serve(
-        self, path: str, request: Any, context: Context
-    ) -> AsyncGenerator[bytes, None]:
         names = _check(request)
         machine = await latest_machine(self._api, context)
         check_project(machine, current_project())
         if not names and (own := machine.sandbox(request.sandbox, current_project())) is not None:
-            request.since = start_before_recovery(machine, own)
+            request.since = start_before_recovery(own)
             names = _check(request)
         agent_request = type(request)()
         agent_request.CopyFrom(request)
-        rows = []
-        for field, name in names.items():
-            row, reference = await self._find(name)
-            rows.append(row)
-            setattr(agent_request, field, reference)
-        machine = self._api.machine()
-        if "snapshot" in names:
-            node = _choose(machine, rows)
-        else:
+        found = {field: await self._find(name) for field, name in names.items()}
+        steps = {field: it for field, it in found.items() if isinstance(it, Step)}
+        if "snapshot" not in names:
             left_s = time_left_s(context)
             sandbox, node = await find_source_sandbox(self._api, machine, request.sandbox, left_s)
             agent_request.sandbox = sandbox.id
+        elif steps:
+            node = _reader_of(machine, next(iter(steps.values())))
+        else:
+            node = _choose(machine, _needs(machine, found.values()))
+        # A step that the node cannot read comes to it as a snapshot.
+        remote = {field: it for field, it in steps.items() if not _has_step(machine, node, it)}
         # A node asks the leader for the data that it lacks, so the leader must know that the node
         # may read it.
-        lacks_data = any(node.id not in machine.catalogue.holders(row) for row in rows)
+        rows = _needs(machine, found.values())
+        lacks_data = remote or any(node.id not in machine.catalogue.holders(row) for row in rows)
         if lacks_data and (leader := await self._api.forwarder.leader_channel(context)):
             responses = call_leader(leader, path, request, context)
         else:
+            for field, step in remote.items():
+                found[field] = await make_snapshot(self._api, step, self._copies.pulling)
+            for field, each in found.items():
+                setattr(agent_request, field, _reference_for(machine, node, each))
+            rows = _needs(machine, found.values())
             responses = self._ask(node, path, agent_request, rows, context)
         async with contextlib.aclosing(responses):
             async for response in responses:
                 yield response
+
+    async def _find(self, name: str) -> SavedRow | Step:
+        """Return a snapshot or a step of the project."""
+        owned_name = add_owner(image_owner(self._api.machine()), SNAPSHOT + name)
+        return await find_step(self._api, owned_name) or _find(self._api.machine(), name)
 
     async def _ask(
         self, node: NodeRow, path: str, request: Any, rows: Sequence[SavedRow], context: Context
@@ -158,6 +145,29 @@ def _find(machine: Machine, name: str) -> SavedRow:
     if details.has_disk or details.is_machine:
         raise files_in_disk(f"snapshot {name}")
     return row
+
+
+def _needs(machine: Machine, found: Iterable[SavedRow | Step]) -> list[SavedRow]:
+    return [row for it in found for row in (it.needs(machine) if isinstance(it, Step) else [it])]
+
+
+def _reference_for(machine: Machine, node: NodeRow, found: SavedRow | Step) -> str:
+    if isinstance(found, SavedRow):
+        return found.reference
+    return found.name + STEP_SEPARATOR + found.for_node(machine, node).SerializeToString().hex()
+
+
+def _reader_of(machine: Machine, step: Step) -> NodeRow:
+    if not (nodes := readers.readers_of(machine, step.log)):
+        error = readers.unreachable(machine, step.log)
+        error.message = f"the history of sandbox {step.history.name}: {error.message}"
+        raise error
+    return nodes[0]
+
+
+def _has_step(machine: Machine, node: NodeRow, step: Step) -> bool:
+    is_everywhere = step.log.is_complete and readers.can_read(node, step.log)
+    return is_everywhere or node.id == _reader_of(machine, step).id
 
 
 def _choose(machine: Machine, rows: Sequence[SavedRow]) -> NodeRow:

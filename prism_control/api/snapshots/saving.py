@@ -73,8 +73,7 @@ async def save_disk(
 
     # Trust the node only to describe the data. The leader sets all other fields.
     snapshot.id, snapshot.kind = snapshot_id or generate_id("snap"), request.kind
-    snapshot.ClearField("history")
-    set_snapshot_origin(machine, sandbox, snapshot)
+    _set_origin(machine, sandbox, snapshot)
     snapshot.labels.update(request.labels)
     if sandbox.spec.egress is not None:
         # The node of a sandbox without processes gets new rules only at the next start.
@@ -94,7 +93,7 @@ async def save_disk(
     return snapshot, replace(save, rows=(row,))
 
 
-def set_snapshot_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
+def _set_origin(machine: Machine, sandbox: SandboxRow, snapshot: pb.Snapshot) -> None:
     """Overwrite the image, parent and labels of a new snapshot, because the node is not trusted."""
     snapshot.origin = snapshot.parent = snapshot.previous = ""
     snapshot.labels.clear()

@@ -163,8 +163,8 @@ class SnapshotServicer(snapshot_pb2_grpc.SnapshotServiceServicer):
         name = add_owner(owner, SNAPSHOT + request.name)
         if (row := machine.catalogue.named(name)) is not None:
             return without_owners(from_row(machine, row))
-        if (step := await find_step(self._api, name)) is not None:
-            return without_owners(describe_step(step[0], name))
+        if (step := await find_step(self._api, name, must_exist=True)) is not None:
+            return without_owners(describe_step(machine, step))
         unknown = machine.catalogue.unknown(name)
         for node in _reporting_nodes(machine, {unknown})[:1]:
             wanted = pb.GetSnapshotRequest(name=unknown.removeprefix(SNAPSHOT))

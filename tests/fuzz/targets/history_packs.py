@@ -4,9 +4,10 @@ import contextlib
 import tempfile
 from pathlib import Path
 
+from prism_agent.data.snapshots.packs import read_steps, unpack
+
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.chunks.store import ChunkStore, Draft
-from prism_agent.data.snapshots.packs import read_steps, unpack
 
 #: The only chunk of data in the pack.
 CHUNK = b"data"

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 
 import msgspec
+from prism_agent.data.snapshots.packs import Files, Pack, PackedStep
 
 from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.records import Layer
-from prism_agent.data.snapshots.packs import Files, Pack, PackedStep
 from prism_agent.data.snapshots.saving import Saved
 from tests.sim.data.processes import block
 

@@ -312,6 +312,7 @@ class OfferedDisk(_message.Message):
     LAYERS_FIELD_NUMBER: _builtins.int
     BEGAN_WITH_DISK_FIELD_NUMBER: _builtins.int
     MAP_BLOB_FIELD_NUMBER: _builtins.int
+    NEXT_STEP_FIELD_NUMBER: _builtins.int
     blob: _builtins.str
     """Id of the blob with its files, or for a virtual machine with its blocks. Empty if there is no disk,
     because no sandbox has started with it.
@@ -328,6 +329,8 @@ class OfferedDisk(_message.Message):
     """For a sandbox: whether its new disk had files of the snapshot that these layers lack."""
     map_blob: _builtins.str
     """For a virtual machine with `layers`: id of the blob that says which blocks its own disk has."""
+    next_step: _builtins.int
+    """For a sandbox with a history: the number of its next step."""
     @_builtins.property
     def layers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For a sandbox: ids of the snapshot layers on which its disk is based, the lowest first."""
@@ -342,10 +345,11 @@ class OfferedDisk(_message.Message):
         layers: _abc.Iterable[_builtins.str] | None = ...,
         began_with_disk: _builtins.bool = ...,
         map_blob: _builtins.str = ...,
+        next_step: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "began_with_disk", b"began_with_disk", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image", "layers", b"layers", "map_blob", b"map_blob"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authority", b"authority", "began_with_disk", b"began_with_disk", "blob", b"blob", "connections_blob", b"connections_blob", "image", b"image", "layers", b"layers", "map_blob", b"map_blob", "next_step", b"next_step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -494,6 +498,7 @@ class Assignment(_message.Message):
     NEXT_STEP_FIELD_NUMBER: _builtins.int
     RECOVERY_FIELD_NUMBER: _builtins.int
     MOUNTED_FIELD_NUMBER: _builtins.int
+    STREAM_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     generation: _builtins.int
@@ -518,7 +523,7 @@ class Assignment(_message.Message):
     and which project owns the sandbox.
     """
     next_step: _builtins.int
-    """The first step number that is not yet used in the catalogue."""
+    """The number of the first step of this generation."""
     @_builtins.property
     def spec(self) -> _sandbox_pb2.SandboxSpec:
         """Properties and limits of the sandbox. Set only if `desired` is RUNNING or PAUSED."""
@@ -547,6 +552,10 @@ class Assignment(_message.Message):
         its owner.
         """
 
+    @_builtins.property
+    def stream(self) -> Global___Stream:
+        """Where the steps of the sandbox go. Set if it has a history."""
+
     def __init__(
         self,
         *,
@@ -565,14 +574,55 @@ class Assignment(_message.Message):
         next_step: _builtins.int = ...,
         recovery: Global___Recovery | None = ...,
         mounted: _abc.Iterable[_builtins.str] | None = ...,
+        stream: Global___Stream | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "grace_period", b"grace_period", "recovery", b"recovery", "restore", b"restore", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "grace_period", b"grace_period", "recovery", b"recovery", "restore", b"restore", "spec", b"spec", "stream", b"stream"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "expire_time", b"expire_time", "generation", b"generation", "grace_period", b"grace_period", "mounted", b"mounted", "name", b"name", "next_step", b"next_step", "pin", b"pin", "project", b"project", "recovery", b"recovery", "restore", b"restore", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "start_count", b"start_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["desired", b"desired", "expire_time", b"expire_time", "generation", b"generation", "grace_period", b"grace_period", "mounted", b"mounted", "name", b"name", "next_step", b"next_step", "pin", b"pin", "project", b"project", "recovery", b"recovery", "restore", b"restore", "resumes", b"resumes", "sandbox_id", b"sandbox_id", "spec", b"spec", "start_count", b"start_count", "stream", b"stream"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Assignment: _TypeAlias = Assignment  # noqa: Y015
+
+@_typing.final
+class Stream(_message.Message):
+    """The steps of one sandbox in a log (docs/adr/0200)."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    LOG_FIELD_NUMBER: _builtins.int
+    BASE_LAYERS_FIELD_NUMBER: _builtins.int
+    IS_LEAVING_FIELD_NUMBER: _builtins.int
+    QUOTA_BYTES_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Id of the stream."""
+    log: _builtins.str
+    """Id of the log."""
+    is_leaving: _builtins.bool
+    """The sandbox stops for a drain or a preemption, so its last step may exceed the quota."""
+    quota_bytes: _builtins.int
+    """The project's quota for snapshots, or 0. It is the limit until UpdateLogs says what is left."""
+    @_builtins.property
+    def base_layers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The layers of a snapshot that the cluster keeps for the history, the lowest first."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        log: _builtins.str = ...,
+        base_layers: _abc.Iterable[_builtins.str] | None = ...,
+        is_leaving: _builtins.bool = ...,
+        quota_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_layers", b"base_layers", "id", b"id", "is_leaving", b"is_leaving", "log", b"log", "quota_bytes", b"quota_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Stream: _TypeAlias = Stream  # noqa: Y015
 
 @_typing.final
 class Recovery(_message.Message):
@@ -759,6 +809,7 @@ class Register(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     INVENTORY_FIELD_NUMBER: _builtins.int
     ARCHITECTURE_FIELD_NUMBER: _builtins.int
+    LOG_KEY_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """Id of the node, stored in the agent's data directory."""
     name: _builtins.str
@@ -785,6 +836,8 @@ class Register(_message.Message):
     """The cluster to which the node belongs. Empty before its first session."""
     architecture: _builtins.str
     """Architecture of the machine as images name it, such as "amd64"."""
+    log_key: _builtins.bytes
+    """The Ed25519 public key with which the node signs the segments of its logs."""
     @_builtins.property
     def capacity(self) -> _node_pb2.ResourceAmounts:
         """Resources that the node offers to sandboxes."""
@@ -841,10 +894,11 @@ class Register(_message.Message):
         cluster_id: _builtins.str = ...,
         inventory: Global___Inventory | None = ...,
         architecture: _builtins.str = ...,
+        log_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "egress", b"egress", "inventory", b"inventory", "total", b"total"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "architecture", b"architecture", "capacity", b"capacity", "cluster_id", b"cluster_id", "egress", b"egress", "fetches_snapshots", b"fetches_snapshots", "has_private_networks", b"has_private_networks", "images", b"images", "incarnation", b"incarnation", "inventory", b"inventory", "labels", b"labels", "log_key", b"log_key", "name", b"name", "network_volumes", b"network_volumes", "node_id", b"node_id", "object_store", b"object_store", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "term", b"term", "total", b"total", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -982,8 +1036,6 @@ class Heartbeat(_message.Message):
     IMAGES_FIELD_NUMBER: _builtins.int
     SHORTAGE_FIELD_NUMBER: _builtins.int
     USAGE_FIELD_NUMBER: _builtins.int
-    DUE_HISTORIES_FIELD_NUMBER: _builtins.int
-    URGENT_HISTORIES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     """Number of the heartbeat, which the acknowledgement repeats."""
     load_per_core: _builtins.float
@@ -1006,14 +1058,6 @@ class Heartbeat(_message.Message):
         about once a minute, and with the first heartbeat of a session.
         """
 
-    @_builtins.property
-    def due_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Ids of up to 1,000 sandboxes whose histories have new steps to commit to the catalogue."""
-
-    @_builtins.property
-    def urgent_histories(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Like `due_histories`, for histories whose commit a caller is waiting for."""
-
     def __init__(
         self,
         *,
@@ -1023,12 +1067,10 @@ class Heartbeat(_message.Message):
         images: Global___NodeImages | None = ...,
         shortage: _builtins.str = ...,
         usage: Global___NodeUsage | None = ...,
-        due_histories: _abc.Iterable[_builtins.str] | None = ...,
-        urgent_histories: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "usage", b"usage", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due_histories", b"due_histories", "images", b"images", "load_per_core", b"load_per_core", "sequence", b"sequence", "shortage", b"shortage", "urgent_histories", b"urgent_histories", "usage", b"usage", "used", b"used"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["images", b"images", "load_per_core", b"load_per_core", "sequence", b"sequence", "shortage", b"shortage", "usage", b"usage", "used", b"used"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

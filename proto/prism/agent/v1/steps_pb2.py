@@ -15,42 +15,71 @@ _sym_db = _symbol_database.Default()
 
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from prism.history.v1 import history_pb2 as prism_dot_history_dot_v1_dot_history__pb2
+from prism.image.v1 import image_pb2 as prism_dot_image_dot_v1_dot_image__pb2
 from prism.snapshot.v1 import snapshot_pb2 as prism_dot_snapshot_dot_v1_dot_snapshot__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aprism/agent/v1/steps.proto\x12\x0eprism.agent.v1\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1eprism/history/v1/history.proto\x1a prism/snapshot/v1/snapshot.proto\"\xff\x01\n\x14SaveHistoriesRequest\x12>\n\x05names\x18\x01 \x03(\x0b\x32/.prism.agent.v1.SaveHistoriesRequest.NamesEntry\x12G\n\nroom_bytes\x18\x02 \x03(\x0b\x32\x33.prism.agent.v1.SaveHistoriesRequest.RoomBytesEntry\x1a,\n\nNamesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x1a\x30\n\x0eRoomBytesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"Q\n\x0cSavedHistory\x12-\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1b.prism.snapshot.v1.Snapshot\x12\x12\n\ngeneration\x18\x02 \x01(\x03\"H\n\x15SaveHistoriesResponse\x12/\n\thistories\x18\x01 \x03(\x0b\x32\x1c.prism.agent.v1.SavedHistory\"\x93\x01\n\x17\x43onfirmHistoriesRequest\x12G\n\x08refusals\x18\x01 \x03(\x0b\x32\x35.prism.agent.v1.ConfirmHistoriesRequest.RefusalsEntry\x1a/\n\rRefusalsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"A\n\x13\x46lushHistoryRequest\x12\x12\n\nsandbox_id\x18\x01 \x01(\t\x12\x16\n\x0etells_recovery\x18\x02 \x01(\x08\"4\n\x14\x46lushHistoryResponse\x12\x0f\n\x07problem\x18\x01 \x01(\t\x12\x0b\n\x03gap\x18\x02 \x01(\t\">\n\x0fSaveStepRequest\x12\x0f\n\x07history\x18\x01 \x01(\t\x12\x0c\n\x04step\x18\x02 \x01(\x03\x12\x0c\n\x04name\x18\x03 \x01(\t2\xbb\x03\n\x0bStepService\x12\\\n\rSaveHistories\x12$.prism.agent.v1.SaveHistoriesRequest\x1a%.prism.agent.v1.SaveHistoriesResponse\x12S\n\x10\x43onfirmHistories\x12\'.prism.agent.v1.ConfirmHistoriesRequest\x1a\x16.google.protobuf.Empty\x12Y\n\x0c\x46lushHistory\x12#.prism.agent.v1.FlushHistoryRequest\x1a$.prism.agent.v1.FlushHistoryResponse\x12T\n\tListSteps\x12\".prism.history.v1.ListStepsRequest\x1a#.prism.history.v1.ListStepsResponse\x12H\n\x08SaveStep\x12\x1f.prism.agent.v1.SaveStepRequest\x1a\x1b.prism.snapshot.v1.Snapshotb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1aprism/agent/v1/steps.proto\x12\x0eprism.agent.v1\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1eprism/history/v1/history.proto\x1a\x1aprism/image/v1/image.proto\x1a prism/snapshot/v1/snapshot.proto\">\n\x03Log\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\r\n\x05store\x18\x03 \x01(\t\x12\x0f\n\x07version\x18\x04 \x01(\x03\"C\n\tLogTarget\x12\r\n\x05place\x18\x01 \x01(\t\x12\'\n\x04node\x18\x02 \x01(\x0b\x32\x19.prism.image.v1.Neighbour\"g\n\x08LogOrder\x12 \n\x03log\x18\x01 \x01(\x0b\x32\x13.prism.agent.v1.Log\x12\r\n\x05\x65poch\x18\x02 \x01(\x03\x12*\n\x07targets\x18\x03 \x03(\x0b\x32\x19.prism.agent.v1.LogTarget\"H\n\x0cTargetStatus\x12\x10\n\x08segments\x18\x01 \x01(\x03\x12\x15\n\rhas_caught_up\x18\x02 \x01(\x08\x12\x0f\n\x07problem\x18\x03 \x01(\t\"\xda\x01\n\tLogStatus\x12\r\n\x05\x65poch\x18\x01 \x01(\x03\x12\x37\n\x07targets\x18\x02 \x03(\x0b\x32&.prism.agent.v1.LogStatus.TargetsEntry\x12\x13\n\x0bis_complete\x18\x03 \x01(\x08\x12\x12\n\nsize_bytes\x18\x04 \x01(\x03\x12\x0e\n\x06lag_ms\x18\x05 \x01(\x03\x1aL\n\x0cTargetsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12+\n\x05value\x18\x02 \x01(\x0b\x32\x1c.prism.agent.v1.TargetStatus:\x02\x38\x01\"\xe1\x01\n\x11UpdateLogsRequest\x12(\n\x06orders\x18\x01 \x03(\x0b\x32\x18.prism.agent.v1.LogOrder\x12*\n\x08removals\x18\x02 \x03(\x0b\x32\x18.prism.agent.v1.LogOrder\x12\x44\n\nroom_bytes\x18\x03 \x03(\x0b\x32\x30.prism.agent.v1.UpdateLogsRequest.RoomBytesEntry\x1a\x30\n\x0eRoomBytesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"\xa9\x01\n\x12UpdateLogsResponse\x12:\n\x04logs\x18\x01 \x03(\x0b\x32,.prism.agent.v1.UpdateLogsResponse.LogsEntry\x12\x0f\n\x07removed\x18\x02 \x03(\x05\x1a\x46\n\tLogsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12(\n\x05value\x18\x02 \x01(\x0b\x32\x19.prism.agent.v1.LogStatus:\x02\x38\x01\"I\n\x11SyncStreamRequest\x12\x12\n\nsandbox_id\x18\x01 \x01(\t\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\x10\n\x08segments\x18\x03 \x01(\x03\"q\n\x12SyncStreamResponse\x12\x11\n\tlast_step\x18\x01 \x01(\x03\x12\x10\n\x08segments\x18\x02 \x01(\x03\x12\x0b\n\x03gap\x18\x03 \x01(\t\x12)\n\x06status\x18\x04 \x01(\x0b\x32\x19.prism.agent.v1.LogStatus\"?\n\x0bStreamRange\x12\n\n\x02id\x18\x01 \x01(\t\x12\x16\n\tlast_step\x18\x02 \x01(\x03H\x00\x88\x01\x01\x42\x0c\n\n_last_step\"t\n\x13SummarizeLogRequest\x12 \n\x03log\x18\x01 \x01(\x0b\x32\x13.prism.agent.v1.Log\x12,\n\x07streams\x18\x02 \x03(\x0b\x32\x1b.prism.agent.v1.StreamRange\x12\r\n\x05waits\x18\x03 \x01(\x08\"\xc3\x02\n\rStreamSummary\x12\r\n\x05steps\x18\x01 \x01(\x03\x12\x12\n\nfirst_step\x18\x02 \x01(\x03\x12\x11\n\tlast_step\x18\x03 \x01(\x03\x12\x17\n\nfiles_step\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x18\n\x10steps_with_files\x18\x05 \x01(\x03\x12\x10\n\x08\x63ommands\x18\x06 \x01(\x03\x12\x17\n\x0f\x66\x61iled_commands\x18\x07 \x01(\x03\x12\x1b\n\x0elast_exit_code\x18\x08 \x01(\x05H\x01\x88\x01\x01\x12\x12\n\nsize_bytes\x18\t \x01(\x03\x12\x11\n\tupdate_ms\x18\n \x01(\x03\x12\x14\n\x0cunsent_steps\x18\x0b \x01(\x03\x12\x11\n\tunsent_ms\x18\x0c \x01(\x03\x12\x0f\n\x07problem\x18\r \x01(\tB\r\n\x0b_files_stepB\x11\n\x0f_last_exit_code\"Z\n\x14SummarizeLogResponse\x12.\n\x07streams\x18\x01 \x03(\x0b\x32\x1d.prism.agent.v1.StreamSummary\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\"\x93\x01\n\x10ReadStepsRequest\x12 \n\x03log\x18\x01 \x01(\x0b\x32\x13.prism.agent.v1.Log\x12+\n\x06stream\x18\x02 \x01(\x0b\x32\x1b.prism.agent.v1.StreamRange\x12\x30\n\x04page\x18\x03 \x01(\x0b\x32\".prism.history.v1.ListStepsRequest\"\x92\x01\n\tStepFiles\x12 \n\x03log\x18\x01 \x01(\x0b\x32\x13.prism.agent.v1.Log\x12\x0e\n\x06stream\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04\x62\x61se\x18\x04 \x01(\t\x12)\n\x06images\x18\x05 \x03(\x0b\x32\x19.prism.agent.v1.StepImage\x12\x0c\n\x04spec\x18\x06 \x01(\x0c\".\n\tStepImage\x12\x0e\n\x06\x64igest\x18\x01 \x01(\t\x12\x11\n\treference\x18\x02 \x01(\t\"H\n\x0fSaveStepRequest\x12\'\n\x04step\x18\x01 \x01(\x0b\x32\x19.prism.agent.v1.StepFiles\x12\x0c\n\x04name\x18\x02 \x01(\t\"2\n\x14\x43ountSegmentsRequest\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x03\")\n\x15\x43ountSegmentsResponse\x12\x10\n\x08segments\x18\x01 \x01(\x03\"O\n\x13WriteSegmentRequest\x12\x0b\n\x03log\x18\x01 \x01(\t\x12\r\n\x05\x65poch\x18\x02 \x01(\x03\x12\x0e\n\x06number\x18\x03 \x01(\x03\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\x32\xb0\x03\n\x0bStepService\x12S\n\nUpdateLogs\x12!.prism.agent.v1.UpdateLogsRequest\x1a\".prism.agent.v1.UpdateLogsResponse\x12S\n\nSyncStream\x12!.prism.agent.v1.SyncStreamRequest\x1a\".prism.agent.v1.SyncStreamResponse\x12Y\n\x0cSummarizeLog\x12#.prism.agent.v1.SummarizeLogRequest\x1a$.prism.agent.v1.SummarizeLogResponse\x12R\n\tReadSteps\x12 .prism.agent.v1.ReadStepsRequest\x1a#.prism.history.v1.ListStepsResponse\x12H\n\x08SaveStep\x12\x1f.prism.agent.v1.SaveStepRequest\x1a\x1b.prism.snapshot.v1.Snapshot2\xbb\x01\n\x0eSegmentService\x12\\\n\rCountSegments\x12$.prism.agent.v1.CountSegmentsRequest\x1a%.prism.agent.v1.CountSegmentsResponse\x12K\n\x0cWriteSegment\x12#.prism.agent.v1.WriteSegmentRequest\x1a\x16.google.protobuf.Emptyb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'prism.agent.v1.steps_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_SAVEHISTORIESREQUEST_NAMESENTRY']._loaded_options = None
-  _globals['_SAVEHISTORIESREQUEST_NAMESENTRY']._serialized_options = b'8\001'
-  _globals['_SAVEHISTORIESREQUEST_ROOMBYTESENTRY']._loaded_options = None
-  _globals['_SAVEHISTORIESREQUEST_ROOMBYTESENTRY']._serialized_options = b'8\001'
-  _globals['_CONFIRMHISTORIESREQUEST_REFUSALSENTRY']._loaded_options = None
-  _globals['_CONFIRMHISTORIESREQUEST_REFUSALSENTRY']._serialized_options = b'8\001'
-  _globals['_SAVEHISTORIESREQUEST']._serialized_start=142
-  _globals['_SAVEHISTORIESREQUEST']._serialized_end=397
-  _globals['_SAVEHISTORIESREQUEST_NAMESENTRY']._serialized_start=303
-  _globals['_SAVEHISTORIESREQUEST_NAMESENTRY']._serialized_end=347
-  _globals['_SAVEHISTORIESREQUEST_ROOMBYTESENTRY']._serialized_start=349
-  _globals['_SAVEHISTORIESREQUEST_ROOMBYTESENTRY']._serialized_end=397
-  _globals['_SAVEDHISTORY']._serialized_start=399
-  _globals['_SAVEDHISTORY']._serialized_end=480
-  _globals['_SAVEHISTORIESRESPONSE']._serialized_start=482
-  _globals['_SAVEHISTORIESRESPONSE']._serialized_end=554
-  _globals['_CONFIRMHISTORIESREQUEST']._serialized_start=557
-  _globals['_CONFIRMHISTORIESREQUEST']._serialized_end=704
-  _globals['_CONFIRMHISTORIESREQUEST_REFUSALSENTRY']._serialized_start=657
-  _globals['_CONFIRMHISTORIESREQUEST_REFUSALSENTRY']._serialized_end=704
-  _globals['_FLUSHHISTORYREQUEST']._serialized_start=706
-  _globals['_FLUSHHISTORYREQUEST']._serialized_end=771
-  _globals['_FLUSHHISTORYRESPONSE']._serialized_start=773
-  _globals['_FLUSHHISTORYRESPONSE']._serialized_end=825
-  _globals['_SAVESTEPREQUEST']._serialized_start=827
-  _globals['_SAVESTEPREQUEST']._serialized_end=889
-  _globals['_STEPSERVICE']._serialized_start=892
-  _globals['_STEPSERVICE']._serialized_end=1335
+  _globals['_LOGSTATUS_TARGETSENTRY']._loaded_options = None
+  _globals['_LOGSTATUS_TARGETSENTRY']._serialized_options = b'8\001'
+  _globals['_UPDATELOGSREQUEST_ROOMBYTESENTRY']._loaded_options = None
+  _globals['_UPDATELOGSREQUEST_ROOMBYTESENTRY']._serialized_options = b'8\001'
+  _globals['_UPDATELOGSRESPONSE_LOGSENTRY']._loaded_options = None
+  _globals['_UPDATELOGSRESPONSE_LOGSENTRY']._serialized_options = b'8\001'
+  _globals['_LOG']._serialized_start=169
+  _globals['_LOG']._serialized_end=231
+  _globals['_LOGTARGET']._serialized_start=233
+  _globals['_LOGTARGET']._serialized_end=300
+  _globals['_LOGORDER']._serialized_start=302
+  _globals['_LOGORDER']._serialized_end=405
+  _globals['_TARGETSTATUS']._serialized_start=407
+  _globals['_TARGETSTATUS']._serialized_end=479
+  _globals['_LOGSTATUS']._serialized_start=482
+  _globals['_LOGSTATUS']._serialized_end=700
+  _globals['_LOGSTATUS_TARGETSENTRY']._serialized_start=624
+  _globals['_LOGSTATUS_TARGETSENTRY']._serialized_end=700
+  _globals['_UPDATELOGSREQUEST']._serialized_start=703
+  _globals['_UPDATELOGSREQUEST']._serialized_end=928
+  _globals['_UPDATELOGSREQUEST_ROOMBYTESENTRY']._serialized_start=880
+  _globals['_UPDATELOGSREQUEST_ROOMBYTESENTRY']._serialized_end=928
+  _globals['_UPDATELOGSRESPONSE']._serialized_start=931
+  _globals['_UPDATELOGSRESPONSE']._serialized_end=1100
+  _globals['_UPDATELOGSRESPONSE_LOGSENTRY']._serialized_start=1030
+  _globals['_UPDATELOGSRESPONSE_LOGSENTRY']._serialized_end=1100
+  _globals['_SYNCSTREAMREQUEST']._serialized_start=1102
+  _globals['_SYNCSTREAMREQUEST']._serialized_end=1175
+  _globals['_SYNCSTREAMRESPONSE']._serialized_start=1177
+  _globals['_SYNCSTREAMRESPONSE']._serialized_end=1290
+  _globals['_STREAMRANGE']._serialized_start=1292
+  _globals['_STREAMRANGE']._serialized_end=1355
+  _globals['_SUMMARIZELOGREQUEST']._serialized_start=1357
+  _globals['_SUMMARIZELOGREQUEST']._serialized_end=1473
+  _globals['_STREAMSUMMARY']._serialized_start=1476
+  _globals['_STREAMSUMMARY']._serialized_end=1799
+  _globals['_SUMMARIZELOGRESPONSE']._serialized_start=1801
+  _globals['_SUMMARIZELOGRESPONSE']._serialized_end=1891
+  _globals['_READSTEPSREQUEST']._serialized_start=1894
+  _globals['_READSTEPSREQUEST']._serialized_end=2041
+  _globals['_STEPFILES']._serialized_start=2044
+  _globals['_STEPFILES']._serialized_end=2190
+  _globals['_STEPIMAGE']._serialized_start=2192
+  _globals['_STEPIMAGE']._serialized_end=2238
+  _globals['_SAVESTEPREQUEST']._serialized_start=2240
+  _globals['_SAVESTEPREQUEST']._serialized_end=2312
+  _globals['_COUNTSEGMENTSREQUEST']._serialized_start=2314
+  _globals['_COUNTSEGMENTSREQUEST']._serialized_end=2364
+  _globals['_COUNTSEGMENTSRESPONSE']._serialized_start=2366
+  _globals['_COUNTSEGMENTSRESPONSE']._serialized_end=2407
+  _globals['_WRITESEGMENTREQUEST']._serialized_start=2409
+  _globals['_WRITESEGMENTREQUEST']._serialized_end=2488
+  _globals['_STEPSERVICE']._serialized_start=2491
+  _globals['_STEPSERVICE']._serialized_end=2923
+  _globals['_SEGMENTSERVICE']._serialized_start=2926
+  _globals['_SEGMENTSERVICE']._serialized_end=3113
 # @@protoc_insertion_point(module_scope)

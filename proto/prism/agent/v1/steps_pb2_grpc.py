@@ -19,24 +19,24 @@ class StepServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.SaveHistories = channel.unary_unary(
-                '/prism.agent.v1.StepService/SaveHistories',
-                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SaveHistoriesRequest.SerializeToString,
-                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SaveHistoriesResponse.FromString,
+        self.UpdateLogs = channel.unary_unary(
+                '/prism.agent.v1.StepService/UpdateLogs',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.UpdateLogsRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.UpdateLogsResponse.FromString,
                 _registered_method=True)
-        self.ConfirmHistories = channel.unary_unary(
-                '/prism.agent.v1.StepService/ConfirmHistories',
-                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ConfirmHistoriesRequest.SerializeToString,
-                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+        self.SyncStream = channel.unary_unary(
+                '/prism.agent.v1.StepService/SyncStream',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamResponse.FromString,
                 _registered_method=True)
-        self.FlushHistory = channel.unary_unary(
-                '/prism.agent.v1.StepService/FlushHistory',
-                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.FlushHistoryRequest.SerializeToString,
-                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.FlushHistoryResponse.FromString,
+        self.SummarizeLog = channel.unary_unary(
+                '/prism.agent.v1.StepService/SummarizeLog',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SummarizeLogRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SummarizeLogResponse.FromString,
                 _registered_method=True)
-        self.ListSteps = channel.unary_unary(
-                '/prism.agent.v1.StepService/ListSteps',
-                request_serializer=prism_dot_history_dot_v1_dot_history__pb2.ListStepsRequest.SerializeToString,
+        self.ReadSteps = channel.unary_unary(
+                '/prism.agent.v1.StepService/ReadSteps',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadStepsRequest.SerializeToString,
                 response_deserializer=prism_dot_history_dot_v1_dot_history__pb2.ListStepsResponse.FromString,
                 _registered_method=True)
         self.SaveStep = channel.unary_unary(
@@ -50,29 +50,29 @@ class StepServiceServicer(object):
     """Served by each agent, for control nodes.
     """
 
-    def SaveHistories(self, request, context):
-        """Stores the present state of some histories as objects.
+    def UpdateLogs(self, request, context):
+        """Tells the agent which logs to accept, send and remove, and returns how far it has sent them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ConfirmHistories(self, request, context):
-        """Tells the agent whether the catalogue accepted the objects of SaveHistories.
+    def SyncStream(self, request, context):
+        """Sends the steps of a sandbox to the replicas of its log now, and waits up to a second for them.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def FlushHistory(self, request, context):
-        """Waits until the catalogue has all completed steps of a sandbox.
+    def SummarizeLog(self, request, context):
+        """Measures a log, and counts the steps of some of its streams.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ListSteps(self, request, context):
-        """Reads the steps of one object. The request has its name as `sandbox`, and no `page_token`.
+    def ReadSteps(self, request, context):
+        """Reads a page of the steps of one stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -88,24 +88,24 @@ class StepServiceServicer(object):
 
 def add_StepServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'SaveHistories': grpc.unary_unary_rpc_method_handler(
-                    servicer.SaveHistories,
-                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SaveHistoriesRequest.FromString,
-                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SaveHistoriesResponse.SerializeToString,
+            'UpdateLogs': grpc.unary_unary_rpc_method_handler(
+                    servicer.UpdateLogs,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.UpdateLogsRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.UpdateLogsResponse.SerializeToString,
             ),
-            'ConfirmHistories': grpc.unary_unary_rpc_method_handler(
-                    servicer.ConfirmHistories,
-                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ConfirmHistoriesRequest.FromString,
-                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            'SyncStream': grpc.unary_unary_rpc_method_handler(
+                    servicer.SyncStream,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamResponse.SerializeToString,
             ),
-            'FlushHistory': grpc.unary_unary_rpc_method_handler(
-                    servicer.FlushHistory,
-                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.FlushHistoryRequest.FromString,
-                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.FlushHistoryResponse.SerializeToString,
+            'SummarizeLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.SummarizeLog,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SummarizeLogRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SummarizeLogResponse.SerializeToString,
             ),
-            'ListSteps': grpc.unary_unary_rpc_method_handler(
-                    servicer.ListSteps,
-                    request_deserializer=prism_dot_history_dot_v1_dot_history__pb2.ListStepsRequest.FromString,
+            'ReadSteps': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadSteps,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadStepsRequest.FromString,
                     response_serializer=prism_dot_history_dot_v1_dot_history__pb2.ListStepsResponse.SerializeToString,
             ),
             'SaveStep': grpc.unary_unary_rpc_method_handler(
@@ -126,7 +126,7 @@ class StepService(object):
     """
 
     @staticmethod
-    def SaveHistories(request,
+    def UpdateLogs(request,
             target,
             options=(),
             channel_credentials=None,
@@ -139,9 +139,9 @@ class StepService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/prism.agent.v1.StepService/SaveHistories',
-            prism_dot_agent_dot_v1_dot_steps__pb2.SaveHistoriesRequest.SerializeToString,
-            prism_dot_agent_dot_v1_dot_steps__pb2.SaveHistoriesResponse.FromString,
+            '/prism.agent.v1.StepService/UpdateLogs',
+            prism_dot_agent_dot_v1_dot_steps__pb2.UpdateLogsRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.UpdateLogsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -153,7 +153,7 @@ class StepService(object):
             _registered_method=True)
 
     @staticmethod
-    def ConfirmHistories(request,
+    def SyncStream(request,
             target,
             options=(),
             channel_credentials=None,
@@ -166,9 +166,9 @@ class StepService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/prism.agent.v1.StepService/ConfirmHistories',
-            prism_dot_agent_dot_v1_dot_steps__pb2.ConfirmHistoriesRequest.SerializeToString,
-            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            '/prism.agent.v1.StepService/SyncStream',
+            prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -180,7 +180,7 @@ class StepService(object):
             _registered_method=True)
 
     @staticmethod
-    def FlushHistory(request,
+    def SummarizeLog(request,
             target,
             options=(),
             channel_credentials=None,
@@ -193,9 +193,9 @@ class StepService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/prism.agent.v1.StepService/FlushHistory',
-            prism_dot_agent_dot_v1_dot_steps__pb2.FlushHistoryRequest.SerializeToString,
-            prism_dot_agent_dot_v1_dot_steps__pb2.FlushHistoryResponse.FromString,
+            '/prism.agent.v1.StepService/SummarizeLog',
+            prism_dot_agent_dot_v1_dot_steps__pb2.SummarizeLogRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.SummarizeLogResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -207,7 +207,7 @@ class StepService(object):
             _registered_method=True)
 
     @staticmethod
-    def ListSteps(request,
+    def ReadSteps(request,
             target,
             options=(),
             channel_credentials=None,
@@ -220,8 +220,8 @@ class StepService(object):
         return grpc.experimental.unary_unary(
             request,
             target,
-            '/prism.agent.v1.StepService/ListSteps',
-            prism_dot_history_dot_v1_dot_history__pb2.ListStepsRequest.SerializeToString,
+            '/prism.agent.v1.StepService/ReadSteps',
+            prism_dot_agent_dot_v1_dot_steps__pb2.ReadStepsRequest.SerializeToString,
             prism_dot_history_dot_v1_dot_history__pb2.ListStepsResponse.FromString,
             options,
             channel_credentials,
@@ -250,6 +250,126 @@ class StepService(object):
             '/prism.agent.v1.StepService/SaveStep',
             prism_dot_agent_dot_v1_dot_steps__pb2.SaveStepRequest.SerializeToString,
             prism_dot_snapshot_dot_v1_dot_snapshot__pb2.Snapshot.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+
+class SegmentServiceStub(object):
+    """Served by each agent, for other agents: what an object store does for a log.
+    """
+
+    def __init__(self, channel):
+        """Constructor.
+
+        Args:
+            channel: A grpc.Channel.
+        """
+        self.CountSegments = channel.unary_unary(
+                '/prism.agent.v1.SegmentService/CountSegments',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsResponse.FromString,
+                _registered_method=True)
+        self.WriteSegment = channel.unary_unary(
+                '/prism.agent.v1.SegmentService/WriteSegment',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.WriteSegmentRequest.SerializeToString,
+                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                _registered_method=True)
+
+
+class SegmentServiceServicer(object):
+    """Served by each agent, for other agents: what an object store does for a log.
+    """
+
+    def CountSegments(self, request, context):
+        """Returns how many segments of a log the node has, up to the first missing one.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def WriteSegment(self, request, context):
+        """Stores a segment durably, if it has the signature of the log's writer.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+
+def add_SegmentServiceServicer_to_server(servicer, server):
+    rpc_method_handlers = {
+            'CountSegments': grpc.unary_unary_rpc_method_handler(
+                    servicer.CountSegments,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsResponse.SerializeToString,
+            ),
+            'WriteSegment': grpc.unary_unary_rpc_method_handler(
+                    servicer.WriteSegment,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.WriteSegmentRequest.FromString,
+                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+    }
+    generic_handler = grpc.method_handlers_generic_handler(
+            'prism.agent.v1.SegmentService', rpc_method_handlers)
+    server.add_generic_rpc_handlers((generic_handler,))
+    server.add_registered_method_handlers('prism.agent.v1.SegmentService', rpc_method_handlers)
+
+
+ # This class is part of an EXPERIMENTAL API.
+class SegmentService(object):
+    """Served by each agent, for other agents: what an object store does for a log.
+    """
+
+    @staticmethod
+    def CountSegments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.SegmentService/CountSegments',
+            prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.CountSegmentsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def WriteSegment(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.SegmentService/WriteSegment',
+            prism_dot_agent_dot_v1_dot_steps__pb2.WriteSegmentRequest.SerializeToString,
+            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
             options,
             channel_credentials,
             insecure,

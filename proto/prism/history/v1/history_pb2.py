@@ -16,10 +16,11 @@ _sym_db = _symbol_database.Default()
 from google.api import annotations_pb2 as google_dot_api_dot_annotations__pb2
 from google.protobuf import empty_pb2 as google_dot_protobuf_dot_empty__pb2
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from prism.node.v1 import node_pb2 as prism_dot_node_dot_v1_dot_node__pb2
 from prism.sandbox.v1 import sandbox_pb2 as prism_dot_sandbox_dot_v1_dot_sandbox__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/history/v1/history.proto\x12\x10prism.history.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\"\xe2\x03\n\x07History\x12\x12\n\nsandbox_id\x18\x01 \x01(\t\x12\x14\n\x0csandbox_name\x18\x02 \x01(\t\x12\x35\n\x06labels\x18\x03 \x03(\x0b\x32%.prism.history.v1.History.LabelsEntry\x12\r\n\x05image\x18\x04 \x01(\t\x12/\n\x0b\x63reate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0bupdate_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tlast_step\x18\x08 \x01(\x03\x12\x10\n\x08\x63ommands\x18\t \x01(\x03\x12\x17\n\x0f\x66\x61iled_commands\x18\n \x01(\x03\x12\x0c\n\x04gaps\x18\x0b \x01(\x03\x12\x1b\n\x0elast_exit_code\x18\x0c \x01(\x05H\x00\x88\x01\x01\x12\x12\n\ndata_bytes\x18\r \x01(\x03\x12\x15\n\ris_replicated\x18\x0e \x01(\x08\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x11\n\x0f_last_exit_code\"\xad\x03\n\x04Step\x12\x0e\n\x06number\x18\x01 \x01(\x03\x12(\n\x04kind\x18\x02 \x01(\x0e\x32\x1a.prism.history.v1.StepKind\x12\x0c\n\x04\x61rgv\x18\x03 \x03(\t\x12\x0f\n\x07message\x18\x04 \x01(\t\x12.\n\nstart_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nd_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x04\x65xit\x18\x07 \x01(\x0b\x32\x1a.prism.sandbox.v1.ExecExit\x12\x0f\n\x07\x65xec_id\x18\x08 \x01(\t\x12\x0e\n\x06output\x18\t \x01(\x0c\x12\x14\n\x0coutput_bytes\x18\n \x01(\x03\x12\x10\n\x08snapshot\x18\x0c \x01(\t\x12\x19\n\x11previous_snapshot\x18\r \x01(\t\x12\x0b\n\x03gap\x18\x0e \x01(\t\x12\x10\n\x08overlaps\x18\x0f \x01(\x08\x12\x15\n\rchanged_paths\x18\x10 \x03(\t\x12\x15\n\rchanged_count\x18\x11 \x01(\x03\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x12 \x01(\x03\"\xc6\x01\n\x14ListHistoriesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12Q\n\x0elabel_selector\x18\x03 \x03(\x0b\x32\x39.prism.history.v1.ListHistoriesRequest.LabelSelectorEntry\x1a\x34\n\x12LabelSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"r\n\x15ListHistoriesResponse\x12,\n\thistories\x18\x01 \x03(\x0b\x32\x19.prism.history.v1.History\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x12\n\ntotal_size\x18\x03 \x01(\x03\"\xa1\x01\n\x15\x43ountHistoriesRequest\x12R\n\x0elabel_selector\x18\x01 \x03(\x0b\x32:.prism.history.v1.CountHistoriesRequest.LabelSelectorEntry\x1a\x34\n\x12LabelSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"|\n\nLabelCount\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x11\n\thistories\x18\x03 \x01(\x03\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x03\x12/\n\x0bupdate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"Z\n\x16\x43ountHistoriesResponse\x12,\n\x06labels\x18\x01 \x03(\x0b\x32\x1c.prism.history.v1.LabelCount\x12\x12\n\ntotal_size\x18\x02 \x01(\x03\"$\n\x11GetHistoryRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\"}\n\x10ListStepsRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x12\n\nfirst_step\x18\x04 \x01(\x03\x12\x0e\n\x06search\x18\x05 \x01(\t\x12\r\n\x05\x62rief\x18\x06 \x01(\x08\"d\n\x11ListStepsResponse\x12%\n\x05steps\x18\x01 \x03(\x0b\x32\x16.prism.history.v1.Step\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x0f\n\x07warning\x18\x03 \x01(\t\"%\n\x12SyncHistoryRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\"\'\n\x14\x44\x65leteHistoryRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t*}\n\x08StepKind\x12\x19\n\x15STEP_KIND_UNSPECIFIED\x10\x00\x12\x15\n\x11STEP_KIND_COMMAND\x10\x01\x12\x17\n\x13STEP_KIND_FILE_CALL\x10\x02\x12\x13\n\x0fSTEP_KIND_START\x10\x03\x12\x11\n\rSTEP_KIND_END\x10\x04\x32\xe3\x05\n\x0eHistoryService\x12w\n\rListHistories\x12&.prism.history.v1.ListHistoriesRequest\x1a\'.prism.history.v1.ListHistoriesResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\x12\r/v1/histories\x12\x80\x01\n\x0e\x43ountHistories\x12\'.prism.history.v1.CountHistoriesRequest\x1a(.prism.history.v1.CountHistoriesResponse\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/histories:count\x12m\n\nGetHistory\x12#.prism.history.v1.GetHistoryRequest\x1a\x19.prism.history.v1.History\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/v1/histories/{sandbox}\x12{\n\tListSteps\x12\".prism.history.v1.ListStepsRequest\x1a#.prism.history.v1.ListStepsResponse\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/v1/histories/{sandbox}/steps\x12w\n\x0bSyncHistory\x12$.prism.history.v1.SyncHistoryRequest\x1a\x19.prism.history.v1.History\"\'\x82\xd3\xe4\x93\x02!\"\x1c/v1/histories/{sandbox}:sync:\x01*\x12p\n\rDeleteHistory\x12&.prism.history.v1.DeleteHistoryRequest\x1a\x16.google.protobuf.Empty\"\x1f\x82\xd3\xe4\x93\x02\x19*\x17/v1/histories/{sandbox}b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1eprism/history/v1/history.proto\x12\x10prism.history.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1bgoogle/protobuf/empty.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18prism/node/v1/node.proto\x1a\x1eprism/sandbox/v1/sandbox.proto\"\xa9\x04\n\x07History\x12\x12\n\nsandbox_id\x18\x01 \x01(\t\x12\x14\n\x0csandbox_name\x18\x02 \x01(\t\x12\x35\n\x06labels\x18\x03 \x03(\x0b\x32%.prism.history.v1.History.LabelsEntry\x12\r\n\x05image\x18\x04 \x01(\t\x12/\n\x0b\x63reate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0bupdate_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x11\n\tlast_step\x18\x08 \x01(\x03\x12\x10\n\x08\x63ommands\x18\t \x01(\x03\x12\x17\n\x0f\x66\x61iled_commands\x18\n \x01(\x03\x12\x0c\n\x04gaps\x18\x0b \x01(\x03\x12\x1b\n\x0elast_exit_code\x18\x0c \x01(\x05H\x00\x88\x01\x01\x12\x12\n\ndata_bytes\x18\r \x01(\x03\x12\x15\n\ris_replicated\x18\x0e \x01(\x08\x12\x34\n\x0eprotection_lag\x18\x0f \x01(\x0b\x32\x1c.prism.node.v1.ProtectionLag\x12\x0f\n\x07warning\x18\x10 \x01(\t\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\x42\x11\n\x0f_last_exit_code\"\xad\x03\n\x04Step\x12\x0e\n\x06number\x18\x01 \x01(\x03\x12(\n\x04kind\x18\x02 \x01(\x0e\x32\x1a.prism.history.v1.StepKind\x12\x0c\n\x04\x61rgv\x18\x03 \x03(\t\x12\x0f\n\x07message\x18\x04 \x01(\t\x12.\n\nstart_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12,\n\x08\x65nd_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x04\x65xit\x18\x07 \x01(\x0b\x32\x1a.prism.sandbox.v1.ExecExit\x12\x0f\n\x07\x65xec_id\x18\x08 \x01(\t\x12\x0e\n\x06output\x18\t \x01(\x0c\x12\x14\n\x0coutput_bytes\x18\n \x01(\x03\x12\x10\n\x08snapshot\x18\x0c \x01(\t\x12\x19\n\x11previous_snapshot\x18\r \x01(\t\x12\x0b\n\x03gap\x18\x0e \x01(\t\x12\x10\n\x08overlaps\x18\x0f \x01(\x08\x12\x15\n\rchanged_paths\x18\x10 \x03(\t\x12\x15\n\rchanged_count\x18\x11 \x01(\x03\x12\x13\n\x0b\x61\x64\x64\x65\x64_bytes\x18\x12 \x01(\x03\"\xc6\x01\n\x14ListHistoriesRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\x12Q\n\x0elabel_selector\x18\x03 \x03(\x0b\x32\x39.prism.history.v1.ListHistoriesRequest.LabelSelectorEntry\x1a\x34\n\x12LabelSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"r\n\x15ListHistoriesResponse\x12,\n\thistories\x18\x01 \x03(\x0b\x32\x19.prism.history.v1.History\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x12\n\ntotal_size\x18\x03 \x01(\x03\"\xa1\x01\n\x15\x43ountHistoriesRequest\x12R\n\x0elabel_selector\x18\x01 \x03(\x0b\x32:.prism.history.v1.CountHistoriesRequest.LabelSelectorEntry\x1a\x34\n\x12LabelSelectorEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"|\n\nLabelCount\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t\x12\x11\n\thistories\x18\x03 \x01(\x03\x12\x0e\n\x06\x66\x61iled\x18\x04 \x01(\x03\x12/\n\x0bupdate_time\x18\x05 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"Z\n\x16\x43ountHistoriesResponse\x12,\n\x06labels\x18\x01 \x03(\x0b\x32\x1c.prism.history.v1.LabelCount\x12\x12\n\ntotal_size\x18\x02 \x01(\x03\"$\n\x11GetHistoryRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\"}\n\x10ListStepsRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12\x12\n\nfirst_step\x18\x04 \x01(\x03\x12\x0e\n\x06search\x18\x05 \x01(\t\x12\r\n\x05\x62rief\x18\x06 \x01(\x08\"d\n\x11ListStepsResponse\x12%\n\x05steps\x18\x01 \x03(\x0b\x32\x16.prism.history.v1.Step\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x0f\n\x07warning\x18\x03 \x01(\t\"%\n\x12SyncHistoryRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t\"\'\n\x14\x44\x65leteHistoryRequest\x12\x0f\n\x07sandbox\x18\x01 \x01(\t*}\n\x08StepKind\x12\x19\n\x15STEP_KIND_UNSPECIFIED\x10\x00\x12\x15\n\x11STEP_KIND_COMMAND\x10\x01\x12\x17\n\x13STEP_KIND_FILE_CALL\x10\x02\x12\x13\n\x0fSTEP_KIND_START\x10\x03\x12\x11\n\rSTEP_KIND_END\x10\x04\x32\xe3\x05\n\x0eHistoryService\x12w\n\rListHistories\x12&.prism.history.v1.ListHistoriesRequest\x1a\'.prism.history.v1.ListHistoriesResponse\"\x15\x82\xd3\xe4\x93\x02\x0f\x12\r/v1/histories\x12\x80\x01\n\x0e\x43ountHistories\x12\'.prism.history.v1.CountHistoriesRequest\x1a(.prism.history.v1.CountHistoriesResponse\"\x1b\x82\xd3\xe4\x93\x02\x15\x12\x13/v1/histories:count\x12m\n\nGetHistory\x12#.prism.history.v1.GetHistoryRequest\x1a\x19.prism.history.v1.History\"\x1f\x82\xd3\xe4\x93\x02\x19\x12\x17/v1/histories/{sandbox}\x12{\n\tListSteps\x12\".prism.history.v1.ListStepsRequest\x1a#.prism.history.v1.ListStepsResponse\"%\x82\xd3\xe4\x93\x02\x1f\x12\x1d/v1/histories/{sandbox}/steps\x12w\n\x0bSyncHistory\x12$.prism.history.v1.SyncHistoryRequest\x1a\x19.prism.history.v1.History\"\'\x82\xd3\xe4\x93\x02!\"\x1c/v1/histories/{sandbox}:sync:\x01*\x12p\n\rDeleteHistory\x12&.prism.history.v1.DeleteHistoryRequest\x1a\x16.google.protobuf.Empty\"\x1f\x82\xd3\xe4\x93\x02\x19*\x17/v1/histories/{sandbox}b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -44,38 +45,38 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_HISTORYSERVICE'].methods_by_name['SyncHistory']._serialized_options = b'\202\323\344\223\002!\"\034/v1/histories/{sandbox}:sync:\001*'
   _globals['_HISTORYSERVICE'].methods_by_name['DeleteHistory']._loaded_options = None
   _globals['_HISTORYSERVICE'].methods_by_name['DeleteHistory']._serialized_options = b'\202\323\344\223\002\031*\027/v1/histories/{sandbox}'
-  _globals['_STEPKIND']._serialized_start=2139
-  _globals['_STEPKIND']._serialized_end=2264
-  _globals['_HISTORY']._serialized_start=177
-  _globals['_HISTORY']._serialized_end=659
-  _globals['_HISTORY_LABELSENTRY']._serialized_start=595
-  _globals['_HISTORY_LABELSENTRY']._serialized_end=640
-  _globals['_STEP']._serialized_start=662
-  _globals['_STEP']._serialized_end=1091
-  _globals['_LISTHISTORIESREQUEST']._serialized_start=1094
-  _globals['_LISTHISTORIESREQUEST']._serialized_end=1292
-  _globals['_LISTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_start=1240
-  _globals['_LISTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_end=1292
-  _globals['_LISTHISTORIESRESPONSE']._serialized_start=1294
-  _globals['_LISTHISTORIESRESPONSE']._serialized_end=1408
-  _globals['_COUNTHISTORIESREQUEST']._serialized_start=1411
-  _globals['_COUNTHISTORIESREQUEST']._serialized_end=1572
-  _globals['_COUNTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_start=1240
-  _globals['_COUNTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_end=1292
-  _globals['_LABELCOUNT']._serialized_start=1574
-  _globals['_LABELCOUNT']._serialized_end=1698
-  _globals['_COUNTHISTORIESRESPONSE']._serialized_start=1700
-  _globals['_COUNTHISTORIESRESPONSE']._serialized_end=1790
-  _globals['_GETHISTORYREQUEST']._serialized_start=1792
-  _globals['_GETHISTORYREQUEST']._serialized_end=1828
-  _globals['_LISTSTEPSREQUEST']._serialized_start=1830
-  _globals['_LISTSTEPSREQUEST']._serialized_end=1955
-  _globals['_LISTSTEPSRESPONSE']._serialized_start=1957
-  _globals['_LISTSTEPSRESPONSE']._serialized_end=2057
-  _globals['_SYNCHISTORYREQUEST']._serialized_start=2059
-  _globals['_SYNCHISTORYREQUEST']._serialized_end=2096
-  _globals['_DELETEHISTORYREQUEST']._serialized_start=2098
-  _globals['_DELETEHISTORYREQUEST']._serialized_end=2137
-  _globals['_HISTORYSERVICE']._serialized_start=2267
-  _globals['_HISTORYSERVICE']._serialized_end=3006
+  _globals['_STEPKIND']._serialized_start=2236
+  _globals['_STEPKIND']._serialized_end=2361
+  _globals['_HISTORY']._serialized_start=203
+  _globals['_HISTORY']._serialized_end=756
+  _globals['_HISTORY_LABELSENTRY']._serialized_start=692
+  _globals['_HISTORY_LABELSENTRY']._serialized_end=737
+  _globals['_STEP']._serialized_start=759
+  _globals['_STEP']._serialized_end=1188
+  _globals['_LISTHISTORIESREQUEST']._serialized_start=1191
+  _globals['_LISTHISTORIESREQUEST']._serialized_end=1389
+  _globals['_LISTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_start=1337
+  _globals['_LISTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_end=1389
+  _globals['_LISTHISTORIESRESPONSE']._serialized_start=1391
+  _globals['_LISTHISTORIESRESPONSE']._serialized_end=1505
+  _globals['_COUNTHISTORIESREQUEST']._serialized_start=1508
+  _globals['_COUNTHISTORIESREQUEST']._serialized_end=1669
+  _globals['_COUNTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_start=1337
+  _globals['_COUNTHISTORIESREQUEST_LABELSELECTORENTRY']._serialized_end=1389
+  _globals['_LABELCOUNT']._serialized_start=1671
+  _globals['_LABELCOUNT']._serialized_end=1795
+  _globals['_COUNTHISTORIESRESPONSE']._serialized_start=1797
+  _globals['_COUNTHISTORIESRESPONSE']._serialized_end=1887
+  _globals['_GETHISTORYREQUEST']._serialized_start=1889
+  _globals['_GETHISTORYREQUEST']._serialized_end=1925
+  _globals['_LISTSTEPSREQUEST']._serialized_start=1927
+  _globals['_LISTSTEPSREQUEST']._serialized_end=2052
+  _globals['_LISTSTEPSRESPONSE']._serialized_start=2054
+  _globals['_LISTSTEPSRESPONSE']._serialized_end=2154
+  _globals['_SYNCHISTORYREQUEST']._serialized_start=2156
+  _globals['_SYNCHISTORYREQUEST']._serialized_end=2193
+  _globals['_DELETEHISTORYREQUEST']._serialized_start=2195
+  _globals['_DELETEHISTORYREQUEST']._serialized_end=2234
+  _globals['_HISTORYSERVICE']._serialized_start=2364
+  _globals['_HISTORYSERVICE']._serialized_end=3103
 # @@protoc_insertion_point(module_scope)

@@ -12,6 +12,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from prism.node.v1 import node_pb2 as _node_pb2
 from prism.sandbox.v1 import sandbox_pb2 as _sandbox_pb2
 import builtins as _builtins
 import sys
@@ -96,6 +97,8 @@ class History(_message.Message):
     LAST_EXIT_CODE_FIELD_NUMBER: _builtins.int
     DATA_BYTES_FIELD_NUMBER: _builtins.int
     IS_REPLICATED_FIELD_NUMBER: _builtins.int
+    PROTECTION_LAG_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     sandbox_name: _builtins.str
@@ -113,11 +116,11 @@ class History(_message.Message):
     last_exit_code: _builtins.int
     """Exit status of the last command. Not set if there was no command, or if it has no exit status."""
     data_bytes: _builtins.int
-    """Size of the history's data, in bytes. Data that histories and snapshots have in common is
-    stored once.
-    """
+    """What the history has added to its logs, in compressed bytes."""
     is_replicated: _builtins.bool
     """Whether the whole history is replicated, and so survives the loss of a node."""
+    warning: _builtins.str
+    """Why the numbers may be too low, for example because a node is unreachable. Otherwise empty."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the sandbox had at its last step."""
@@ -133,6 +136,10 @@ class History(_message.Message):
     @_builtins.property
     def expire_time(self) -> _timestamp_pb2.Timestamp:
         """When the history will be removed. Not set while the sandbox exists."""
+
+    @_builtins.property
+    def protection_lag(self) -> _node_pb2.ProtectionLag:
+        """Set unless `is_replicated`."""
 
     def __init__(
         self,
@@ -151,10 +158,12 @@ class History(_message.Message):
         last_exit_code: _builtins.int | None = ...,
         data_bytes: _builtins.int = ...,
         is_replicated: _builtins.bool = ...,
+        protection_lag: _node_pb2.ProtectionLag | None = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "create_time", b"create_time", "expire_time", b"expire_time", "last_exit_code", b"last_exit_code", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "create_time", b"create_time", "expire_time", b"expire_time", "last_exit_code", b"last_exit_code", "protection_lag", b"protection_lag", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "commands", b"commands", "create_time", b"create_time", "data_bytes", b"data_bytes", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "update_time", b"update_time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "commands", b"commands", "create_time", b"create_time", "data_bytes", b"data_bytes", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "protection_lag", b"protection_lag", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "update_time", b"update_time", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_exit_code: _TypeAlias = _typing.Literal["last_exit_code"]  # noqa: Y015
     _WhichOneofArgType__last_exit_code: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code"]  # noqa: Y015
@@ -216,7 +225,7 @@ class Step(_message.Message):
     changed_count: _builtins.int
     """Total number of files that were written or removed since `previous_snapshot`."""
     added_bytes: _builtins.int
-    """Size of the data that this step added, in bytes."""
+    """Size of the data that this step added, in compressed bytes."""
     @_builtins.property
     def argv(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The command, or the file operation with its paths, such as ["write", "/repo/main.py"]. Up to

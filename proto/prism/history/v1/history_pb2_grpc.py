@@ -54,8 +54,7 @@ class HistoryServiceServicer(object):
     """
 
     def ListHistories(self, request, context):
-        """Lists histories without their steps, the latest first. The history of a running sandbox can be
-        up to 30 seconds out of date.
+        """Lists histories without their steps, the latest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

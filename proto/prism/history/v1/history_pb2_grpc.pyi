@@ -38,9 +38,7 @@ class HistoryServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> HistoryServiceAsyncStub: ...
     ListHistories: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListHistoriesRequest, _history_pb2.ListHistoriesResponse]
-    """Lists histories without their steps, the latest first. The history of a running sandbox can be
-    up to 30 seconds out of date.
-    """
+    """Lists histories without their steps, the latest first."""
     CountHistories: _grpc.UnaryUnaryMultiCallable[_history_pb2.CountHistoriesRequest, _history_pb2.CountHistoriesResponse]
     """Counts histories by label, for example by the label of each run."""
     GetHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.History]
@@ -61,9 +59,7 @@ class HistoryServiceAsyncStub(HistoryServiceStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListHistories: _aio.UnaryUnaryMultiCallable[_history_pb2.ListHistoriesRequest, _history_pb2.ListHistoriesResponse]  # type: ignore[assignment]
-    """Lists histories without their steps, the latest first. The history of a running sandbox can be
-    up to 30 seconds out of date.
-    """
+    """Lists histories without their steps, the latest first."""
     CountHistories: _aio.UnaryUnaryMultiCallable[_history_pb2.CountHistoriesRequest, _history_pb2.CountHistoriesResponse]  # type: ignore[assignment]
     """Counts histories by label, for example by the label of each run."""
     GetHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.History]  # type: ignore[assignment]
@@ -87,9 +83,7 @@ class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.ListHistoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.ListHistoriesResponse, _abc.Awaitable[_history_pb2.ListHistoriesResponse]]:
-        """Lists histories without their steps, the latest first. The history of a running sandbox can be
-        up to 30 seconds out of date.
-        """
+        """Lists histories without their steps, the latest first."""
 
     @_abc_1.abstractmethod
     def CountHistories(

@@ -294,6 +294,7 @@ class Node(_message.Message):
     MOVING_FIELD_NUMBER: _builtins.int
     STAYING_FIELD_NUMBER: _builtins.int
     USED_FIELD_NUMBER: _builtins.int
+    PROTECTION_LAG_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id. `prism-agent` creates it at its first start, and stores it in its data directory."""
     name: _builtins.str
@@ -392,6 +393,12 @@ class Node(_message.Message):
         `total` is set. A watch sends no message when this changes.
         """
 
+    @_builtins.property
+    def protection_lag(self) -> Global___ProtectionLag:
+        """Set if steps of the node's sandboxes have waited for their second replica for more than ten
+        seconds. A watch sends no message when this changes.
+        """
+
     def __init__(
         self,
         *,
@@ -420,14 +427,47 @@ class Node(_message.Message):
         moving: _builtins.int = ...,
         staying: _abc.Iterable[_builtins.str] | None = ...,
         used: Global___ResourceAmounts | None = ...,
+        protection_lag: Global___ProtectionLag | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "total", b"total", "used", b"used"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["allocated", b"allocated", "capacity", b"capacity", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "last_seen_time", b"last_seen_time", "protection_lag", b"protection_lag", "total", b"total", "used", b"used"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "architecture", b"architecture", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "used", b"used", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "allocated", b"allocated", "architecture", b"architecture", "capacity", b"capacity", "cordoned", b"cordoned", "create_time", b"create_time", "drain_time", b"drain_time", "egress", b"egress", "id", b"id", "images", b"images", "incarnation", b"incarnation", "labels", b"labels", "last_seen_time", b"last_seen_time", "moving", b"moving", "name", b"name", "only_copies", b"only_copies", "protection_lag", b"protection_lag", "pulls_images", b"pulls_images", "runtimes", b"runtimes", "sandboxes", b"sandboxes", "shortage", b"shortage", "state", b"state", "staying", b"staying", "total", b"total", "used", b"used", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Node: _TypeAlias = Node  # noqa: Y015
+
+@_typing.final
+class ProtectionLag(_message.Message):
+    """The steps of histories that would be lost with their node now."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: _builtins.int
+    SINCE_TIME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    steps: _builtins.int
+    """The number of these steps. Only set for one history."""
+    reason: _builtins.str
+    """Why they have no second replica. Empty if they are just on their way."""
+    @_builtins.property
+    def since_time(self) -> _timestamp_pb2.Timestamp:
+        """When the oldest of them ended. Not set if that is unknown."""
+
+    def __init__(
+        self,
+        *,
+        steps: _builtins.int = ...,
+        since_time: _timestamp_pb2.Timestamp | None = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["since_time", b"since_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reason", b"reason", "since_time", b"since_time", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ProtectionLag: _TypeAlias = ProtectionLag  # noqa: Y015
 
 @_typing.final
 class ListNodesRequest(_message.Message):

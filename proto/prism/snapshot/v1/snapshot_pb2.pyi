@@ -44,8 +44,6 @@ class _SnapshotKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Snapshot
     """The snapshot has the running program of a template, and can be recreated. It does not prevent
     the removal of a node.
     """
-    SNAPSHOT_KIND_HISTORY: _SnapshotKind.ValueType  # 4
-    """Internal: the snapshot has the steps of a history."""
     SNAPSHOT_KIND_STEP: _SnapshotKind.ValueType  # 5
     """The snapshot has the files after one step of a history. Lists omit it."""
 
@@ -62,8 +60,6 @@ SNAPSHOT_KIND_TEMPLATE: SnapshotKind.ValueType  # 3
 """The snapshot has the running program of a template, and can be recreated. It does not prevent
 the removal of a node.
 """
-SNAPSHOT_KIND_HISTORY: SnapshotKind.ValueType  # 4
-"""Internal: the snapshot has the steps of a history."""
 SNAPSHOT_KIND_STEP: SnapshotKind.ValueType  # 5
 """The snapshot has the files after one step of a history. Lists omit it."""
 Global___SnapshotKind: _TypeAlias = SnapshotKind  # noqa: Y015
@@ -182,7 +178,6 @@ class Snapshot(_message.Message):
     HOLE_BYTES_FIELD_NUMBER: _builtins.int
     IS_MACHINE_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
-    HISTORY_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique id, such as "snap-0f3a…"."""
     name: _builtins.str
@@ -278,10 +273,6 @@ class Snapshot(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Labels of the snapshot. The labels of its sandbox are in `spec`."""
 
-    @_builtins.property
-    def history(self) -> Global___HistoryPart:
-        """Internal: set for the kind HISTORY."""
-
     def __init__(
         self,
         *,
@@ -317,74 +308,14 @@ class Snapshot(_message.Message):
         hole_bytes: _builtins.int = ...,
         is_machine: _builtins.bool = ...,
         labels: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-        history: Global___HistoryPart | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "history", b"history", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "redundancy", b"redundancy", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "has_disk", b"has_disk", "history", b"history", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_bytes", b"added_bytes", "added_to", b"added_to", "content_digest", b"content_digest", "copies", b"copies", "create_time", b"create_time", "data_bytes", b"data_bytes", "disk_bytes", b"disk_bytes", "expire_time", b"expire_time", "has_disk", b"has_disk", "hole_bytes", b"hole_bytes", "host_directories", b"host_directories", "id", b"id", "image", b"image", "image_bytes", b"image_bytes", "image_content_digest", b"image_content_digest", "image_digest", b"image_digest", "is_machine", b"is_machine", "kind", b"kind", "labels", b"labels", "layers", b"layers", "memory_bytes", b"memory_bytes", "memory_format", b"memory_format", "name", b"name", "needs_disk", b"needs_disk", "origin", b"origin", "parent", b"parent", "previous", b"previous", "redundancy", b"redundancy", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "spec", b"spec", "why_no_memory", b"why_no_memory"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Snapshot: _TypeAlias = Snapshot  # noqa: Y015
-
-@_typing.final
-class HistoryPart(_message.Message):
-    """Internal: describes the steps that a sandbox has made on one node."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    FIRST_STEP_FIELD_NUMBER: _builtins.int
-    LAST_STEP_FIELD_NUMBER: _builtins.int
-    FILES_STEP_FIELD_NUMBER: _builtins.int
-    PACKS_FIELD_NUMBER: _builtins.int
-    COMMANDS_FIELD_NUMBER: _builtins.int
-    FAILED_COMMANDS_FIELD_NUMBER: _builtins.int
-    STEPS_WITH_FILES_FIELD_NUMBER: _builtins.int
-    LAST_EXIT_CODE_FIELD_NUMBER: _builtins.int
-    first_step: _builtins.int
-    """Number of the first step."""
-    last_step: _builtins.int
-    """Number of the last step."""
-    files_step: _builtins.int
-    """The step whose files are in the first `layers`, so that a sandbox can start from them. Not set
-    if there is no such step.
-    """
-    packs: _builtins.int
-    """Number of `layers` at the end of the list that are packs of steps, and not files to mount."""
-    commands: _builtins.int
-    """Number of steps that are commands."""
-    failed_commands: _builtins.int
-    """Number of commands that failed."""
-    steps_with_files: _builtins.int
-    """Number of steps that have files."""
-    last_exit_code: _builtins.int
-    """Exit status of the last command, if it has one."""
-    def __init__(
-        self,
-        *,
-        first_step: _builtins.int = ...,
-        last_step: _builtins.int = ...,
-        files_step: _builtins.int | None = ...,
-        packs: _builtins.int = ...,
-        commands: _builtins.int = ...,
-        failed_commands: _builtins.int = ...,
-        steps_with_files: _builtins.int = ...,
-        last_exit_code: _builtins.int | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "files_step", b"files_step", "last_exit_code", b"last_exit_code"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "commands", b"commands", "failed_commands", b"failed_commands", "files_step", b"files_step", "first_step", b"first_step", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "packs", b"packs", "steps_with_files", b"steps_with_files"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType__files_step: _TypeAlias = _typing.Literal["files_step"]  # noqa: Y015
-    _WhichOneofArgType__files_step: _TypeAlias = _typing.Literal["_files_step", b"_files_step"]  # noqa: Y015
-    _WhichOneofReturnType__last_exit_code: _TypeAlias = _typing.Literal["last_exit_code"]  # noqa: Y015
-    _WhichOneofArgType__last_exit_code: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code"]  # noqa: Y015
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__files_step) -> _WhichOneofReturnType__files_step | None: ...
-    @_typing.overload
-    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_exit_code) -> _WhichOneofReturnType__last_exit_code | None: ...
-
-Global___HistoryPart: _TypeAlias = HistoryPart  # noqa: Y015
 
 @_typing.final
 class CreateSnapshotRequest(_message.Message):

@@ -7,10 +7,10 @@ from typing import Any
 
 import msgspec
 import pytest
+from prism_agent.data.snapshots.packs import Files, PackedStep, Packer, read_steps, unpack
 
 from prism_agent.data.chunks.blob import Index, blake3_digest
 from prism_agent.data.chunks.store import ChunkStore, Draft
-from prism_agent.data.snapshots.packs import Files, PackedStep, Packer, read_steps, unpack
 from tests.fuzz.targets.history_packs import CHUNK, store_pack
 
 

@@ -1,0 +1,169 @@
+"""Opens the files after a step: to read them, or to store them as the layers of a snapshot."""
+
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from prism.agent.v1 import steps_pb2
+
+from prism_agent.data.images.image import Image
+from prism_agent.data.logs import steps
+from prism_agent.data.logs.log import LogReader
+from prism_agent.data.logs.segment import HAS_FILES, Entry, damaged
+from prism_agent.data.logs.steps import Checkpoint, StepFiles
+from prism_agent.data.snapshots.saving import Saved
+from prism_agent.data.snapshots.snapshot import SnapshotUnusableError, key_of, plain_name
+from prism_agent.data.snapshots.source import ImagesAndSnapshots
+from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.data.snapshots.tree import Piece, memory_bytes_of
+from prism_agent.sandboxes.history.histories import Histories
+from prism_contract.errors import PrismError
+from prism_contract.image_names import parse_step_name, split_owner
+from prism_contract.limits import MIB
+from prism_daemon_base.objects import no_step
+
+#: How many trees of steps stay in memory, and their total size. The next step is then one delta.
+_CACHED_MAX, _CACHED_BYTES_MAX = 16, 256 * MIB
+#: For how many snapshots of steps the layers are remembered.
+_SAVED_MAX: Final = 256
+#: Chunks that a reader keeps decompressed. Many small files share one.
+_CHUNKS_MAX: Final = 16
+
+
+class OpenStep(NamedTuple):
+    """The files after a step, on top of their image."""
+
+    log: LogReader
+    files: StepFiles
+    image: Image
+
+
+class StepOpener:
+    """Reads the files of steps. Methods raise a PrismError or an OSError.
+
+    Args:
+        histories: The histories and the logs of this node.
+        snapshots: The snapshots of this node.
+        images: Gets snapshots and images from other nodes.
+    """
+
+    def __init__(
+        self, histories: Histories, snapshots: SnapshotStore, images: ImagesAndSnapshots
+    ) -> None:
+        self._histories, self._snapshots, self._images = histories, snapshots, images
+        self._layers = snapshots.layers
+        #: By the id of a log and the last step with changes: the files and their size in memory;
+        #: and the layers that were made of these files. The latest is last.
+        self._cached: dict[tuple[str, Entry], tuple[StepFiles, int]] = {}
+        self._saved: dict[tuple[str, Entry], tuple[str, ...]] = {}
+
+    async def open(self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]) -> OpenStep:
+        """Return the files after a step. `hold` pins the layers that they need."""
+        log, run = self._histories.logs.open(wanted.log), self._layers.run
+        needed = await self._find(log, wanted)
+        cached = (self._cached.get((log.id, it)) for it in reversed(needed))
+        earlier = next((it[0] for it in cached if it), None)
+        below = earlier.checkpoint if earlier else await run(steps.read_checkpoint, log, needed[0])
+        await self._get_base(wanted, below, hold)
+        image = await self._get_image(wanted, below)
+        if earlier is not None and len(earlier.steps) == len(needed):
+            return OpenStep(log, earlier, image)
+
+        def replay() -> tuple[StepFiles, int]:
+            start = earlier or steps.before_checkpoint(below, self._layers.tree)
+            files = steps.replay(log, start, needed)
+            return files, memory_bytes_of(files.tree)
+
+        files, _ = self._cached[log.id, needed[-1]] = await run(replay)
+        while len(self._cached) > _CACHED_MAX or self._cached_bytes() > _CACHED_BYTES_MAX:
+            del self._cached[next(iter(self._cached))]
+        return OpenStep(log, files, image)
+
+    def _cached_bytes(self) -> int:
+        # Trees with the same checkpoint share most of their memory.
+        by_size = sorted(self._cached.values(), key=lambda it: it[1])
+        return sum({files.steps[0]: size for files, size in by_size}.values())
+
+    async def _find(self, log: LogReader, wanted: steps_pb2.StepFiles) -> list[Entry]:
+        sandbox_id, number = parse_step_name(plain_name(wanted.name)) or ("", 0)
+
+        def find() -> list[Entry]:
+            entries = log.entries(wanted.stream)
+            if (entry := next((it for it in entries if it.number == number), None)) is None:
+                return []
+            if not entry.flags & HAS_FILES:
+                text = f"step {number} of sandbox {sandbox_id} has no files: use another one"
+                raise SnapshotUnusableError(text, reason="STEP_HAS_GAP")
+            return steps.steps_to_replay(entries, number)
+
+        if not (needed := await self._layers.run(find)):
+            problem = await self._histories.wait_until_stored(wanted.stream)
+            await self._layers.run(log.refresh, wanted.log.version)
+            if not (needed := await self._layers.run(find)):
+                raise no_step(sandbox_id, number, problem)
+        return needed
+
+    async def _get_base(
+        self, wanted: steps_pb2.StepFiles, below: Checkpoint, hold: Callable[[str], None]
+    ) -> None:
+        if not below.layers:
+            return
+        if (name := key_of(wanted.base)) and self._snapshots.find(name) is None:
+            await self._images.fetch(name, lambda _: None)
+        # Otherwise the writer could name the layers of another project.
+        base = self._snapshots.find(name)
+        if base is None or base.is_machine or base.blobs[: len(below.layers)] != below.layers:
+            raise damaged("it does not fit the snapshot from which its sandbox has started")
+        for blob_id in below.layers:
+            hold(blob_id)
+        await self._snapshots.fetch_missing_chunks(base)
+
+    async def _get_image(self, wanted: steps_pb2.StepFiles, below: Checkpoint) -> Image:
+        sources = [it.reference for it in wanted.images if it.digest == below.image_digest]
+        load = functools.partial(self._images.load, below.image_digest, split_owner(wanted.name)[0])
+        while (image := load()) is None and sources:
+            try:
+                await self._images.pull(sources.pop(0), lambda _: None)
+            except PrismError:
+                if not sources:
+                    raise
+        if image is None or (image.content_digest, tuple(image.directories)) != (
+            below.image_content_digest,
+            below.host_directories,
+        ):
+            text = "this node cannot get the image that the sandbox had, or has other data for it"
+            raise SnapshotUnusableError(f"snapshot {plain_name(wanted.name)}: {text}")
+        return image
+
+    def piece_reader(self, step: OpenStep) -> Callable[[Piece], bytes]:
+        """Return a blocking function that reads the data of a step's files."""
+
+        @functools.lru_cache(_CHUNKS_MAX)
+        def read_chunk(digest: bytes) -> bytes:
+            return b"".join(step.log.chunks([(digest, step.files.places[digest])]))
+
+        def read(piece: Piece) -> bytes:
+            if piece.chunk not in step.files.places:
+                return self._layers.read(step.files.checkpoint.layers, piece)
+            return read_chunk(piece.chunk)[piece.start : piece.start + piece.size]
+
+        return read
+
+    async def save(self, step: OpenStep, owner: str, hold: Callable[[str], None]) -> Saved:
+        """Store the files of a step as layers, which `hold` pins."""
+        log, files = step.log, step.files
+
+        def read(digests: Sequence[bytes]) -> Iterator[bytes]:
+            if not files.places.keys() >= {*digests}:
+                raise damaged("it lacks a chunk")
+            return log.chunks([(it, files.places[it]) for it in digests])
+
+        # The layers of an earlier step are reused, so the cost depends on the changes since then.
+        earlier = (self._saved.get((log.id, it)) for it in reversed(files.steps))
+        base = files.checkpoint.layers
+        lower = next((it for it in earlier if it and self._layers.has_all(it)), base)
+        saved = await self._layers.save_tree(files.tree, lower, base, read, owner, hold)
+        self._saved[log.id, files.steps[-1]] = tuple(blob_id for blob_id, _ in saved.layers)
+        if len(self._saved) > _SAVED_MAX:
+            del self._saved[next(iter(self._saved))]
+        return saved

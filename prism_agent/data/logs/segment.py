@@ -1,0 +1,146 @@
+"""The format of a segment: one immutable piece of a log.
+
+    | frame | frame | … | footer | signature | size of the footer |
+
+A frame has a compressed chunk, the record of a step, or that step's `Entry`. The footer repeats the
+entries of its segment and of some earlier ones, so a reader gets the whole index from a few
+footers. The writer signs the footer, entries have the digests of records, and records those of
+chunks. So whoever stores a segment cannot change it unnoticed.
+"""
+
+import errno
+import struct
+import zlib
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+import zstandard
+from blake3 import blake3
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+
+from prism_agent.data.chunks import neighbours
+from prism_agent.data.chunks.fetcher import SourceError
+from prism_contract.limits import MIB
+
+#: A segment ends after the frame that passes the first size. It then fits into one gRPC message.
+SEGMENT_BYTES, SEGMENT_BYTES_MAX = 5 * MIB // 2, 4 * MIB
+#: Maximum size of a decompressed footer or record.
+TEXT_BYTES_MAX: Final = MIB
+#: The flags of an entry. A *checkpoint* describes its files without the earlier steps.
+COMMAND, HAS_EXIT_CODE, END, HAS_FILES, HAS_CHANGES, CHECKPOINT = (1 << it for it in range(6))
+ENTRY: Final = struct.Struct("<QBiQQIII16s")
+#: Whether the frame has an entry, and the size and the CRC-32 of its data.
+FRAME: Final = struct.Struct("<?II")
+_TRAILER: Final = struct.Struct("<64sI")
+
+
+class Place(NamedTuple):
+    """Where the data of a frame is in a log."""
+
+    segment: int
+    offset: int
+    size: int
+
+
+class Entry(NamedTuple):
+    """A step in the index of a log. `added_bytes` counts its record and its new chunks."""
+
+    number: int
+    flags: int
+    exit_code: int
+    time_ms: int
+    added_bytes: int
+    segment: int = 0
+    offset: int = 0
+    size: int = 0
+    digest: bytes = b""
+
+    @property
+    def place(self) -> Place:
+        """Where its record is."""
+        return Place(self.segment, self.offset, self.size)
+
+
+class Footer(msgspec.Struct, array_like=True):
+    """The end of a segment.
+
+    Attributes:
+        first: The first segment that `index` covers. The last one is this segment.
+        index: By the id of a stream: its entries, each an `ENTRY`.
+        digest: The digest of the frames.
+    """
+
+    log_id: str
+    number: int
+    first: int
+    index: dict[str, bytes]
+    digest: bytes
+
+
+def frame(data: bytes, *, is_entry: bool = False) -> bytes:
+    """Return a frame."""
+    return FRAME.pack(is_entry, len(data), zlib.crc32(data)) + data
+
+
+def scan_entries(data: bytes) -> Iterator[tuple[int, str, bytes]]:
+    """Yield the end, the stream and the `ENTRY` of each entry frame, up to a torn write."""
+    end = 0
+    while end + FRAME.size < len(data):
+        is_entry, size, checksum = FRAME.unpack_from(data, end)
+        body, end = data[end + FRAME.size : end + FRAME.size + size], end + FRAME.size + size
+        if not size or len(body) != size or zlib.crc32(body) != checksum:
+            return
+        if is_entry:
+            yield end, body[ENTRY.size :].decode(), body[: ENTRY.size]
+
+
+def encode_footer(footer: Footer, key: Ed25519PrivateKey) -> bytes:
+    """Return all that follows the frames."""
+    data = compress(msgspec.msgpack.encode(footer))
+    return data + _TRAILER.pack(key.sign(data), len(data))
+
+
+def footer_bytes(tail: bytes) -> int:
+    """Return how many bytes at the end of a segment `decode_footer` needs."""
+    return int.from_bytes(tail[-4:], "little") + _TRAILER.size
+
+
+def decode_footer(tail: bytes, log_id: str, number: int, key: bytes) -> Footer:
+    """Return the footer at the end of some bytes. Raises an OSError if it is not authentic."""
+    try:
+        data = tail[-footer_bytes(tail) : -_TRAILER.size]
+        Ed25519PublicKey.from_public_bytes(key).verify(tail[-_TRAILER.size : -4], data)
+        footer = msgspec.msgpack.decode(decompress(data, TEXT_BYTES_MAX), type=Footer)
+    except (InvalidSignature, ValueError, msgspec.MsgspecError, RecursionError):
+        raise damaged(f"segment {number} does not have the signature of its writer") from None
+    is_valid = (footer.log_id, footer.number) == (log_id, number) and 0 <= footer.first <= number
+    if not is_valid or any(len(it) % ENTRY.size for it in footer.index.values()):
+        raise damaged(f"segment {number} has an invalid footer")
+    return footer
+
+
+def check_segment(data: bytes, log_id: str, number: int, key: bytes) -> None:
+    """Raise an OSError unless a segment is exactly what the writer of a log has sealed."""
+    footer = decode_footer(data, log_id, number, key)
+    if blake3(memoryview(data)[: -footer_bytes(data)]).digest() != footer.digest:
+        raise damaged(f"segment {number} has another digest")
+
+
+def compress(data: bytes) -> bytes:
+    """Return a zstd frame, with the fastest level."""
+    return zstandard.compress(data, 1)
+
+
+def decompress(data: bytes, size_max: int) -> bytes:
+    """Undo `compress`. Raises an OSError if the data is invalid or too large."""
+    try:
+        return neighbours.decompress(data, size_max)
+    except SourceError:
+        raise damaged("it cannot be decompressed") from None
+
+
+def damaged(why: str) -> OSError:
+    """Return the error for a log that cannot be used."""
+    return OSError(errno.EIO, f"a history is damaged: {why}")

@@ -1,0 +1,163 @@
+"""The record of a step, and how the files after a step are read from a log.
+
+A record has the changes since the step before it. A *checkpoint* has instead the changes since
+some layers of the history's base snapshot, whose data the log does not repeat.
+"""
+
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Final, NamedTuple, TypeVar
+
+import msgspec
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES
+from prism_agent.data.logs.log import LogReader
+from prism_agent.data.logs.segment import CHECKPOINT, HAS_CHANGES, Entry, Place, damaged
+from prism_agent.data.snapshots.budget import MEMORY_BYTES_MAX
+from prism_agent.data.snapshots.layer import MANIFEST_BYTES_MAX, decode_manifest
+from prism_agent.data.snapshots.tree import Tree, apply, memory_bytes_of
+
+#: The digest of a chunk, and its `Place`.
+_CHUNK: Final = struct.Struct("<32sIII")
+#: Maximum size of an encoded `Delta`, and maximum chunks that the steps of a checkpoint name.
+DELTA_BYTES_MAX, _CHUNKS_MAX = 2 * MANIFEST_BYTES_MAX, 8_000_000
+_Decoded = TypeVar("_Decoded")
+
+
+class Checkpoint(msgspec.Struct, frozen=True, array_like=True):
+    """What lies below the files of some steps. The first fields are as in `Snapshot`.
+
+    Attributes:
+        layers: The lowest layers of the base snapshot.
+        lists_all: Whether the changes apply to an empty tree, and not to that of these layers.
+    """
+
+    image_digest: str
+    image_content_digest: str
+    host_directories: tuple[str, ...]
+    layers: tuple[str, ...]
+    lists_all: bool = False
+
+
+class Delta(msgspec.Struct, frozen=True, array_like=True):
+    """The changes of one step.
+
+    Attributes:
+        manifest: As in a layer.
+        chunks: The places of the chunks that no step since the checkpoint has named.
+        absent: Paths, separated by NUL, whose whiteouts only remove a file of an earlier step.
+    """
+
+    manifest: bytes
+    chunks: bytes
+    absent: bytes
+
+
+class StepRecord(msgspec.Struct, frozen=True, array_like=True):
+    """A step. One that changes no file has only its `message`, a prism.history.v1.Step.
+
+    Attributes:
+        delta: The encoded `Delta`, if it is small.
+        delta_chunks: Otherwise the places of the chunks that contain it.
+    """
+
+    message: bytes = b""
+    checkpoint: Checkpoint | None = None
+    delta: bytes = b""
+    delta_chunks: bytes = b""
+
+
+class StepFiles(NamedTuple):
+    """The files after a step. Chunks without a place are in the layers of the checkpoint.
+
+    Attributes:
+        steps: The result of `steps_to_replay`.
+    """
+
+    steps: Sequence[Entry]
+    checkpoint: Checkpoint
+    tree: Tree
+    places: dict[bytes, Place]
+
+
+def encode_places(places: Iterable[tuple[bytes, Place]]) -> bytes:
+    """Encode the digests and the places of chunks."""
+    return b"".join(_CHUNK.pack(digest, *place) for digest, place in places)
+
+
+def _decode_places(data: bytes) -> list[tuple[bytes, Place]]:
+    if len(data) % _CHUNK.size:
+        raise damaged("a list of chunks is invalid")
+    return [(digest, Place(*place)) for digest, *place in _CHUNK.iter_unpack(data)]
+
+
+def _decode(data: bytes, kind: type[_Decoded]) -> _Decoded:
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise damaged(str(error)) from None
+
+
+def read_records(log: LogReader, entries: Sequence[Entry]) -> Iterator[StepRecord]:
+    """Yield the records of some steps. Blocking. Raises like `LogReader`."""
+    return (_decode(data, StepRecord) for data in log.records(entries))
+
+
+def steps_to_replay(entries: Sequence[Entry], number: int) -> list[Entry]:
+    """Return the last checkpoint up to a step, and the steps with changes after it."""
+    steps = [it for it in entries if it.number <= number and it.flags & (HAS_CHANGES | CHECKPOINT)]
+    checkpoints = [at for at, it in enumerate(steps) if it.flags & CHECKPOINT]
+    if not checkpoints:
+        raise damaged("a step has no checkpoint")
+    return steps[checkpoints[-1] :]
+
+
+def read_checkpoint(log: LogReader, entry: Entry) -> Checkpoint:
+    """Return the checkpoint of a step that has one. Blocking. Raises like `LogReader`."""
+    (record,) = read_records(log, [entry])
+    if record.checkpoint is None:
+        raise damaged("a step has no checkpoint")
+    return record.checkpoint
+
+
+def before_checkpoint(
+    checkpoint: Checkpoint, tree_of: Callable[[Sequence[str]], Tree]
+) -> StepFiles:
+    """Return the files from which `replay` begins. `tree_of` returns the tree of some layers."""
+    return StepFiles((), checkpoint, {} if checkpoint.lists_all else tree_of(checkpoint.layers), {})
+
+
+def replay(log: LogReader, earlier: StepFiles, steps: Sequence[Entry]) -> StepFiles:
+    """Return the files after `steps`, which begin with `earlier.steps`. Blocking.
+
+    Raises:
+        OSError, ObjectStoreError: The log cannot be read, or no sandbox can have these files.
+    """
+    tree, places, unchecked_bytes = earlier.tree, dict(earlier.places), 0
+    for record in read_records(log, steps[len(earlier.steps) :]):
+        if len(parts := _decode_places(record.delta_chunks)) > DELTA_BYTES_MAX // CHUNK_BYTES:
+            raise damaged("a step is too large")
+        delta = _decode(record.delta or b"".join(log.chunks(parts)), Delta)
+        places.update(_decode_places(delta.chunks))
+        tree = _apply(tree, delta)
+        unchecked_bytes += len(delta.manifest) + len(delta.chunks)
+        if unchecked_bytes > CHUNK_BYTES:
+            unchecked_bytes = 0
+            if len(places) > _CHUNKS_MAX or memory_bytes_of(tree) > MEMORY_BYTES_MAX:
+                raise damaged("a step has too many files")
+    return StepFiles(steps, earlier.checkpoint, tree, places)
+
+
+def _apply(tree: Tree, delta: Delta) -> Tree:
+    try:
+        changes = decode_manifest(delta.manifest)
+        tree = apply(tree, changes)
+    except (ValueError, KeyError) as error:
+        raise damaged(str(error)) from None
+    # Only the changed directories are new objects. Other trees share the remaining ones.
+    changed = {each.path for each in changes} & tree.keys()
+    for path in delta.absent.split(b"\0", len(delta.manifest) // 8):
+        directory, _, name = path.rpartition(b"/")
+        if directory in changed:
+            tree[directory].files.pop(name, None)
+    return tree

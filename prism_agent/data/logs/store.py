@@ -1,0 +1,305 @@
+"""The logs on this node: those that it writes, and its replicas of the logs of other nodes.
+
+The node stores no orders. After a restart, it sends and accepts nothing until the leader repeats
+them, and it removes a log only when the leader says so.
+"""
+
+import asyncio
+import contextlib
+import logging
+import re
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from prism.agent.v1 import steps_pb2
+
+from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.replica import LocalReplica, StoredReplica
+from prism_agent.data.logs.segment import check_segment
+from prism_agent.data.logs.sending import STORE_THREADS, NodeTarget, Sender, StoreTarget, Target
+from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
+from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract.rpc.channels import ChannelPool
+from prism_contract.rpc.tls import PeerRole
+from prism_daemon_base.files import write_atomically
+from prism_daemon_base.notifier import Notifier
+
+logger = logging.getLogger(__name__)
+
+_ID: Final = re.compile("log-[0-9a-f]{24}")
+#: The time between two commits of a log, and the shortest time if somebody waits for one.
+_COMMIT_INTERVAL_S, _URGENT_INTERVAL_S = 1.0, 0.02
+#: Number of logs without an order whose indexes stay in memory.
+_CACHED_MAX: Final = 16
+
+
+@dataclass(slots=True)
+class _OpenLog:
+    """A log that is in use, or was used recently."""
+
+    log: LogReader
+    #: Number of sandboxes that write to it.
+    users: int = 0
+    order: steps_pb2.LogOrder | None = None
+    #: By place.
+    senders: dict[str, tuple[Sender, asyncio.Task[None]]] = field(default_factory=dict)
+    committing: asyncio.Task[None] | None = None
+    is_urgent: asyncio.Event = field(default_factory=asyncio.Event)
+    changed: Notifier = field(default_factory=Notifier)
+
+    @property
+    def sent_segments(self) -> int:
+        return min((sender.segments for sender, _ in self.senders.values()), default=0)
+
+    @property
+    def is_sent(self) -> bool:
+        is_committed = not isinstance(self.log, LogWriter) or self.log.is_committed
+        count, senders = len(self.log.sizes), self.senders.values()
+        return is_committed and all(it.has_caught_up and it.segments >= count for it, _ in senders)
+
+    def cancel_order(self) -> None:
+        for _, task in self.senders.values():
+            task.cancel()
+        self.order, self.senders = None, {}
+
+
+class LogStore:
+    """The logs on this node. Call its methods on the event loop, and keep `run` running.
+
+    Args:
+        directory: The directory; created if necessary.
+        bucket: The object store; None means that this node has none.
+
+    Raises:
+        OSError: The directory or the node's key cannot be created.
+    """
+
+    def __init__(self, directory: Path, bucket: Bucket | None) -> None:
+        self.directory, self._bucket = directory, bucket
+        directory.mkdir(mode=0o700, exist_ok=True)
+        if not (path := directory / "key").exists():
+            write_atomically(path, Ed25519PrivateKey.generate().private_bytes_raw(), durable=True)
+        self._key = Ed25519PrivateKey.from_private_bytes(path.read_bytes())
+        self.public_key = self._key.public_key().public_bytes_raw()
+        self._channels = ChannelPool(PeerRole.AGENT)
+        #: By the id of the log and the name of the object store, if any. The latest used is last.
+        self._open: dict[tuple[str, str], _OpenLog] = {}
+        #: The removals in progress, with the same keys.
+        self._removals: dict[tuple[str, str], asyncio.Future[None]] = {}
+        #: By id: the latest epoch of each log for which this process has had an order.
+        self._epochs: dict[str, int] = {}
+        self._group: asyncio.TaskGroup | None = None
+
+    async def run(self) -> None:
+        """Commit and send logs until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as self._group:
+                for each in self._open.values():
+                    self.commit_soon(each.log)
+                try:
+                    await asyncio.Event().wait()
+                finally:
+                    self._group = None
+        finally:
+            await self._channels.close()
+
+    def open(self, wanted: steps_pb2.Log) -> LogReader:
+        """Return a log; call its `refresh` before you read. Raises a PrismError or an OSError."""
+        return self._find(wanted).log
+
+    def _find(self, wanted: steps_pb2.Log) -> _OpenLog:
+        key = wanted.id, wanted.store
+        if key in self._removals and not self._removals[key].done():
+            raise WrongStateError("it is removing its replica of the log")
+        self._removals.pop(key, None)
+        if (found := self._open.pop(key, None)) is None:
+            idle = [
+                at for at, it in self._open.items() if not (it.users or it.order or it.committing)
+            ]
+            for each in idle[:-_CACHED_MAX]:
+                del self._open[each]
+            replica = self._replica(*key)
+            if isinstance(replica, LocalReplica) and wanted.key == self.public_key:
+                found = _OpenLog(LogWriter(wanted.id, self._key, replica))
+            else:
+                found = _OpenLog(LogReader(wanted.id, wanted.key, replica))
+        self._open[key] = found
+        self.commit_soon(found.log)
+        return found
+
+    def _replica(self, log_id: str, store: str) -> LocalReplica | StoredReplica:
+        if not _ID.fullmatch(log_id):
+            raise InvalidArgumentError("log: the id is invalid", field="log")
+        if not store:
+            return LocalReplica(self.directory / log_id)
+        if self._bucket is None or self._bucket.name != store:
+            raise ObjectStoreError("the node does not have this object store")
+        return StoredReplica(self._bucket, log_id)
+
+    # ── for the sandboxes of this node ──
+
+    def attach(self, log_id: str) -> LogWriter:
+        """Return a log of this node, which is incomplete until `detach`. Raises like `open`."""
+        found = self._find(steps_pb2.Log(id=log_id, key=self.public_key))
+        if not isinstance(found.log, LogWriter):
+            raise WrongStateError("this node does not write the log")
+        found.users += 1
+        return found.log
+
+    def detach(self, log: LogWriter) -> None:
+        """Undo `attach`."""
+        if (found := self._open.get((log.id, ""))) is not None and found.log is log:
+            found.users -= 1
+
+    def commit_soon(self, log: LogReader) -> None:
+        """Let the next group commit include all that was appended to a log."""
+        found = self._open.get((log.id, ""))
+        if found is None or found.log is not log or found.committing or self._group is None:
+            return
+        if isinstance(log, LogWriter) and not log.is_committed:
+            found.committing = self._group.create_task(self._commit(found, log))
+
+    async def _commit(self, found: _OpenLog, log: LogWriter) -> None:
+        while not log.is_committed:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_COMMIT_INTERVAL_S):
+                    await found.is_urgent.wait()
+            found.is_urgent.clear()
+            try:
+                await asyncio.to_thread(log.commit)
+            except OSError as error:
+                logger.warning("cannot commit a log", extra={"log": log.id, "error": str(error)})
+            found.changed.notify()
+            await asyncio.sleep(_URGENT_INTERVAL_S)
+        found.committing = None
+
+    async def flush(self, log_id: str, segments: int, timeout_s: float) -> None:
+        """Commit now, and wait until all targets have some segments, or until a timeout."""
+        if (found := self._open.get((log_id, ""))) is not None:
+            if len(found.log.sizes) < segments:
+                found.is_urgent.set()
+            await _wait(found, lambda: found.sent_segments >= segments, timeout_s)
+
+    async def flush_all(self, timeout_s: float) -> None:
+        """Send all logs to their targets, because the agent stops."""
+        async with asyncio.TaskGroup() as group:
+            for each in self._open.values():
+                each.is_urgent.set()
+                group.create_task(_wait(each, partial(_is_sent_or_failing, each), timeout_s))
+
+    def sent_segments(self, log_id: str) -> int:
+        """Return how many segments of a log all its targets are known to have."""
+        found = self._open.get((log_id, ""))
+        return 0 if found is None else found.sent_segments
+
+    # ── for the leader ──
+
+    def set_orders(self, orders: Iterable[steps_pb2.LogOrder]) -> None:
+        """Replace the list of the logs that this node receives and sends."""
+        if (group := self._group) is None:
+            return
+        by_id = {it.log.id: it for it in orders}
+        for each in self._open.values():
+            if each.order is not None and each.order != by_id.get(each.log.id):
+                each.cancel_order()
+        for order in by_id.values():
+            try:
+                found = self._find(order.log)
+            except (WrongStateError, OSError) as error:
+                logger.warning(
+                    "cannot open a log", extra={"log": order.log.id, "error": str(error)}
+                )
+                continue
+            self._epochs[order.log.id] = max(order.epoch, self._epochs.get(order.log.id, 0))
+            for target in order.targets if found.order is None else ():
+                sender = Sender(found.log, self._target(order, target), found.changed)
+                found.senders[target.place] = sender, group.create_task(sender.run())
+            found.order = order
+            found.changed.notify()
+
+    def _target(self, order: steps_pb2.LogOrder, target: steps_pb2.LogTarget) -> Target:
+        if target.HasField("node"):
+            return NodeTarget(self._channels, order, target)
+        return StoreTarget(partial(self._replica, order.log.id, target.place.partition(":")[2]))
+
+    def status(self, log_id: str) -> steps_pb2.LogStatus:
+        """Return how far a log was sent. Without an order, the epoch is 0."""
+        if (found := self._open.get((log_id, ""))) is None or found.order is None:
+            return steps_pb2.LogStatus()
+        log, is_complete = found.log, found.is_sent and not found.users
+        status = steps_pb2.LogStatus(
+            epoch=found.order.epoch, is_complete=is_complete, size_bytes=log.size_bytes
+        )
+        for place, (sender, _) in found.senders.items():
+            target = status.targets[place]
+            target.segments, target.problem = sender.segments, sender.problem
+            target.has_caught_up = sender.has_caught_up
+        # A new sender first has to ask what its target has.
+        if all(it.is_informed for it, _ in found.senders.values()):
+            since_s = LocalReplica(self.directory / log_id).time_of(found.sent_segments)
+            status.lag_ms = max(0, int(1000 * (time.time() - since_s))) if since_s else 0
+        return status
+
+    def remove(self, order: steps_pb2.LogOrder) -> bool:
+        """Remove a replica in the background. Return True when that is done."""
+        key = log_id, store = order.log.id, order.log.store
+        if (removal := self._removals.get(key)) is not None:
+            return removal.done() and self._removals.pop(key).exception() is None
+        if order.epoch < self._epochs.get(log_id, 0):
+            return False  # a late order: the replica is needed again
+        found = self._open.pop(key, None)
+        if not store:
+            self._epochs.pop(log_id, None)
+        if found is not None:
+            found.cancel_order()
+            if found.committing is not None:
+                found.committing.cancel()
+
+        def remove() -> None:
+            if found is not None and isinstance(found.log, LogWriter):
+                found.log.close()
+            (self._replica(*key) if found is None else found.log.replica).remove()
+
+        threads = STORE_THREADS if store else None
+        self._removals[key] = asyncio.get_running_loop().run_in_executor(threads, remove)
+        return False
+
+    # ── for other nodes ──
+
+    async def count_received(self, log_id: str, epoch: int) -> int:
+        """Return the number of segments of a replica. Raises a PrismError or an OSError."""
+        return len(await asyncio.to_thread(self._receiving(log_id, epoch).log.replica.sizes))
+
+    async def receive(self, log_id: str, epoch: int, number: int, data: bytes) -> None:
+        """Store a segment that the log's writer has signed. Raises a PrismError or an OSError."""
+        found = self._receiving(log_id, epoch)
+        await asyncio.to_thread(check_segment, data, log_id, number, found.log.key)
+        if isinstance(found.log, LogWriter):
+            if number < len(found.log.sizes) or found.users:
+                return
+            # This node gets back a finished log whose replica it had given up.
+            found.log = LogReader(log_id, found.log.key, found.log.replica)
+        await asyncio.to_thread(self._receiving(log_id, epoch).log.replica.write, number, data)
+
+    def _receiving(self, log_id: str, epoch: int) -> _OpenLog:
+        found = self._open.get((log_id, ""))
+        if found is None or found.order is None or found.order.epoch < epoch:
+            raise WrongStateError("the leader has not told it of the log yet")
+        return found
+
+
+def _is_sent_or_failing(found: _OpenLog) -> bool:
+    return found.is_sent or any(sender.problem for sender, _ in found.senders.values())
+
+
+async def _wait(found: _OpenLog, is_done: Callable[[], bool], timeout_s: float) -> None:
+    """Wait for a condition, unless the log has no target."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not is_done() and (found.senders or (found.order is None and found.users)):
+                await found.changed.wait()

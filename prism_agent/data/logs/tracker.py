@@ -1,0 +1,232 @@
+"""Finds what a step has changed in its sandbox, and appends the new chunks to a log."""
+
+import contextlib
+import errno
+import os
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from typing import IO, Final, NamedTuple
+
+import msgspec
+from blake3 import blake3
+from msgspec.structs import replace
+
+from prism_agent.data.chunks.blob import CHUNK_BYTES
+from prism_agent.data.disks.disk_copy import check_reserve
+from prism_agent.data.logs import steps
+from prism_agent.data.logs.log import LogWriter
+from prism_agent.data.logs.segment import HAS_FILES, Place, compress
+from prism_agent.data.logs.steps import Checkpoint, Delta, StepRecord, encode_places
+from prism_agent.data.snapshots.layer import data_chunk_sizes, encode_manifest
+from prism_agent.data.snapshots.layers import SnapshotLayers
+from prism_agent.data.snapshots.saving import DiskReader, Level
+from prism_agent.data.snapshots.snapshot import SourceDisk
+from prism_agent.data.snapshots.tree import (
+    Change,
+    Piece,
+    Tree,
+    changed_files,
+    changes_between,
+    memory_bytes_of,
+)
+from prism_contract.limits import KIB, MIB
+
+#: A larger delta is stored as chunks, so that a list of steps need not read it.
+_INLINE_BYTES_MAX: Final = 16 * KIB
+#: More new chunks than this wait in a file until the step is complete.
+_SPOOL_BYTES: Final = 8 * MIB
+#: A checkpoint follows after this many deltas, if they are larger than the last checkpoint. So a
+#: reader replays few steps, and checkpoints at most double the size of the metadata.
+_DELTAS_MAX: Final = 128
+
+
+class Changes(NamedTuple):
+    """What a step has changed: its record without a message, and the paths in the tree."""
+
+    record: StepRecord = StepRecord()
+    paths: Sequence[bytes] = ()
+    added_bytes: int = 0
+
+
+class FileTracker:
+    """Follows the files of one sandbox. For one thread at a time. Methods block.
+
+    The caller must append the record of each result to the log, or else use a new tracker.
+
+    Args:
+        layers: Has all layers below the sandbox's disk.
+        log: The log of the sandbox.
+        stream: The id of its stream.
+    """
+
+    def __init__(self, layers: SnapshotLayers, log: LogWriter, stream: str) -> None:
+        self._layers, self._log, self._stream = layers, log, stream
+        #: The disk, by its `SourceDisk.key`, and the layers below it.
+        self._disk_key = ""
+        self._reader: DiskReader | None = None
+        self._levels: list[Level] = []
+        #: The files of the last step that has files; None if this tracker has stored none yet.
+        self._tree: Tree | None = None
+        #: The places of the chunks that the steps since the last checkpoint have named.
+        self._places: dict[bytes, Place] = {}
+        #: The next checkpoint is due when both have run out.
+        self._deltas_left = self._delta_bytes_left = 0
+        #: Approximate memory of the tree of these layers, which other sandboxes may share.
+        self.shared_bytes = 0
+
+    @property
+    def shared_tree(self) -> Tree:
+        """The tree of the layers below the disk."""
+        return self._levels[-1].tree if self._levels else {}
+
+    @property
+    def own_bytes(self) -> int:
+        """Approximate memory that only this tracker uses."""
+        return max(0, self._reader.memory_bytes - self.shared_bytes) if self._reader else 0
+
+    def read(
+        self, source: SourceDisk, below: Checkpoint, check: Callable[[int], None], *, is_new: bool
+    ) -> Changes:
+        """Return the changes since the last call. After a failure, the next call has them too.
+
+        Args:
+            source: The sandbox's disk.
+            below: Its image, and those of its layers that the cluster keeps.
+            check: Called with the size of the new data so far. If it raises, nothing is appended.
+            is_new: The disk is empty, and is not read.
+
+        Raises:
+            OSError, PrismError: See `DiskReader.reading`.
+        """
+        if self._reader is None or self._disk_key != source.key:
+            self._levels = self._layers.levels(source.layers)
+            self._disk_key, self._reader = source.key, DiskReader(source.key, self.shared_tree)
+            self.shared_bytes = memory_bytes_of(self.shared_tree)
+            self._deltas_left = self._delta_bytes_left = 0
+        elif self._reader.is_unchanged(source):
+            return Changes()
+        with tempfile.SpooledTemporaryFile(_SPOOL_BYTES, dir=self._spool_directory) as spool:
+            draft = _Draft(self._log, self._levels[: len(below.layers)], self._places, spool, check)
+            if is_new:
+                return self._store(self.shared_tree, below, draft)
+            with self._reader.reading(source, self._layers.marker_directory, draft.add) as tree:
+                return self._store(tree, below, draft)
+
+    @property
+    def _spool_directory(self) -> str:
+        return os.path.dirname(self._log.replica.directory)
+
+    def _store(self, tree: Tree, below: Checkpoint, draft: "_Draft") -> Changes:
+        checkpoint, changes = self._compare(tree, below)
+        if checkpoint is None and not changes:
+            self._tree = tree
+            return Changes()
+        try:
+            manifest = encode_manifest(changes)
+        except ValueError as error:
+            raise OSError(errno.EFBIG, str(error)) from None
+        sizes, blobs = data_chunk_sizes(changes), [it.blob for it in self._levels]
+        named = {} if checkpoint else self._places
+        new = [it for it in sizes if it not in named and not draft.is_in_base(it)]
+        for digest in (it for it in new if not draft.has(it)):
+            data = self._layers.read(blobs, Piece(0, sizes[digest], digest, sizes[digest]))
+            if draft.add(data) != digest:
+                raise OSError(errno.EIO, "a chunk of its snapshot is damaged")
+        places = {it: draft.append(it) for it in new}
+        absent = b"\0".join(_absent_paths(changes, tree))
+        delta = msgspec.msgpack.encode(Delta(manifest, encode_places(places.items()), absent))
+        record = draft.record_of(checkpoint, delta)
+        before = self._replay_last() if self._tree is None else self._tree
+        paths = [] if before is None else [*changed_files(before, tree)]
+        named.update(places)
+        self._tree, self._places = tree, named
+        self._deltas_left = _DELTAS_MAX if checkpoint else self._deltas_left - 1
+        self._delta_bytes_left = len(delta) if checkpoint else self._delta_bytes_left - len(delta)
+        return Changes(record, paths, draft.appended_bytes)
+
+    def _compare(self, tree: Tree, below: Checkpoint) -> tuple[Checkpoint | None, list[Change]]:
+        is_due = max(self._deltas_left, self._delta_bytes_left) <= 0
+        if not is_due and (changes := changes_between(self._tree or {}, tree)) is not None:
+            return None, changes
+        base = self._levels[len(below.layers) - 1].tree if below.layers else {}
+        if (changes := changes_between(base, tree)) is not None:
+            return below, changes
+        return replace(below, lists_all=True), changes_between({}, tree) or []
+
+    def _replay_last(self) -> Tree | None:
+        """Return the last files that an earlier tracker has stored, if their layers are here."""
+        entries = [it for it in self._log.entries(self._stream) if it.flags & HAS_FILES]
+        with contextlib.suppress(OSError):
+            if entries:
+                needed = steps.steps_to_replay(entries, entries[-1].number)
+                checkpoint = steps.read_checkpoint(self._log, needed[0])
+                start = steps.before_checkpoint(checkpoint, self._layers.tree)
+                return steps.replay(self._log, start, needed).tree
+        return None
+
+
+def _absent_paths(changes: Sequence[Change], tree: Tree) -> Iterator[bytes]:
+    for path, directory, is_new in changes:
+        if not is_new:
+            yield from (path + b"/" + it for it in directory.files if it not in tree[path].files)
+
+
+class _Draft:
+    """The new chunks of a step. A log cannot take data back, so they wait in a spool file."""
+
+    def __init__(
+        self,
+        log: LogWriter,
+        base: Sequence[Level],
+        named: dict[bytes, Place],
+        spool: IO[bytes],
+        check: Callable[[int], None],
+    ) -> None:
+        self._log, self._base, self._named = log, base, named
+        self._spool, self._check = spool, check
+        #: By digest: the offset and the size in the spool, and the chunks that the log has.
+        self._waiting: dict[bytes, tuple[int, int]] = {}
+        self._found: dict[bytes, Place] = {}
+        self.appended_bytes = 0
+
+    def is_in_base(self, digest: bytes) -> bool:
+        return any(digest.hex() in each.chunks for each in self._base)
+
+    def has(self, digest: bytes) -> bool:
+        if place := self._named.get(digest) or self._log.known_chunks.get(digest):
+            self._found[digest] = place
+        return digest in self._found or digest in self._waiting
+
+    def add(self, data: bytes) -> bytes:
+        digest = blake3(data).digest()
+        if not (self.is_in_base(digest) or self.has(digest)):
+            self._put(digest, data)
+        return digest
+
+    def _put(self, digest: bytes, data: bytes) -> None:
+        compressed, offset = compress(data), self._spool.seek(0, os.SEEK_END)
+        self._check(offset + len(compressed))
+        check_reserve(self._log.replica.directory.parent)
+        self._spool.write(compressed)
+        self._waiting[digest] = offset, len(compressed)
+
+    def append(self, digest: bytes) -> Place:
+        if digest not in self._found:
+            offset, size = self._waiting[digest]
+            check_reserve(self._log.replica.directory.parent, self.appended_bytes)
+            self._spool.seek(offset)
+            self._found[digest] = self._log.append_chunk(digest, self._spool.read(size))
+            self.appended_bytes += size
+        return self._found[digest]
+
+    def record_of(self, checkpoint: Checkpoint | None, delta: bytes) -> StepRecord:
+        if len(delta) <= _INLINE_BYTES_MAX:
+            return StepRecord(b"", checkpoint, delta)
+        if len(delta) > steps.DELTA_BYTES_MAX:
+            raise OSError(errno.EFBIG, "it has too many files")
+        digests = []
+        for start in range(0, len(delta), CHUNK_BYTES):
+            digests.append(blake3(part := delta[start : start + CHUNK_BYTES]).digest())
+            self._put(digests[-1], part)
+        places = encode_places((it, self.append(it)) for it in digests)
+        return StepRecord(b"", checkpoint, delta_chunks=places)

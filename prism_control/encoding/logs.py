@@ -1,0 +1,38 @@
+"""Converts logs and streams to the messages for agents."""
+
+from prism.agent.v1 import agent_pb2, steps_pb2
+from prism.snapshot.v1 import snapshot_pb2
+
+from prism_control.state.histories import Stream
+from prism_control.state.logs import LogRow
+from prism_control.state.machine import Machine
+from prism_control.state.model import RESTARTING_STATES, SandboxRow
+
+
+def set_stream(assignment: agent_pb2.Assignment, machine: Machine, row: SandboxRow) -> None:
+    """Add to an assignment where the steps of its sandbox go."""
+    history = machine.histories.rows.get(row.id)
+    if history is None or not history.is_open:
+        return
+    stream, sent = history.streams[-1], assignment.stream
+    # The sandbox may have left this node since the assignment was queued.
+    writer = machine.histories.logs.rows[stream.log_id].writer
+    if (stream.generation, writer) == (row.generation, row.node_id):
+        assignment.next_step, sent.id, sent.log = row.next_step, stream.id, stream.log_id
+        sent.is_leaving = row.state in RESTARTING_STATES
+        if (project := machine.project(row.project)) is not None:
+            sent.quota_bytes = project.quota.snapshot_bytes
+        if (base := machine.catalogue.rows.get(history.base)) is not None:
+            layers = snapshot_pb2.Snapshot.FromString(base.details).layers
+            sent.base_layers.extend(each.blob for each in layers)
+
+
+def log_proto(log: LogRow, node_id: str) -> steps_pb2.Log:
+    """Return the replica of a log that a node reads: its own one, or that in the object store."""
+    store = "" if node_id in log.holders else log.store
+    return steps_pb2.Log(id=log.id, key=log.key, store=store, version=log.is_complete * log.streams)
+
+
+def range_proto(stream: Stream) -> steps_pb2.StreamRange:
+    """Return the steps of a stream that count."""
+    return steps_pb2.StreamRange(id=stream.id, last_step=stream.last_step)

@@ -1,0 +1,171 @@
+"""Decides where the replicas of logs are (docs/adr/0200).
+
+A replica is replaced in two steps. The new one first *joins*: from then on, each `sync` needs it
+too. When it has caught up, it becomes a holder. Only then is the old one given up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from prism_control.scheduler.replicas import NodeRoles
+from prism_control.state.logs import OPEN_MS, STORE, LogRow, rank_for
+from prism_control.state.machine import Machine
+from prism_control.state.nodes import NodeRow, NodeState, object_store_of
+
+#: A log always gets a second replica, whatever `prismd --copies` is.
+_COPIES_MIN: Final = 2
+
+
+class Progress(NamedTuple):
+    """What the source of a log has reported for the log's present epoch and streams.
+
+    Attributes:
+        caught_up: The places that have all segments from before this epoch.
+        complete_bytes: The size of the log if all places have all of it, and nothing more comes.
+    """
+
+    caught_up: Collection[str] = ()
+    complete_bytes: int | None = None
+
+
+class LogPlanner:
+    """Plans for one state. Create a new instance after each change of the nodes.
+
+    Args:
+        machine: The replicated state.
+        copies: How many replicas a log should have without an object store.
+        short_of_space: Ids of the nodes that have reported a shortage.
+    """
+
+    def __init__(
+        self, machine: Machine, copies: int = _COPIES_MIN, short_of_space: Collection[str] = ()
+    ) -> None:
+        self._machine, self._copies = machine, max(copies, _COPIES_MIN)
+        self.roles = NodeRoles(machine, short_of_space)
+
+    def source_of(self, log: LogRow) -> NodeRow | None:
+        """Return the node that sends a log to its other replicas; None if no node can."""
+        writer = self._machine.node(log.writer)
+        is_needed = not log.is_complete and log.writer in log.holders
+        if is_needed and writer is not None and writer.state is not NodeState.LOST:
+            return writer
+        ready = (it for it in log.holders if it in self.roles.sources)
+        return self._machine.node(next(ready, ""))
+
+    def plan(
+        self, log: LogRow, progress: Progress, failing: Collection[str], now_ms: int
+    ) -> LogRow:
+        """Return a log with the next change of its replicas, if one is due.
+
+        `failing` has the nodes to which the log could not be sent for some time.
+        """
+        log = replace(log, stale=tuple(filter(self._exists, log.stale)))
+        if not log.holders:
+            return log
+        promoted = [it for it in log.joining if it in progress.caught_up]
+        joining = tuple(it for it in log.joining if it not in promoted)
+        log = replace(log, holders=(*log.holders, *promoted), joining=joining)
+        if progress.complete_bytes is not None and not self._machine.histories.is_written(log.id):
+            log = replace(
+                log,
+                is_complete=True,
+                size_bytes=progress.complete_bytes,
+                problem="",
+                lag_since_ms=0,
+            )
+        log = _give_up(log, [it for it in log.joining if not self._stays(it, failing)])
+        log = _give_up(log, self._surplus(log, failing, now_ms))
+        if not log.joining and (place := self.next_place(log, failing)):
+            stale = tuple(it for it in log.stale if it != place)
+            return replace(log, joining=(place,), stale=stale)
+        return log
+
+    def _exists(self, place: str) -> bool:
+        return place.startswith(STORE) or self._machine.node(place) is not None
+
+    def _stays(self, place: str, failing: Collection[str] = ()) -> bool:
+        if place.startswith(STORE):
+            return place.removeprefix(STORE) in self.roles.stores
+        return place in self.roles.staying and place not in failing
+
+    def _surplus(self, log: LogRow, failing: Collection[str], now_ms: int) -> list[str]:
+        """Return the holders that safe successors have replaced."""
+        roles = self.roles
+        safe = [it for it in log.holders if it in roles.sources and self._stays(it, failing)]
+        if self._stays(STORE + log.store):
+            kept = [STORE + log.store]
+        elif len(safe) >= (self._copies if log.is_complete else _COPIES_MIN):
+            safe.sort(key=lambda it: it in roles.grouped if log.is_complete else it != log.writer)
+            kept = safe[: self._copies]
+        elif log.writer in roles.sources and not log.is_complete and set(safe) - {log.writer}:
+            kept = safe  # a drained writer can then complete the log
+        else:
+            return []
+        if not log.is_complete or now_ms < log.create_ms + OPEN_MS:
+            kept.append(log.writer)
+        return [it for it in log.holders if it not in kept]
+
+    def next_place(self, log: LogRow, failing: Collection[str] = ()) -> str:
+        """Return the place for another replica; empty if none is needed, or none is possible."""
+        roles, source = self.roles, self.source_of(log)
+        if source is None or self._stays(STORE + log.store):
+            return ""
+        if store := object_store_of(source):
+            return STORE + store
+        staying = {it for it in log.holders if self._stays(it, failing)}
+        others = (it for it in roles.receivers if it.id not in log.holders and it.id not in failing)
+        if len(staying) >= self._copies:
+            if not (log.is_complete and staying <= roles.idle):
+                return ""
+            # These nodes can stop when a node outside the node groups has the log.
+            others = (it for it in others if it.id not in roles.grouped)
+        best = min(others, key=lambda it: rank_for(log.id, it), default=None)
+        return "" if best is None else best.id
+
+    def is_settled(self, log: LogRow) -> bool:
+        """Return whether a log that is not busy needs no plan until one of its nodes changes."""
+        if log.store:
+            return len(log.holders) == 1
+        return len(log.holders) == self._copies == sum(map(self._stays, log.holders))
+
+    def may_remove_stale(self, log: LogRow) -> bool:
+        """Return whether stale replicas are not the last hope, because the holders can be read."""
+        return bool(log.store) or self.roles.sources.issuperset(log.holders)
+
+    def obstacle(self, log: LogRow) -> str:
+        """Return why a log gets no second replica until an operator acts; or an empty text."""
+        nodes = {it: self._machine.node(it) for it in log.holders if it != log.writer}
+        if log.store or log.joining or self.next_place(log):
+            return ""
+        if any(node and node.state is not NodeState.LOST for node in nodes.values()):
+            return ""
+        others = [it for it in self._machine.nodes() if it.id != log.writer]
+        if not others:
+            return "there is no other node, and no object store"
+        states = ", ".join(f"{it.name} is {_condition(it)}" for it in others[:3])
+        return f"no other node takes a replica ({states}), and there is no object store"
+
+    def count_moving(self, node_id: str) -> int:
+        """Count the logs of a node that are on their way to a place that stays."""
+        return sum(
+            bool(log.joining or self.next_place(log))
+            or (not log.is_complete and any(map(self._stays, set(log.holders) - {node_id})))
+            for log in self._machine.histories.logs.held_by(node_id)
+            if log.writer == node_id or not self._stays(log.writer) or log.is_complete
+        )
+
+
+def _give_up(log: LogRow, places: list[str]) -> LogRow:
+    holders = tuple(it for it in log.holders if it not in places)
+    joining = tuple(it for it in log.joining if it not in places)
+    return replace(log, holders=holders, joining=joining, stale=(*log.stale, *places))
+
+
+def _condition(node: NodeRow) -> str:
+    if node.state is not NodeState.READY:
+        return node.state.name
+    return "drained" if node.drain_ms else "cordoned" if node.cordoned else "not available"

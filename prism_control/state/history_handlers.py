@@ -1,0 +1,160 @@
+"""Applies the commands of histories and logs, and begins recoveries (docs/adr/0200).
+
+Messages written here are part of the replicated state; see `machine` before you change one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from prism_contract.image_names import parse_step_name
+from prism_control.state.histories import DelayHistory, RemoveHistories, ResumeHistory
+from prism_control.state.logs import ChangeLog, PinLogImage
+from prism_control.state.model import (
+    DesiredState,
+    FailedRestore,
+    Recovery,
+    SandboxRow,
+    SandboxState,
+)
+from prism_control.state.objects import Kind, SavedRow
+from prism_control.state.results import Applied, RefusalKind, Refused
+from prism_control.state.specs import OnNodeLoss
+from prism_control.state.tables import Tables
+
+#: Reasons of a sandbox that waits for a replica of its history, and of one that has none left.
+HISTORY_UNREACHABLE, HISTORY_LOST = "HISTORY_UNREACHABLE", "HISTORY_LOST"
+#: Number of earlier recoveries that a row lists, for clients that have missed them.
+_EARLIER_STEPS_MAX: Final = 32
+
+
+def leave_node(tables: Tables, row: SandboxRow, cause: str, why: str) -> dict[str, object]:
+    """Return the changes of a sandbox that gets its next generation, if it has a history.
+
+    The new generation is the fence: no `sync` of the old one succeeds afterwards.
+    """
+    if (history := tables.histories.rows.get(row.id)) is None:
+        return {}
+    is_starting = row.state in (SandboxState.SCHEDULED, SandboxState.STARTING)
+    if history.is_open and (row.awaits_history or (is_starting and row.start_count == 1)):
+        # `sync` waits until a sandbox is READY, so nobody has to wait for this stream.
+        history = replace(history, streams=history.streams[:-1], is_open=False)
+        tables.histories.put(history, tables.now_ms)
+    changes: dict[str, object] = {"awaits_history": bool(history.streams)}
+    if row.spec.on_node_loss is not OnNodeLoss.RESTORE:
+        return changes
+    if row.restore is not None:
+        changes |= {"restore": None, "failed_restore": FailedRestore(row.restore.revision, why)}
+    recovery = replace(row.recovery or Recovery(), cause=cause, message=why)
+    changes["recovery"] = recovery if history.streams else _recovered(recovery, 0, "")
+    return changes | _starting_from(tables, row, *history.origin)
+
+
+def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:
+    """End the earlier streams of a history, and give its sandbox a starting point."""
+    row = _find_waiting(tables, command)
+    snapshot = tables.catalogue.rows.get(command.pin)
+    if row is None or (command.pin and snapshot is None):
+        return Refused(RefusalKind.WRONG_STATE, "the sandbox or its snapshot has changed")
+    history, ends = tables.histories.rows[row.id], dict(command.ends)
+    ended = (replace(it, last_step=ends.get(it.id, it.last_step)) for it in history.streams)
+    streams = tuple(it for it in ended if it.last_step != -1)
+    tables.histories.put(replace(history, streams=streams), tables.now_ms)
+    next_step = max((it.last_step + 1 for it in streams if it.last_step is not None), default=0)
+    _remove_step_names(tables, history.owner, {row.id: next_step})
+    changes: dict[str, object] = {}
+    if row.recovery is not None:
+        changes["recovery"] = _recovered(row.recovery, command.step, command.pin)
+    if snapshot is not None:
+        changes |= _starting_from(tables, row, snapshot.name, snapshot.reference)
+    tables.update_sandbox(
+        row, awaits_history=False, next_step=next_step, reason="", message="", **changes
+    )
+    return Applied()
+
+
+def delay(tables: Tables, command: DelayHistory) -> Applied:
+    """Show why a sandbox cannot start yet, or let it fail."""
+    if (row := _find_waiting(tables, command)) is None:
+        return Applied()
+    if command.is_final:
+        tables.update_sandbox(
+            row, state=SandboxState.FAILED, desired=DesiredState.STOPPED, node_id="",
+            reason=HISTORY_LOST, message=command.message, end_ms=tables.now_ms,
+        )  # fmt: skip
+    else:
+        tables.update_sandbox(row, reason=HISTORY_UNREACHABLE, message=command.message)
+    return Applied()
+
+
+def _find_waiting(tables: Tables, command: ResumeHistory | DelayHistory) -> SandboxRow | None:
+    if command.sandbox_id not in tables.histories.awaited:
+        return None
+    row = tables.sandboxes[command.sandbox_id]
+    return row if row.generation == command.generation else None
+
+
+def _starting_from(tables: Tables, row: SandboxRow, image: str, pin: str) -> dict[str, object]:
+    spec = replace(row.spec, image=image, image_object=pin, memory_format="")
+    return {"spec": tables.intern(spec), "pin": pin}
+
+
+def _recovered(earlier: Recovery, step: int, pin: str) -> Recovery:
+    steps = (*earlier.earlier_steps, earlier.step) if earlier.count else ()
+    if len(steps) > _EARLIER_STEPS_MAX:
+        steps = min(steps[:2]), *steps[2:]
+    return replace(earlier, step=step, pin=pin, count=earlier.count + 1, earlier_steps=steps)
+
+
+def remove(tables: Tables, command: RemoveHistories) -> Applied:
+    """Remove histories, and the names of the snapshots of their steps."""
+    found = map(tables.histories.rows.get, dict.fromkeys(command.sandbox_ids))
+    rows = [row for row in found if row is not None and row.expire_ms]
+    tables.histories.remove(rows, tables.now_ms)
+    for owner in dict.fromkeys(row.owner for row in rows):
+        _remove_step_names(tables, owner, {row.id: 0 for row in rows})
+    return Applied()
+
+
+def _remove_step_names(tables: Tables, owner: str, first_steps: Mapping[str, int]) -> None:
+    for row in [it for it in tables.catalogue.of_owner(owner) if it.sandbox_id in first_steps]:
+        if row.kind is Kind.STEP and _number_of(row) >= first_steps[row.sandbox_id]:
+            tables.catalogue.remove_name(row.reference)
+
+
+def is_in_history(tables: Tables, step: SavedRow) -> bool:
+    """Return whether a new snapshot of a step shows a step that still counts."""
+    history = tables.histories.rows.get(step.sandbox_id)
+    return history is not None and any(
+        it.id == step.stream and it.may_have(_number_of(step)) for it in history.streams
+    )
+
+
+def _number_of(step: SavedRow) -> int:
+    return (parse_step_name(step.plain_name) or ("", 0))[1]
+
+
+def change_log(tables: Tables, command: ChangeLog) -> Applied:
+    """Change the replicas of a log."""
+    tables.histories.logs.change(command, tables.now_ms)
+    return Applied()
+
+
+def pin_image(tables: Tables, command: PinLogImage) -> Applied:
+    """Keep a pulled image for as long as a log."""
+    catalogue, log = tables.catalogue, tables.histories.logs.rows.get(command.log_id)
+    base = catalogue.find_base(command.base, "") or command.base
+    is_known = base.reference in catalogue.rows
+    may_add = command.lease in catalogue.leases and catalogue.has_room(base.owner, base.row_bytes)
+    if log is not None and (is_known or may_add):
+        if not is_known:
+            catalogue.add(base)
+        images = (
+            replace(it, pin=base.reference) if it.digest == base.id else it for it in log.images
+        )
+        tables.histories.logs.put(replace(log, images=tuple(images)))
+    catalogue.end_lease(command.lease, (base,))
+    return Applied()

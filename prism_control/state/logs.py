@@ -1,0 +1,217 @@
+"""The logs that store histories: who writes each one, and where its replicas are (docs/adr/0200).
+
+Invariant: each of a log's `holders` has every step whose `sync` has succeeded.
+
+See `state.commands` before you change a command, and `state.model` before you change a row.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from prism_control.state.catalogue import Catalogue
+from prism_control.state.nodes import NodeRow, NodeState, object_store_of
+from prism_control.state.objects import SavedRow
+
+#: A *place* is the id of a node, or this prefix and the name of an object store.
+STORE: Final = "store:"
+#: A log takes new streams for this time, and up to this number. A log is copied and removed as a
+#: whole, so it must not grow without end.
+OPEN_MS, STREAMS_MAX = 1_800_000, 2048
+
+
+class PulledImage(Struct, frozen=True, array_like=True, gc=False):
+    """An image of a registry that steps need. `pin` is empty until the image is an object."""
+
+    digest: str
+    name: str
+    pin: str = ""
+
+
+class LogRow(Struct, frozen=True, array_like=True, gc=False):
+    """The log to which one node appends the steps of one project's sandboxes.
+
+    Attributes:
+        writer: The id of that node.
+        key: The public key with which readers check its segments.
+        epoch: Rises whenever the replicas change, also across a restored backup.
+        holders: The places of the replicas that are in sync, at first including the writer.
+        joining: The places of new replicas that may still lack synced steps.
+        stale: The places of replicas that were replaced, or that no history needs.
+        streams: How many streams were opened in it.
+        is_complete: No sandbox writes to it, and all holders have all of it.
+        size_bytes: Its size when it was last complete.
+        problem: Why its replicas lag, as its writer reports it; empty if they keep up.
+        lag_since_ms: With a problem: the time of the oldest step that a replica lacks.
+    """
+
+    id: str
+    owner: str
+    writer: str
+    key: bytes
+    create_ms: int
+    epoch: int
+    holders: tuple[str, ...]
+    joining: tuple[str, ...] = ()
+    stale: tuple[str, ...] = ()
+    streams: int = 0
+    is_complete: bool = False
+    size_bytes: int = 0
+    images: tuple[PulledImage, ...] = ()
+    problem: str = ""
+    lag_since_ms: int = 0
+
+    @property
+    def places(self) -> tuple[str, ...]:
+        """The places that must get each new segment."""
+        return (*self.holders, *self.joining)
+
+    @property
+    def store(self) -> str:
+        """The name of the object store among its holders; empty if there is none."""
+        return next((it.removeprefix(STORE) for it in self.holders if it.startswith(STORE)), "")
+
+
+class ChangeLog(Struct, frozen=True, array_like=True, gc=False, tag=135):
+    """Changes a log, unless its epoch differs by now. Result: Applied.
+
+    The attributes are as in `LogRow`. A log without any replica is removed.
+
+    Attributes:
+        streams: Only if the log still has this number of streams, it becomes complete or loses
+            the replica of its writer.
+    """
+
+    log_id: str
+    epoch: int
+    streams: int
+    holders: tuple[str, ...]
+    joining: tuple[str, ...]
+    stale: tuple[str, ...]
+    is_complete: bool
+    size_bytes: int
+    problem: str
+    lag_since_ms: int
+
+    @classmethod
+    def to(cls, log: LogRow) -> ChangeLog:
+        """Return the command that gives a log the values of a changed copy of its row."""
+        return cls(log.id, *(getattr(log, name) for name in cls.__struct_fields__[1:]))
+
+
+class PinLogImage(Struct, frozen=True, array_like=True, gc=False, tag=137):
+    """Makes an object of a log's `PulledImage`, and ends the lease. Result: Applied."""
+
+    log_id: str
+    lease: str
+    base: SavedRow
+
+
+def rank_for(log_id: str, node: NodeRow) -> bytes:
+    """Return a stable rank that spreads logs over nodes (rendezvous hashing)."""
+    return hashlib.sha256(f"{log_id} {node.id}".encode()).digest()
+
+
+class LogTable:
+    """All logs. Only commands may change them."""
+
+    def __init__(self, catalogue: Catalogue) -> None:
+        self._catalogue = catalogue
+        #: Durable. By id, the oldest first.
+        self.rows: dict[str, LogRow] = {}
+
+        # Derived.
+        #: The ids of the logs that are incomplete, or have joining or stale replicas, or an image
+        #: without a pin.
+        self.busy: set[str] = set()
+        #: The ids of the logs that have a `problem`.
+        self.lagging: set[str] = set()
+        #: By owner: the size of its complete logs.
+        self.complete_bytes = Counter[str]()
+        self._by_place: dict[str, set[str]] = {}
+        #: By writer and owner: an ordered set of ids.
+        self._by_writer: dict[tuple[str, str], dict[str, None]] = {}
+
+    def held_by(self, node_id: str) -> Iterator[LogRow]:
+        """Yield the logs of which a node is a holder."""
+        return map(self.rows.__getitem__, sorted(self._by_place.get(node_id, ())))
+
+    def open_stream(
+        self, stream: str, owner: str, writer: NodeRow, nodes: Iterable[NodeRow], now_ms: int
+    ) -> str:
+        """Count a new stream in the open log of a node and an owner, and return the log's id."""
+        log = self.rows.get(next(reversed(self._by_writer.get((writer.id, owner), {})), ""))
+        if (
+            log is None
+            or writer.id not in log.holders
+            or log.key != writer.log_key
+            or log.streams >= STREAMS_MAX
+            or now_ms >= log.create_ms + OPEN_MS
+        ):
+            key = "log-" + hashlib.sha256(f"{stream} {writer.id}".encode()).hexdigest()[:24]
+            # An empty log has no synced steps, so its first replica is in sync from the start.
+            holders = writer.id, *_first_replica(key, writer, nodes)
+            log = LogRow(key, owner, writer.id, writer.log_key, now_ms, now_ms, holders)
+        self.put(replace(log, streams=log.streams + 1, is_complete=False))
+        return log.id
+
+    def release(self, log_id: str, now_ms: int) -> None:
+        """Mark all replicas of a log that no history needs as stale."""
+        log = self.rows[log_id]
+        stale, epoch = (*log.places, *log.stale), max(log.epoch + 1, now_ms)
+        self.put(
+            LogRow(log.id, log.owner, log.writer, log.key, log.create_ms, epoch, (), (), stale)
+        )
+
+    def change(self, command: ChangeLog, now_ms: int) -> None:
+        """Apply a `ChangeLog`."""
+        log = self.rows.get(command.log_id)
+        if log is None or log.epoch != command.epoch:
+            return
+        if command.is_complete and log.streams != command.streams:
+            return
+        changed = replace(log, **{it: getattr(command, it) for it in command.__struct_fields__[3:]})
+        if set(changed.places) != set(log.places):
+            changed = replace(changed, epoch=max(log.epoch + 1, now_ms))
+        self.put(changed)
+        if not (changed.holders or changed.stale):
+            self.busy.discard(log.id)
+            del self.rows[log.id], self._by_writer[log.writer, log.owner][log.id]
+            if not self._by_writer[log.writer, log.owner]:
+                del self._by_writer[log.writer, log.owner]
+
+    def put(self, log: LogRow) -> None:
+        """Add or replace a log."""
+        old, self.rows[log.id] = self.rows.get(log.id), log
+        self._by_writer.setdefault((log.writer, log.owner), {})[log.id] = None
+        if old is None or old.images is not log.images:
+            before = (it.pin for it in old.images) if old else ()
+            self._catalogue.keep_for_history(log.owner, (it.pin for it in log.images), before)
+        if old is not None:
+            self.complete_bytes[log.owner] -= old.is_complete * old.size_bytes
+            for place in old.holders:
+                self._by_place[place].remove(log.id)
+                if not self._by_place[place]:
+                    del self._by_place[place]
+        self.complete_bytes[log.owner] += log.is_complete * log.size_bytes
+        for place in log.holders:
+            self._by_place.setdefault(place, set()).add(log.id)
+        (self.lagging.add if log.problem else self.lagging.discard)(log.id)
+        if log.is_complete and not (log.joining or log.stale) and all(it.pin for it in log.images):
+            self.busy.discard(log.id)
+        else:
+            self.busy.add(log.id)
+
+
+def _first_replica(log_id: str, writer: NodeRow, nodes: Iterable[NodeRow]) -> list[str]:
+    if store := object_store_of(writer):
+        return [STORE + store]
+    others = (it for it in nodes if it.state is NodeState.READY and not it.cordoned)
+    ranked = sorted((rank_for(log_id, it), it.id) for it in others if it.id != writer.id)
+    return [node_id for _, node_id in ranked[:1]]
