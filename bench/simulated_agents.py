@@ -151,13 +151,16 @@ class ThinAgent:
                     async with self._joining:
                         channel = open_channel(address, options=OWN_CONNECTION)
                         stack.push_async_callback(channel.close)
-                        call = agent_pb2_grpc.AgentGatewayStub(channel).Session()
+                        stub = agent_pb2_grpc.AgentGatewayStub(channel)
+                        call = stub.Session()
                         stack.callback(call.cancel)
                         await self._join(call)
                     async with asyncio.timeout(WELCOME_TIMEOUT_S):
                         first = await call.read()
                     if first is not grpc.aio.EOF:
-                        await self._serve(call, first.welcome)
+                        renewals = stub.RenewLease()
+                        stack.callback(renewals.cancel)
+                        await self._serve(call, renewals, first.welcome)
                 except grpc.aio.AioRpcError as error:
                     leader = from_rpc_error(error).metadata.get("leader", "")
                 except (asyncio.InvalidStateError, TimeoutError):
@@ -176,7 +179,7 @@ class ThinAgent:
                 await call.write(message)
             await call.initial_metadata()
 
-    async def _serve(self, call: Any, welcome: agent_pb2.Welcome) -> None:
+    async def _serve(self, call: Any, renewals: Any, welcome: agent_pb2.Welcome) -> None:
         self.is_connected = True
         loop, numbers, writing = asyncio.get_running_loop(), itertools.count(1), asyncio.Lock()
 
@@ -187,9 +190,18 @@ class ThinAgent:
                         await call.write(agent_pb2.SessionRequest(heartbeat={"sequence": sequence}))
                     await asyncio.sleep(interval_s)
 
+        async def renew(interval_s: float) -> None:
+            request = agent_pb2.RenewLeaseRequest(lease_token=welcome.lease_token)
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                while True:
+                    await renewals.write(request)
+                    await renewals.read()
+                    await asyncio.sleep(interval_s)
+
         with contextlib.ExitStack() as stack:
             interval_s = welcome.heartbeat_interval.ToMilliseconds() / 1000
             stack.callback(loop.create_task(beat(interval_s)).cancel)
+            stack.callback(loop.create_task(renew(interval_s)).cancel)
             while (response := await call.read()) is not grpc.aio.EOF:
                 reports = [
                     self._report(each)

@@ -1,7 +1,7 @@
 """The agent's session with the leader of the control plane.
 
 The agent tries the control nodes until it finds the leader, and registers there. The leader sends
-assignments; the agent sends heartbeats and reports. Each answered heartbeat renews the lease of the
+assignments; the agent sends heartbeats and reports. A second stream only renews the lease of the
 node. When the lease expires, the agent stops the sandboxes that the leader may start elsewhere.
 """
 
@@ -11,7 +11,7 @@ import random
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from typing import Final, Protocol
+from typing import Any, Final, Protocol, TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -59,8 +59,9 @@ _PING_OPTIONS: Final = {"grpc.keepalive_time_ms": 4000, "grpc.http2.ping_timeout
 SESSION_CHANNEL_OPTIONS: Final = tuple((dict(CHANNEL_OPTIONS) | _PING_OPTIONS).items())
 #: Maximum number of control node addresses that a leader can add.
 _ADDRESSES_MAX: Final = 32
-#: Heartbeats without an answer whose send times are kept.
-_HEARTBEATS_MAX: Final = 1000
+#: Minimum time between two heartbeats. Changes of the inventory in this time share one heartbeat,
+#: so the agent stays below the leader's rate limit, which would delay its reports.
+_HEARTBEAT_GAP_S: Final = 0.05
 #: The fields that are set in the node's state if the control plane has lost writes.
 _RESCUE_STATE: Final = {"must_rescue": True, "must_rescue_network_volumes": True}
 
@@ -120,8 +121,6 @@ class Session:
         self._heartbeat_interval_s = 1.0
         self._lease = NodeLease(data, sandboxes)
         self._rescue = Rescue(data, sandboxes, volumes)
-        #: Monotonic send times of heartbeats without an answer, by sequence number.
-        self._heartbeat_times_s: dict[int, float] = {}
         #: Collects the first assignments of a session until all have arrived; None after that.
         self._first_assignments: list[WantedSandbox] | None = []
         #: Address of the leader; empty if there is no session.
@@ -252,6 +251,7 @@ class Session:
             self._usage.restart()
             async with asyncio.TaskGroup() as group:
                 write = _Writer(call).write
+                group.create_task(self._renew_lease(stub, first.welcome.lease_token))
                 group.create_task(self._send_heartbeats(write, devices))
                 group.create_task(self._send_reports(write))
                 await self._read_responses(call)
@@ -302,7 +302,6 @@ class Session:
         if state.cluster_id != welcome.cluster_id:
             save_state(self._data, cluster_id=welcome.cluster_id)
         self._heartbeat_interval_s = max(0.05, welcome.heartbeat_interval.ToNanoseconds() / 1e9)
-        self._heartbeat_times_s.clear()
         self._first_assignments = []
         self._lease.begin(welcome.lease.ToNanoseconds() / 1e9, sent_s)
         self._remember_members(welcome.control_addresses)
@@ -353,10 +352,6 @@ class Session:
                 case "assignments":
                     self._apply_assignments(response.assignments)
                 case "heartbeat_ack":
-                    sequence = response.heartbeat_ack.sequence
-                    sent_s = self._heartbeat_times_s.pop(sequence, None)
-                    if sent_s is not None:
-                        self._lease.renew(sent_s)
                     self._sandboxes.expiry.set_time(response.heartbeat_ack.time_ms)
                     self._remember_members(response.heartbeat_ack.control_addresses)
                 case "report_ack":
@@ -405,6 +400,21 @@ class Session:
             # The batch may be older than the loss of this node.
             self._sandboxes.lease_expired()
 
+    async def _renew_lease(self, stub: "agent_pb2_grpc.AgentGatewayAsyncStub", token: str) -> None:
+        """Renew the lease until the leader refuses. Only one request is in flight at a time."""
+        call = stub.RenewLease()
+        write = _Writer(call).write
+        try:
+            while True:
+                # Take the time before the write: the lease begins at the send time.
+                sent_s = time.monotonic()
+                await write(agent_pb2.RenewLeaseRequest(lease_token=token))
+                await _read(call)
+                self._lease.renew(sent_s)
+                await asyncio.sleep(sent_s + self._heartbeat_interval_s - time.monotonic())
+        finally:
+            call.cancel()
+
     async def _send_heartbeats(self, write: "_Write", devices: dict[str, int]) -> None:
         """Send heartbeats until the node's devices or its certificate change."""
         sequence = 0
@@ -417,10 +427,6 @@ class Session:
                 raise SessionRefusedError("this node has a new certificate")
             sequence += 1
             used, load_per_core, shortage = self._load()
-            # Take the time before the write: the leader's lease begins at the send time.
-            self._heartbeat_times_s[sequence] = time.monotonic()
-            if len(self._heartbeat_times_s) > _HEARTBEATS_MAX:
-                del self._heartbeat_times_s[min(self._heartbeat_times_s)]
             heartbeat = agent_pb2.Heartbeat(
                 sequence=sequence,
                 used=used,
@@ -430,7 +436,8 @@ class Session:
                 usage=self._usage.changes(),
             )
             await write(agent_pb2.SessionRequest(heartbeat=heartbeat))
-            await self._images.wait_urgent(self._heartbeat_interval_s)
+            await asyncio.sleep(_HEARTBEAT_GAP_S)
+            await self._images.wait_urgent(self._heartbeat_interval_s - _HEARTBEAT_GAP_S)
 
     async def _send_reports(self, write: "_Write") -> None:
         while True:
@@ -443,17 +450,19 @@ class Session:
 
 
 _Call = grpc.aio.StreamStreamCall[agent_pb2.SessionRequest, agent_pb2.SessionResponse]
+_AnyCall = grpc.aio.StreamStreamCall[Any, Any]
+_Response = TypeVar("_Response")
 _Write = Callable[[agent_pb2.SessionRequest], Awaitable[None]]
 
 
 class _Writer:
     """Writes to a stream from several tasks: gRPC allows only one write at a time."""
 
-    def __init__(self, call: _Call) -> None:
+    def __init__(self, call: _AnyCall) -> None:
         self._call = call
         self._lock = asyncio.Lock()
 
-    async def write(self, request: agent_pb2.SessionRequest) -> None:
+    async def write(self, request: agent_pb2.SessionRequest | agent_pb2.RenewLeaseRequest) -> None:
         async with self._lock:
             try:
                 await self._call.write(request)
@@ -462,15 +471,15 @@ class _Writer:
                 raise await _stream_end_error(self._call) from None
 
 
-async def _read(call: _Call) -> agent_pb2.SessionResponse:
+async def _read(call: grpc.aio.StreamStreamCall[Any, _Response]) -> _Response:
     """Return the next message of the control node, or raise why the stream has ended."""
     response = await call.read()
-    if not isinstance(response, agent_pb2.SessionResponse):
+    if response is grpc.aio.EOF:
         raise await _stream_end_error(call)
-    return response
+    return cast("_Response", response)
 
 
-async def _stream_end_error(call: _Call) -> Exception:
+async def _stream_end_error(call: _AnyCall) -> Exception:
     """Return the error for a stream that has ended."""
     code = await call.code()
     if code is grpc.StatusCode.OK:

@@ -67,6 +67,13 @@ class SessionServer(Protocol):
     ) -> None:
         """Serve a registered agent until its session ends."""
 
+    async def renew_lease(
+        self,
+        requests: AsyncIterator[agent_pb2.RenewLeaseRequest],
+        write: Callable[[agent_pb2.RenewLeaseResponse], Awaitable[None]],
+    ) -> None:
+        """Answer the renewals of one session."""
+
 
 class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
     """Implements AgentGateway on a control node.
@@ -105,6 +112,13 @@ class GatewayServicer(agent_pb2_grpc.AgentGatewayServicer):
             # Tells the agent that it has found the leader, and should wait for its turn.
             await context.send_initial_metadata(())
             await self._sessions.serve(register, request_iterator, context.write)
+
+    async def RenewLease(  # type: ignore[override]  # uses context.write and yields nothing
+        self, request_iterator: AsyncIterator[agent_pb2.RenewLeaseRequest], context: Context
+    ) -> None:
+        """Renew the lease of a node. The token proves that the caller has the node's session."""
+        self._check_leads()
+        await self._sessions.renew_lease(request_iterator, context.write)
 
     @contextmanager
     def _count_stream(self, node: str) -> Iterator[None]:

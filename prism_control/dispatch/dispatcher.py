@@ -7,7 +7,7 @@ import asyncio
 import logging
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from typing import Final
 
 from prism.agent.v1 import agent_pb2
@@ -23,6 +23,7 @@ from prism_contract.errors import (
 from prism_contract.limits import BATCH_REPORTS_MAX, REPORT_BATCHES_IN_FLIGHT_MAX
 from prism_control.batching.admission import AdmissionControl
 from prism_control.dispatch.inventory import InventoryTracker
+from prism_control.dispatch.leases import LeaseServer
 from prism_control.dispatch.messages import parse_images, parse_reports, welcome
 from prism_control.dispatch.sender import Sender
 from prism_control.dispatch.session import (
@@ -83,6 +84,7 @@ class Dispatcher:
     ) -> None:
         self._admission = admission
         self._sender = Sender(metrics, cipher, admission)
+        self._leases = LeaseServer()
         #: None while this member does not lead.
         self._context: LeaderContext | None = None
         #: The `leadership_id` and the `start_index` for welcomes.
@@ -222,14 +224,23 @@ class Dispatcher:
         session.control_addresses = context.control_addresses()
         write = LockedWriter(write)
         try:
-            await write(welcome(context, self._leadership, heartbeat_ms, lease_ms))
-            async with asyncio.TaskGroup() as tasks:
-                sender = tasks.create_task(self._sender.run(context, session, write))
-                tasks.create_task(self._receive(context, session, requests, write, sender))
+            with self._leases.token(session, context.liveness) as token:
+                await write(welcome(context, self._leadership, heartbeat_ms, lease_ms, token))
+                async with asyncio.TaskGroup() as tasks:
+                    sender = tasks.create_task(self._sender.run(context, session, write))
+                    tasks.create_task(self._receive(context, session, requests, write, sender))
+                if session.error is not None:
+                    raise session.error
         finally:
             self._close_session(session)
-        if session.error is not None:
-            raise session.error
+
+    async def renew_lease(
+        self,
+        requests: AsyncIterator[agent_pb2.RenewLeaseRequest],
+        write: Callable[[agent_pb2.RenewLeaseResponse], Awaitable[None]],
+    ) -> None:
+        """Answer the renewals of one session; see `LeaseServer.serve`."""
+        await self._leases.serve(requests, write)
 
     async def _register(
         self, context: LeaderContext, register: agent_pb2.Register, inventory: InventoryTracker
@@ -360,7 +371,7 @@ class Dispatcher:
         write: Write,
     ) -> None:
         node_id = session.agent.node_id
-        if not context.liveness.record_heartbeat(node_id, session.incarnation, _monotonic_ms()):
+        if not context.liveness.is_registered(node_id, session.incarnation):
             session.end(
                 WrongStateError("this node is LOST or has registered again: register again")
             )
@@ -383,6 +394,7 @@ class Dispatcher:
             session.control_addresses = addresses
             ack.control_addresses.extend(addresses)
         await write(agent_pb2.SessionResponse(heartbeat_ack=ack))
+        session.answered_s = asyncio.get_running_loop().time()
 
     async def _record_images(self, context: LeaderContext, session: Session) -> None:
         """Propose the images of a node. If this fails, the next heartbeat tries again."""

@@ -22,7 +22,11 @@ _OBSERVED_STATES: Final = {int(state): state for state in ObservedState}
 
 
 def welcome(
-    context: LeaderContext, leadership: tuple[str, int], heartbeat_ms: int, lease_ms: int
+    context: LeaderContext,
+    leadership: tuple[str, int],
+    heartbeat_ms: int,
+    lease_ms: int,
+    lease_token: str,
 ) -> agent_pb2.SessionResponse:
     """Return the first message to an agent."""
     return agent_pb2.SessionResponse(
@@ -30,6 +34,7 @@ def welcome(
             term=context.term,
             heartbeat_interval=duration(heartbeat_ms),
             lease=duration(lease_ms),
+            lease_token=lease_token,
             cluster_id=context.cluster_id,
             control_addresses=context.control_addresses(),
             leadership_id=leadership[0],

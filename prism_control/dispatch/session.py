@@ -43,7 +43,7 @@ class LeaderContext:
         cluster_id: Sent to each agent.
         term: The leader's term. Agents ignore assignments of an older term.
         machine: The replicated state.
-        liveness: Decides from heartbeats which nodes are alive.
+        liveness: Decides from the renewals of leases which nodes are alive.
         submit: Proposes a command with its approximate size in bytes, and returns its result.
         record_usage: Takes from each heartbeat a node id, the id of its ledger, and the totals.
         record_load: Takes from each heartbeat a node id, the node's load per CPU core, and why the
@@ -79,6 +79,8 @@ class Session:
         self.incarnation = incarnation
         #: The projects whose sandboxes were assigned to the agent. Some may be deleted by now.
         self.projects: set[str] = set()
+        #: Loop time at which the last heartbeat was answered, or the session began.
+        self.answered_s = asyncio.get_running_loop().time()
         #: Wakes the sender.
         self.wake = Notifier()
         #: Wakes the sender from its pause between two messages.
@@ -98,7 +100,7 @@ class Session:
         #: Ids of the moves from or to the node that were cancelled since then.
         self.cancelled_moves: list[str] = []
         #: Ids of network volumes that were removed since then. A session whose agent reads nothing
-        #: ends with the lease, so there are never many.
+        #: loses its lease, so there are never many.
         self.removed_network_volumes: list[str] = []
         #: The architecture of the machine.
         self.architecture = ""

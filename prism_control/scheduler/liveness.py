@@ -1,5 +1,7 @@
 """Detection of lost nodes from their heartbeats.
 
+In this module, a heartbeat is a request of RenewLease. The messages of a session do not count.
+
 The caller passes two clocks, both in milliseconds. All decisions use the monotonic clock. The wall
 clock is used only for `last_seen_ms`, so a step of the wall clock does not make a node LOST.
 
@@ -120,14 +122,21 @@ class Liveness:
         earlier_ms = 0 if watched is None else watched.row.lease_ms
         return heartbeat_ms, max(self.config.lease_ms(heartbeat_ms), earlier_ms)
 
+    def is_registered(self, node_id: str, incarnation: str) -> bool:
+        """Return False if the node is unknown, LOST or has another incarnation."""
+        watched = self._watched.get(node_id)
+        if watched is None:
+            return False
+        return watched.row.incarnation == incarnation and not watched.loss_proposed
+
     def record_heartbeat(self, node_id: str, incarnation: str, now_ms: int) -> bool:
         """Record a heartbeat. Return False if the node is unknown, LOST or has another incarnation.
 
         The caller must then close the agent's session.
         """
-        watched = self._watched.get(node_id)
-        if watched is None or watched.row.incarnation != incarnation or watched.loss_proposed:
+        if not self.is_registered(node_id, incarnation):
             return False
+        watched = self._watched[node_id]
         watched.last_heartbeat_ms = now_ms
         watched.silent_since_ms = max(watched.silent_since_ms, now_ms)
         return True

@@ -26,7 +26,7 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
         self.cluster_id = "test"
         self.lease_s = 30.0
         self.heartbeat_s = 0.2
-        #: If False, heartbeats and reports get no acknowledgement.
+        #: If False, renewals, heartbeats and reports get no acknowledgement.
         self.acknowledges = True
         #: If set, sessions are refused with NOT_LEADER and this address of the leader.
         self.leader: str | None = None
@@ -88,6 +88,14 @@ class FakeControlPlane(agent_pb2_grpc.AgentGatewayServicer):
         finally:
             reader.cancel()
             self._outboxes.remove(outbox)
+
+    async def RenewLease(
+        self, request_iterator: AsyncIterator[agent_pb2.RenewLeaseRequest], context: Any
+    ) -> AsyncIterator[agent_pb2.RenewLeaseResponse]:
+        async for _ in request_iterator:
+            while not self.acknowledges:  # noqa: ASYNC110  # tests assign the attribute
+                await asyncio.sleep(0.02)
+            yield agent_pb2.RenewLeaseResponse()
 
     async def _read(
         self,

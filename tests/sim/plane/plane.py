@@ -37,6 +37,7 @@ MODULES = {
     "prism_control.batching.clock": ("time",),
     "prism_control.batching.request_queue": ("random",),
     "prism_control.dispatch.dispatcher": ("time",),
+    "prism_control.dispatch.leases": ("time",),
     "prism_control.driver.clock": ("time",),
     "prism_control.driver.driver": ("time",),
     "prism_control.driver.proposals": ("time",),

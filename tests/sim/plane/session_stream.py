@@ -59,7 +59,7 @@ class _Pipe:
 
 
 class SessionCall:
-    """One call of AgentGateway.Session."""
+    """One call of AgentGateway.Session or RenewLease."""
 
     def __init__(self, plane: Plane, agent: SimAgent, member: SimMember) -> None:
         self._plane = plane
@@ -79,13 +79,13 @@ class SessionCall:
 
     # ── the agent's side ─────────────────────────────────────────────────────────────────────
 
-    async def write(self, message: agent_pb2.SessionRequest) -> None:
+    async def write(self, message: Any) -> None:
         """Send a message from the agent to the member."""
         if self._failure is not None:
             if not self._is_started:
                 raise self._failure
             raise asyncio.InvalidStateError("the stream has ended")
-        copy = agent_pb2.SessionRequest()
+        copy = type(message)()
         copy.CopyFrom(message)
         if not self._is_started:
             self._is_started = True
@@ -181,20 +181,27 @@ class SessionCall:
             self._fail(grpc.StatusCode.UNAVAILABLE, "connection reset")
             return
 
-        async def requests() -> AsyncIterator[agent_pb2.SessionRequest]:
+        is_renewal = isinstance(first, agent_pb2.RenewLeaseRequest)
+
+        async def requests() -> AsyncIterator[Any]:
+            if is_renewal:
+                yield first
             while True:
                 yield await self._up.get()
 
-        async def write(response: agent_pb2.SessionResponse) -> None:
+        async def write(response: Any) -> None:
             data = response.SerializeToString()
-            self._down.put(agent_pb2.SessionResponse.FromString(data))
+            self._down.put(type(response).FromString(data))
             await asyncio.sleep(0)
 
         names = f"{self._agent.name}-{self._member.name}"
-        self._plane.trace("register", names, len(first.register.sandboxes))
         self._answered.set()
         try:
-            await dispatcher.serve(first.register, requests(), write)
+            if is_renewal:
+                await dispatcher.renew_lease(requests(), write)
+            else:
+                self._plane.trace("register", names, len(first.register.sandboxes))
+                await dispatcher.serve(first.register, requests(), write)
         except* (PrismError, TimeoutError) as group:
             error = first_error(group)
             self._plane.trace("refuse", names, error)

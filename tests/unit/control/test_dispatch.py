@@ -336,7 +336,7 @@ async def test_a_node_whose_registrations_are_refused_is_lost(control: Control) 
 async def test_a_heartbeat_does_not_wait_behind_reports_that_are_not_committed(
     control: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a slow commit would make the leases of busy nodes expire."""
+    """Otherwise a slow commit would hide the load and the shortages of busy nodes."""
     monkeypatch.setattr(agent_limits, "REPORT_LINGER_S", 0.0)
     monkeypatch.setattr(agent_limits, "REPORT_LINGER_MAX_S", 0.0)
     agent, queue = await joined(control), ReportQueue()

@@ -115,6 +115,45 @@ OBSERVED_STATE_SAVED: ObservedState.ValueType  # 8
 Global___ObservedState: _TypeAlias = ObservedState  # noqa: Y015
 
 @_typing.final
+class RenewLeaseRequest(_message.Message):
+    """Request for RenewLease."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_TOKEN_FIELD_NUMBER: _builtins.int
+    lease_token: _builtins.str
+    """The token in the welcome of the session."""
+    def __init__(
+        self,
+        *,
+        lease_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_token", b"lease_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLeaseRequest: _TypeAlias = RenewLeaseRequest  # noqa: Y015
+
+@_typing.final
+class RenewLeaseResponse(_message.Message):
+    """Response of RenewLease."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RenewLeaseResponse: _TypeAlias = RenewLeaseResponse  # noqa: Y015
+
+@_typing.final
 class CheckPeerRequest(_message.Message):
     """Request for CheckPeer."""
 
@@ -1026,7 +1065,7 @@ Global___RegisterPart: _TypeAlias = RegisterPart  # noqa: Y015
 
 @_typing.final
 class Heartbeat(_message.Message):
-    """Renews the lease of the node."""
+    """Reports the load and the data of the node. It does not renew the lease."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1244,6 +1283,7 @@ class Welcome(_message.Message):
     CONTROL_ADDRESSES_FIELD_NUMBER: _builtins.int
     LEADERSHIP_ID_FIELD_NUMBER: _builtins.int
     START_INDEX_FIELD_NUMBER: _builtins.int
+    LEASE_TOKEN_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Term of the leader. If the agent has seen a higher term, it ends the session."""
     cluster_id: _builtins.str
@@ -1254,13 +1294,15 @@ class Welcome(_message.Message):
     """Index of the last entry that the state had when this leadership began. If the agent has
     received a higher index under another `leadership_id`, the control plane has lost writes.
     """
+    lease_token: _builtins.str
+    """A secret with which the agent of this session calls RenewLease."""
     @_builtins.property
     def heartbeat_interval(self) -> _duration_pb2.Duration:
-        """Time between two heartbeats."""
+        """Time between two heartbeats, and between two renewals of the lease."""
 
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
-        """Time after a heartbeat for which the node counts as alive."""
+        """Time after a renewal for which the node counts as alive."""
 
     @_builtins.property
     def control_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1276,10 +1318,11 @@ class Welcome(_message.Message):
         control_addresses: _abc.Iterable[_builtins.str] | None = ...,
         leadership_id: _builtins.str = ...,
         start_index: _builtins.int = ...,
+        lease_token: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat_interval", b"heartbeat_interval", "lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "control_addresses", b"control_addresses", "heartbeat_interval", b"heartbeat_interval", "leadership_id", b"leadership_id", "lease", b"lease", "start_index", b"start_index", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "control_addresses", b"control_addresses", "heartbeat_interval", b"heartbeat_interval", "leadership_id", b"leadership_id", "lease", b"lease", "lease_token", b"lease_token", "start_index", b"start_index", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1355,7 +1398,7 @@ Global___AssignmentBatch: _TypeAlias = AssignmentBatch  # noqa: Y015
 
 @_typing.final
 class HeartbeatAck(_message.Message):
-    """Acknowledges a heartbeat. The new lease starts at the time when the heartbeat was sent."""
+    """Acknowledges a heartbeat."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -24,6 +24,11 @@ class AgentGatewayStub(object):
                 request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.SessionRequest.SerializeToString,
                 response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.SessionResponse.FromString,
                 _registered_method=True)
+        self.RenewLease = channel.stream_stream(
+                '/prism.agent.v1.AgentGateway/RenewLease',
+                request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseResponse.FromString,
+                _registered_method=True)
         self.RenewCertificate = channel.unary_unary(
                 '/prism.agent.v1.AgentGateway/RenewCertificate',
                 request_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewCertificateRequest.SerializeToString,
@@ -56,6 +61,15 @@ class AgentGatewayServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RenewLease(self, request_iterator, context):
+        """Renews the lease of a node that has a session. The leader answers each request, and the new
+        lease starts at the time when the request was sent. Renewals have this stream to themselves, so
+        they never wait behind the messages of the session. Each session allows one call.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def RenewCertificate(self, request, context):
         """Signs a new certificate for the node in the certificate that the agent has now. Fails with
         UNIMPLEMENTED if the control node has no key for that.
@@ -79,6 +93,11 @@ def add_AgentGatewayServicer_to_server(servicer, server):
                     servicer.Session,
                     request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.SessionRequest.FromString,
                     response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.SessionResponse.SerializeToString,
+            ),
+            'RenewLease': grpc.stream_stream_rpc_method_handler(
+                    servicer.RenewLease,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseResponse.SerializeToString,
             ),
             'RenewCertificate': grpc.unary_unary_rpc_method_handler(
                     servicer.RenewCertificate,
@@ -120,6 +139,33 @@ class AgentGateway(object):
             '/prism.agent.v1.AgentGateway/Session',
             prism_dot_agent_dot_v1_dot_agent__pb2.SessionRequest.SerializeToString,
             prism_dot_agent_dot_v1_dot_agent__pb2.SessionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RenewLease(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/prism.agent.v1.AgentGateway/RenewLease',
+            prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_agent__pb2.RenewLeaseResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -50,6 +50,11 @@ class AgentGatewayStub:
     The leader sends its initial metadata when it has accepted the registration. The welcome follows
     when it is the agent's turn, which can take many seconds after a change of leader.
     """
+    RenewLease: _grpc.StreamStreamMultiCallable[_agent_pb2.RenewLeaseRequest, _agent_pb2.RenewLeaseResponse]
+    """Renews the lease of a node that has a session. The leader answers each request, and the new
+    lease starts at the time when the request was sent. Renewals have this stream to themselves, so
+    they never wait behind the messages of the session. Each session allows one call.
+    """
     RenewCertificate: _grpc.UnaryUnaryMultiCallable[_agent_pb2.RenewCertificateRequest, _agent_pb2.RenewCertificateResponse]
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
     UNIMPLEMENTED if the control node has no key for that.
@@ -76,6 +81,11 @@ class AgentGatewayAsyncStub(AgentGatewayStub):
 
     The leader sends its initial metadata when it has accepted the registration. The welcome follows
     when it is the agent's turn, which can take many seconds after a change of leader.
+    """
+    RenewLease: _aio.StreamStreamMultiCallable[_agent_pb2.RenewLeaseRequest, _agent_pb2.RenewLeaseResponse]  # type: ignore[assignment]
+    """Renews the lease of a node that has a session. The leader answers each request, and the new
+    lease starts at the time when the request was sent. Renewals have this stream to themselves, so
+    they never wait behind the messages of the session. Each session allows one call.
     """
     RenewCertificate: _aio.UnaryUnaryMultiCallable[_agent_pb2.RenewCertificateRequest, _agent_pb2.RenewCertificateResponse]  # type: ignore[assignment]
     """Signs a new certificate for the node in the certificate that the agent has now. Fails with
@@ -106,6 +116,17 @@ class AgentGatewayServicer(metaclass=_abc_1.ABCMeta):
 
         The leader sends its initial metadata when it has accepted the registration. The welcome follows
         when it is the agent's turn, which can take many seconds after a change of leader.
+        """
+
+    @_abc_1.abstractmethod
+    def RenewLease(
+        self,
+        request_iterator: _MaybeAsyncIterator[_agent_pb2.RenewLeaseRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_agent_pb2.RenewLeaseResponse], _abc.AsyncIterator[_agent_pb2.RenewLeaseResponse]]:
+        """Renews the lease of a node that has a session. The leader answers each request, and the new
+        lease starts at the time when the request was sent. Renewals have this stream to themselves, so
+        they never wait behind the messages of the session. Each session allows one call.
         """
 
     @_abc_1.abstractmethod
