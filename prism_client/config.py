@@ -58,6 +58,7 @@ class ClientConfig:
         timeout_s: Timeout for each call, and for each wait for a sandbox.
         connect_timeout_s: How long the client looks for a control node that accepts connections.
         gateway: URL of the HTTP gateway, for the URLs of ports.
+        hides_addresses: Errors name no address, because a gateway passes them on to its clients.
     """
 
     addresses: tuple[str, ...] = _LOCAL_CLUSTER
@@ -71,6 +72,11 @@ class ClientConfig:
     timeout_s: float = TIMEOUT_S_DEFAULT
     connect_timeout_s: float = CONNECT_TIMEOUT_S_DEFAULT
     gateway: str = DEFAULT_GATEWAY
+    hides_addresses: bool = False
+
+    def describe(self, address: str) -> str:
+        """Return how error messages name the control node at an address."""
+        return "a control node" if self.hides_addresses else address
 
     @property
     def metadata(self) -> tuple[tuple[str, str], ...]:

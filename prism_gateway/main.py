@@ -5,6 +5,7 @@ import gc
 import logging
 import re
 import time
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -203,7 +204,7 @@ def _find_cluster(api: str | None, *, wait: bool) -> ClientConfig:
         logger.info("waiting for a token: set PRISM_TOKEN, or start prismd on this machine")
         while not find().token:
             time.sleep(0.2)
-    return find()
+    return replace(find(), hides_addresses=True)
 
 
 def main() -> NoReturn:

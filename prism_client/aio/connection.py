@@ -307,7 +307,8 @@ class Connection:
             raise error from None
         except asyncio.TimeoutError:
             raise ClientError(
-                f"{link.address} sent nothing for {idle_timeout_s:g} s", reason="STALLED"
+                f"{self.config.describe(link.address)} sent nothing for {idle_timeout_s:g} s",
+                reason="STALLED",
             ) from None
         finally:
             call.cancel()
@@ -441,6 +442,8 @@ class Connection:
                 return self._new_link(address, authorities)
             delay_s = backoff.next_s()
             if delay_s >= connect_deadline.left_s:
+                if self.config.hides_addresses:
+                    raise UnreachableError("no answer from any control node")
                 attempts = ", ".join(f"{address} ({why})" for address, why in problems.items())
                 source = _SOURCES[self._address_source]
                 raise UnreachableError(f"no answer from {attempts}{source}")
@@ -495,7 +498,9 @@ class Connection:
     ) -> RemoteError:
         """Return the error of a failed call, with a readable message and the server's address."""
         timeout_s = timeout_s or self.timeout_s
-        error = explain(rpc_error, link.address, timeout_s, uses_tls=self.config.uses_tls)
+        error = explain(
+            rpc_error, self.config.describe(link.address), timeout_s, uses_tls=self.config.uses_tls
+        )
         if count := error.metadata.get("recoveries"):
             # If this program has missed several recoveries, also report the earliest step that the
             # sandbox went back to. The last recovery alone would hide lost steps.

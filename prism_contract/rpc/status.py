@@ -52,6 +52,15 @@ STATUS_OF: Final[dict[type[errors.PrismError], grpc.StatusCode]] = {
 #: Message of the INTERNAL error that grpc.aio raises if the connection breaks during a write.
 BROKEN_WRITE: Final = "Internal error from Core"
 _CODE_OF_VALUE: Final = {code.value[0]: code for code in grpc.StatusCode}
+#: Parts of gRPC's own messages, and what they mean.
+_CONNECTION_FAILURES: Final = {
+    "refused": "the connection was refused",
+    "timed out": "the connection timed out",
+    "deadline": "the deadline passed",
+    "certificate": "a TLS certificate was not accepted",
+    "handshake": "the TLS handshake failed",
+    "resol": "its host name cannot be resolved",
+}
 
 
 def code_of(error: errors.PrismError) -> grpc.StatusCode:
@@ -149,6 +158,19 @@ def from_rpc_error(error: grpc.RpcError) -> RemoteError:
     if code is grpc.StatusCode.INTERNAL and message == BROKEN_WRITE:
         code, message = grpc.StatusCode.UNAVAILABLE, "the connection broke while sending"
     return RemoteError(status_pb2.Status(code=code.value[0], message=message))
+
+
+def from_peer_error(error: grpc.RpcError, peer: str) -> RemoteError:
+    """Convert the error of a call from one daemon to another, so that a client may see it.
+
+    gRPC's own messages contain internal addresses. They are replaced by one that names `peer`.
+    """
+    remote = from_rpc_error(error)
+    if remote.status.details or remote.reason not in ("UNAVAILABLE", "DEADLINE_EXCEEDED"):
+        return remote
+    causes = (text for part, text in _CONNECTION_FAILURES.items() if part in remote.message.lower())
+    message = f"{peer} does not answer: {next(causes, 'the connection failed')}"
+    return RemoteError(status_pb2.Status(code=remote.status.code, message=message))
 
 
 def failure_metadata(error: errors.PrismError) -> tuple[tuple[str, bytes], ...]:

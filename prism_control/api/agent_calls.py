@@ -21,7 +21,7 @@ from prism_contract.errors import (
 )
 from prism_contract.rpc import tls
 from prism_contract.rpc.call_end import CallEnd
-from prism_contract.rpc.status import RemoteError, failure_from_metadata, from_rpc_error, to_status
+from prism_contract.rpc.status import RemoteError, failure_from_metadata, from_peer_error, to_status
 from prism_control.api import validation
 from prism_control.api.agent_answers import check_answer
 from prism_control.api.forward import Context, forwarded_metadata, time_left_s
@@ -219,12 +219,10 @@ async def early_failure(call: grpc.aio.Call) -> RemoteError | None:
 
 def agent_error(error: grpc.aio.AioRpcError, node_name: str) -> RemoteError | NodeUnreachableError:
     """Return the error for a client whose call to an agent failed."""
-    remote = from_rpc_error(error)
+    remote = from_peer_error(error, f"prism-agent on node {node_name}")
     # An UNAVAILABLE without ErrorInfo does not come from the agent: the connection failed.
     if remote.reason == "UNAVAILABLE":
-        return NodeUnreachableError(
-            f"prism-agent on node {node_name} does not answer: {remote.message}", retry_after_s=1.0
-        )
+        return NodeUnreachableError(remote.message, retry_after_s=1.0)
     return remote
 
 

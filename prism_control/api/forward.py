@@ -247,12 +247,12 @@ class Forwarder:
             try:
                 return await call
             except grpc.aio.AioRpcError as error:
-                failure = _leader_error(error, address)
+                failure = _leader_error(error)
             except asyncio.CancelledError:
                 if not watch.done():
                     raise
                 failure = OutcomeUnknownError(
-                    f"the node at {address} is no longer the leader and did not answer: resend the "
+                    "the leader has changed, and the former leader did not answer: resend the "
                     "same request_id",
                     retry_after_s=_RETRY_AFTER_S,
                 )
@@ -316,11 +316,11 @@ async def _run_local(deadlines: Deadlines, timeout_s: float, work: Awaitable[Res
         ) from None
 
 
-def _leader_error(error: grpc.aio.AioRpcError, address: str) -> PrismError:
+def _leader_error(error: grpc.aio.AioRpcError) -> PrismError:
     remote = from_rpc_error(error)
     if remote.reason in _CONNECTION_LOST:
         return OutcomeUnknownError(
-            f"the connection to the leader at {address} was lost: resend the same request_id",
+            "the connection to the leader was lost: resend the same request_id",
             retry_after_s=_RETRY_AFTER_S,
         )
     return remote

@@ -10,7 +10,7 @@ from google.protobuf import empty_pb2
 from prism.node.v1 import node_pb2, node_pb2_grpc
 
 from prism_contract.errors import NodeUnreachableError
-from prism_contract.rpc.status import from_rpc_error
+from prism_contract.rpc.status import from_peer_error
 from prism_control.api import validation
 from prism_control.api.agent_calls import AGENT_TIMEOUT_S, find_node
 from prism_control.api.context import (
@@ -116,11 +116,8 @@ class NodeServicer(node_pb2_grpc.NodeServiceServicer):
         try:
             return await call(type(request)(), timeout=min(time_left_s(context), AGENT_TIMEOUT_S))
         except grpc.aio.AioRpcError as error:
-            raise NodeUnreachableError(
-                f"prism-agent on node {row.name} at {row.address} does not answer: "
-                f"{from_rpc_error(error).message}",
-                retry_after_s=1.0,
-            ) from None
+            remote = from_peer_error(error, f"prism-agent on node {row.name}")
+            raise NodeUnreachableError(remote.message, retry_after_s=1.0) from None
 
     async def WatchNodes(
         self, request: node_pb2.WatchNodesRequest, context: Context

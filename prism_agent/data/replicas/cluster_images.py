@@ -30,7 +30,7 @@ from prism_contract.errors import (
 )
 from prism_contract.image_names import SNAPSHOT, without_owner
 from prism_contract.rpc.channels import open_channel
-from prism_contract.rpc.status import RemoteError, from_rpc_error, to_status
+from prism_contract.rpc.status import RemoteError, from_peer_error, to_status
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.objects import is_object, replaced_mount
 
@@ -244,7 +244,7 @@ class ClusterImages:
         except DataUnavailableError as error:
             # The leader's error determines whether a retry can help.
             if leader.error is not None:
-                raise from_rpc_error(leader.error) from None
+                raise from_peer_error(leader.error, "the leader") from None
             raise ImageError(f"image {name}: {error.message}") from None
 
     async def _ask_before_pull(
@@ -297,7 +297,7 @@ class ClusterImages:
             async with open_channel(address) as channel:
                 yield image_pb2_grpc.ImageTransferServiceStub(channel)
         except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error) from None
+            raise from_peer_error(error, "the leader") from None
 
     async def _has_replica(self, record: ImageRecord) -> bool | None:
         """Return whether another replica of an image exists; None if the leader is unreachable."""

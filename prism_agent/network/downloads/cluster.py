@@ -12,7 +12,7 @@ from prism_agent.network.downloads.store import ResponseFailedError
 from prism_contract.errors import NodeUnreachableError
 from prism_contract.rpc import tls
 from prism_contract.rpc.channels import open_channel
-from prism_contract.rpc.status import from_rpc_error
+from prism_contract.rpc.status import from_peer_error
 from prism_contract.rpc.tls import PeerRole
 
 #: Timeout of FindAnswer, for which a program waits. After it, the node downloads the file itself.
@@ -50,7 +50,7 @@ class Cluster:
         try:
             return await (await self._leader()).FindAnswer(request, timeout=_FIND_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error) from None
+            raise from_peer_error(error, "the leader") from None
 
     async def settle(self, sandbox_id: str) -> pb.FindAnswerResponse:
         """Call FindAnswer, with `settle`. Raises a PrismError."""
@@ -58,7 +58,7 @@ class Cluster:
         try:
             return await (await self._leader()).FindAnswer(request, timeout=_SETTLE_TIMEOUT_S)
         except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error) from None
+            raise from_peer_error(error, "the leader") from None
 
     async def save(self, sandbox_id: str) -> Sequence[pb.RecordingVersion]:
         """Call SaveRecording. Raises a PrismError."""
@@ -68,7 +68,7 @@ class Cluster:
                 await (await self._leader()).SaveRecording(request, timeout=_SAVE_TIMEOUT_S)
             ).versions
         except grpc.aio.AioRpcError as error:
-            raise from_rpc_error(error) from None
+            raise from_peer_error(error, "the leader") from None
 
     async def read(
         self, found: pb.FindAnswerResponse, idle_timeout_s: float

@@ -271,7 +271,8 @@ class ExecStream:
                 if sandbox.state not in (pb.SANDBOX_STATE_UNSPECIFIED, READY):
                     raise wait_timeout(timeout_s, sandbox, READY)
                 raise ClientError(
-                    f"{link.address} did not start the command within {timeout_s:g} s",
+                    f"{self._connection.config.describe(link.address)} did not start the command "
+                    f"within {timeout_s:g} s",
                     reason="START_TIMEOUT",
                 )
             return reading.result()[0]
@@ -281,10 +282,11 @@ class ExecStream:
 
     def _ended_early(self) -> RemoteError:
         """Return the retryable error for a stream that ended before its command did."""
+        server = self._connection.config.describe(self._connection.address)
         return RemoteError(
             status_pb2.Status(
                 code=grpc.StatusCode.UNAVAILABLE.value[0],
-                message=f"{self._connection.address} ended the stream before the command ended",
+                message=f"{server} ended the stream before the command ended",
             )
         )
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from typing import Any, Final
 
 from google.protobuf.message import Message
@@ -41,6 +42,7 @@ from prism_control.api.context import (
     latest_machine,
 )
 from prism_control.api.forward import Context, time_left_s
+from prism_control.api.sandboxes.node_loss import RestorableCall
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, resume_command
 from prism_control.api.waiter import SandboxWaiter, gone_error, state_error
 from prism_control.encoding.rows import sandbox_proto
@@ -54,6 +56,7 @@ from prism_control.state.model import (
     is_saved_or_saving,
 )
 from prism_control.state.nodes import NodeRow
+from prism_control.state.specs import OnNodeLoss
 from prism_daemon_base import caller
 from prism_daemon_base.grpc_server.call import ServerCall
 from prism_daemon_base.grpc_server.call_limiter import CallLimiter
@@ -93,6 +96,13 @@ _STARTING: Final = frozenset(
 _HAS_PROCESSES: Final = frozenset({SandboxState.READY, SandboxState.PAUSED})
 #: States in which the agent can read the sandbox's files.
 _HAS_FILES: Final = _HAS_PROCESSES | {SandboxState.STOPPED, SandboxState.QUEUED}
+#: The calls that report a recovery, and so wait for it while the node does not answer.
+_WAITS_FOR_RECOVERY: Final = frozenset(
+    {
+        "Exec", "ReadFile", "WriteFile", "ReadArchive", "WriteArchive", "ListFiles", "StatFile",
+        "MakeDirectory", "MakeLink", "MoveFile", "RemoveFile",
+    }
+)  # fmt: skip
 
 
 def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
@@ -122,6 +132,10 @@ def _agent_method(name: str, states: frozenset[SandboxState]) -> Any:
         # Check again with the real id, because a name can look like an id.
         me.check_port(row.id, port)
         target.sandbox = row.id
+        if responses := self._call_if_restorable(row, name, requests, context):
+            async for response in responses:
+                yield response
+            return
         try:
             async for response in pass_on(self._call(row, name, requests, context), row.node_name):
                 yield response
@@ -181,6 +195,10 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
         if row.state is SandboxState.READY:
             # The agent has reported it as READY. If it is gone by now, the exec must fail at once.
             start.wait_ready = False
+            if responses := self._call_if_restorable(row, "Exec", requests, context):
+                async for response in responses:
+                    yield response
+                return
             call, end = self._call(row, "Exec", requests, context), None
         else:
             with self._waiting_execs.admit(caller.client.get(), first.ByteSize(), row.project):
@@ -401,6 +419,25 @@ class DataPath(sandbox_pb2_grpc.SandboxServiceServicer):
     ) -> sandbox_pb2.Sandbox:
         await commit(self._api, resume_command(request), COMMAND_BYTES)
         return sandbox_pb2.Sandbox()
+
+    def _call_if_restorable(
+        self,
+        row: SandboxRow,
+        method: str,
+        requests: Message | AsyncIterator[Message | bytes],
+        context: Context,
+    ) -> AsyncIterator[bytes] | None:
+        """Return the responses of a call that must wait if the node is lost; otherwise None."""
+        if row.spec.on_node_loss is not OnNodeLoss.RESTORE or method not in _WAITS_FOR_RECOVERY:
+            return None
+        node = self._api.machine().node(row.node_id)
+        if node is None or row.state not in _HAS_PROCESSES:
+            return None
+        count_waiting = partial(
+            self._waiting_execs.admit, caller.client.get(), _WAITING_CALL_BYTES, row.project
+        )
+        call = RestorableCall(self._api, row, node, context, count_waiting, self._wake)
+        return call.responses(partial(self._call, row, method, requests, context))
 
     def _call(
         self,

@@ -1,0 +1,84 @@
+"""Calls to a sandbox whose node does not answer, through each front end (docs/histories.md)."""
+
+import asyncio
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+from prism_client import SandboxRestoredError
+from tests.integration.gateway.conftest import run_gateway
+from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
+
+
+@pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "frozen"])
+async def test_calls_wait_for_the_recovery_and_report_it(
+    tmp_path: Path, slack: int, fault: int
+) -> None:
+    lease = _SHORT_LEASE.format(seconds=6 * slack)
+    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+        with run_gateway(cluster.control.api) as gateway:
+            async with cluster.prism.create(on_node_loss="restore") as template:
+                await template.snapshot("restorable")
+            e2b = gateway.create(templateID="restorable")
+            sandbox = await cluster.prism.connect(e2b.id)
+            await sandbox.files.write("/tmp/a", "1")
+            await sandbox.sync()
+            rest, large = f"/v1/sandboxes/{sandbox.id}", bytes(8 << 20)
+            requests = {
+                "E2B read": ("GET", "/files?path=/tmp/a", None, e2b.headers()),
+                "E2B write": ("POST", "/files?path=/tmp/a", b"2", e2b.headers()),
+                "REST read": ("GET", f"{rest}/files?path=/tmp/a"),
+                "REST write": ("PUT", f"{rest}/files?path=/tmp/a", b"2"),
+                # Docker's API makes the same call for `docker cp`.
+                "REST archive": ("GET", f"{rest}/archive?path=/tmp"),
+            }
+            agent = cluster.agents[(await sandbox.info()).node]
+            os.kill(agent.pid, fault)
+            calls = {
+                "write": sandbox.files.write("/tmp/a", large),
+                "read": sandbox.files.read("/tmp/a"),
+                "stat": sandbox.files.stat("/tmp/a"),
+                "exec": sandbox.exec("true"),
+            } | {name: asyncio.to_thread(gateway.request, *it) for name, it in requests.items()}
+            results = await asyncio.gather(*calls.values(), return_exceptions=True)
+            await agent.kill()
+            wrong = {
+                name: result
+                for name, result in zip(calls, results, strict=True)
+                if not isinstance(result, SandboxRestoredError)
+                and b"has the files of step" not in getattr(result, "body", b"")
+            }
+            assert not wrong, str(wrong)
+            # The error is not repeated, and no write has reached the restored sandbox.
+            assert gateway.request(*requests["E2B read"]).body == b"1"
+            assert await sandbox.files.read("/tmp/a") == "1"
+
+
+async def test_only_a_restorable_sandbox_waits_for_its_agent_and_no_error_has_an_address(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, "one") as cluster:
+        plain = await cluster.prism.create()
+        restorable = await cluster.prism.create(on_node_loss="restore")
+        with run_gateway(cluster.control.api) as gateway:
+            await cluster.agents["one"].kill()
+            for path in (
+                f"/v1/sandboxes/{plain.id}/files?path=a",
+                f"/v1/sandboxes/{restorable.id}/files:stat?path=a",
+                "/v1/nodes/one/health",
+            ):
+                answer = gateway.request("GET", path, headers={"Prism-Timeout": "1"})
+                assert answer.json["error"]["reason"] == "NODE_UNREACHABLE"
+                assert b"127.0.0.1" not in answer.body
+            path = f"/v1/sandboxes/{restorable.id}/files?path=a"
+            await asyncio.gather(
+                asyncio.to_thread(gateway.request, "PUT", path, b"1"), cluster.agents["one"].start()
+            )
+            assert await restorable.files.read("a") == "1"
+            cluster.control.kill()
+            for _ in range(2):  # a connection that breaks, and one that cannot be opened
+                answer = gateway.request("GET", "/v1/nodes", headers={"Prism-Timeout": "1"})
+                assert answer.status >= 500
+                assert b"127.0.0.1" not in answer.body
