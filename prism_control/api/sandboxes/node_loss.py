@@ -28,6 +28,8 @@ _SILENCE_MAX_S: Final = 120.0
 #: The timeout of a probe, and the pause between two probes.
 _PROBE_TIMEOUT_S: Final = 2.0
 _PROBE_PAUSE_S: Final = 0.5
+#: How often a call without a response checks whether its sandbox is still on the node.
+_LOOK_INTERVAL_S: Final = 0.5
 
 
 class RestorableCall:
@@ -66,14 +68,7 @@ class RestorableCall:
             PrismError: The call has failed. The error has its cause, if that is known.
         """
         async with contextlib.aclosing(self._forward(start)) as responses:
-            async with asyncio.TaskGroup() as tasks:
-                first = tasks.create_task(_next_or_error(responses))
-                # A frozen node keeps its connection open, so the call itself would not fail.
-                departure = tasks.create_task(self._wait_for_departure())
-                await asyncio.wait((first, departure), return_when=asyncio.FIRST_COMPLETED)
-                first.cancel()
-                departure.cancel()
-            result = self._unreachable() if first.cancelled() else first.result()
+            result = await self._first_or_error(responses)
             if isinstance(result, NodeUnreachableError):
                 await self._raise_if_restored()
             if isinstance(result, PrismError):
@@ -122,13 +117,32 @@ class RestorableCall:
             return error.reason not in (NodeUnreachableError.reason, DeadlineError.reason)
         return True
 
-    async def _wait_for_departure(self) -> None:
-        """Return when the sandbox is rescheduled, lost or deleted."""
-        while True:
+    async def _first_or_error(
+        self, responses: AsyncGenerator[bytes, None]
+    ) -> bytes | PrismError | None:
+        """Return the first response, or an error as soon as the sandbox has left its node."""
+        loop = asyncio.get_running_loop()
+
+        # A frozen node keeps its connection open, so the call itself would not fail. A timer costs
+        # a short call far less than a task that waits for changes.
+        def look() -> None:
+            nonlocal timer
             row = self._api.machine().sandbox_by_id(self._row.id)
             if row is None or self._has_left(row):
-                return
-            await self._api.sandbox_changed.wait(self._row.id)
+                deadline.reschedule(0)
+            else:
+                timer = loop.call_later(_LOOK_INTERVAL_S, look)
+
+        timer: asyncio.TimerHandle = loop.call_later(_LOOK_INTERVAL_S, look)
+        try:
+            async with asyncio.timeout(None) as deadline:
+                return await anext(responses, None)
+        except TimeoutError:
+            return self._unreachable()
+        except PrismError as error:
+            return error
+        finally:
+            timer.cancel()
 
     def _has_left(self, row: SandboxRow) -> bool:
         return row.generation != self._row.generation or not is_placed(row)
@@ -158,10 +172,3 @@ class RestorableCall:
             f"{self._row.name} is restored on another node, so try again",
             retry_after_s=1.0,
         )
-
-
-async def _next_or_error(responses: AsyncGenerator[bytes, None]) -> bytes | PrismError | None:
-    try:
-        return await anext(responses, None)
-    except PrismError as error:
-        return error
