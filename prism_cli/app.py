@@ -187,6 +187,22 @@ _REGION: Final = CommandGroup(
         }
     },
 )
+_BENCH: Final = CommandGroup(
+    "Measure the performance of a cluster.",
+    {
+        "Commands": {
+            "run": Entry("Measure single operations (the default)", "bench.command"),
+            "episodes": Entry("Run and check graded episodes", "bench.episodes_command"),
+        }
+    },
+    examples=(
+        "prismctl bench list",
+        "prismctl bench first-command commands",
+        "prismctl bench episodes --time-scale 0.05",
+    ),
+    default="run",
+    no_args_is_help=False,
+)
 _INVITE: Final = CommandGroup(
     "Print the one command that adds a machine to the cluster.",
     {
@@ -293,7 +309,7 @@ app: Final = CommandGroup(
             "region": _REGION,
             "backup": Entry("Write a backup of the cluster's state", "cluster.info"),
             "doctor": Entry("Check this machine, and its connection to the cluster", "doctor"),
-            "bench": Entry("Measure the performance of a cluster", "bench.command"),
+            "bench": _BENCH,
         },
         "A cluster on this machine": {
             "up": Entry("Start it, and run code in a sandbox", "local.commands"),

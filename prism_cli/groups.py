@@ -51,6 +51,7 @@ class CommandGroup(click.Group):
         examples: Lines for the help.
         advice: What to do instead of an unknown command, whose name replaces `{}`.
         default: The command that gets the arguments if they do not begin with a command.
+        no_args_is_help: Whether to show the help without arguments, and not to run `default`.
         attributes: Further arguments of `click.Group`.
     """
 
@@ -61,12 +62,13 @@ class CommandGroup(click.Group):
         examples: tuple[str, ...] = (),
         advice: str = "",
         default: str = "",
+        no_args_is_help: bool = True,
         **attributes: Any,
     ) -> None:
         shown = "".join(f"\n  {example}" for example in examples)
         super().__init__(
             help=f"{summary}\n\n\b\nExamples:{shown}" if examples else summary,
-            no_args_is_help=True,
+            no_args_is_help=no_args_is_help,
             context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
             **attributes,
         )
@@ -96,6 +98,8 @@ class CommandGroup(click.Group):
         """Parse the arguments. If they do not begin with a command, insert the default command."""
         if self.default and args and args[0] not in (*self._entries, *ctx.help_option_names):
             args = [self.default, *args]
+        elif not args and not self.no_args_is_help:
+            args = [self.default]
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: click.Context) -> Any:

@@ -1,6 +1,7 @@
 """The command `prismctl bench`: runs the chosen workloads, prints the results, and cleans up."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -14,6 +15,7 @@ from prism_cli.terminal import quantities
 if TYPE_CHECKING:
     from prism_cli.bench.figures import Outcome
     from prism_cli.bench.runner import Part, Size
+    from prism_client.config import ClientConfig
 
 #: Default of --request-timeout. A sandbox may be queued behind thousands of others.
 _TIMEOUT_S: Final = 120.0
@@ -53,12 +55,12 @@ Markdown = Annotated[bool, typer.Option("--markdown", help="Print the table as M
 
 
 @command(
-    "bench",
+    "run",
     examples=[
         "prismctl bench list",
-        "prismctl bench first-command commands",
-        "prismctl bench --rounds 5 --json result.json",
-        "prismctl bench burst-1k steady-500 --seconds 10s",
+        "prismctl bench run first-command commands",
+        "prismctl bench run --rounds 5 --json result.json",
+        "prismctl bench run burst-1k steady-500 --seconds 10s",
     ],
 )
 def bench(
@@ -70,7 +72,7 @@ def bench(
     json_file: JsonFile = None,
     markdown: Markdown = False,
 ) -> None:
-    """Measure the performance of a cluster.
+    """Run workloads that each measure one operation. You can leave out the word `run`.
 
     Workloads of the control plane need nodes that only simulate sandboxes (`prism-agent
     --runtime=fake`). All sandboxes have the label prism-bench=RUN, and are removed at the end, also
@@ -79,19 +81,21 @@ def bench(
     The exit status is 1 if a sandbox was lost or duplicated, or if a call or a workload failed.
     """
     require_linux("prismctl bench", "run it on a machine of the cluster")
-    from dataclasses import replace
-
     from prism_cli.bench.control_plane import CONTROL_PLANE, FULL_CLUSTER
     from prism_cli.bench.runner import Part, Size
     from prism_cli.bench.sandboxes import SANDBOXES
     from prism_cli.bench.target import connect
 
-    config = settings.client_config()
-    if settings.request_timeout is None:
-        config = replace(config, timeout_s=_TIMEOUT_S)
+    config = client_config(settings)
     part = Part(lambda _: connect(config), (*SANDBOXES, *CONTROL_PLANE, FULL_CLUSTER))
     size = Size(_DURATION_DEFAULT_S if seconds is None else seconds, count)
     measure(settings, [part], workloads or [], rounds, size, json_file, markdown)
+
+
+def client_config(settings: Settings) -> "ClientConfig":
+    """Return the client's settings, with the default timeout of benchmarks."""
+    config = settings.client_config()
+    return replace(config, timeout_s=_TIMEOUT_S) if settings.request_timeout is None else config
 
 
 def measure(
@@ -134,7 +138,7 @@ def measure(
         run_rounds(chosen, rounds, size, save)
     finally:
         if any(outcome.rounds or outcome.error or outcome.skipped for outcome in outcomes):
-            _write(settings, machine, outcomes, markdown)
+            write_results(settings, machine, outcomes, markdown)
     if any(outcome.has_failed for outcome in outcomes):
         raise typer.Exit(1)
 
@@ -143,6 +147,8 @@ def _choose(parts: "Sequence[Part]", names: Sequence[str]) -> "list[Part]":
     """Return the parts with only the named workloads, or all parts if there are no names."""
     known = {workload.name for part in parts for workload in part.workloads}
     for name in names:
+        if name == "episodes":
+            raise typer.BadParameter("episodes is a command: prismctl bench episodes [OPTIONS]")
         if name not in known:
             raise typer.BadParameter(
                 f"there is no workload {name!r}; see prismctl bench list", param_hint="'WORKLOAD'"
@@ -167,15 +173,20 @@ def _write_list(settings: Settings, parts: "Sequence[Part]") -> None:
     write_list(settings.format, items, columns, lambda each: str(each.name))
 
 
-def _write(
-    settings: Settings, machine: dict[str, str], outcomes: "Sequence[Outcome]", markdown: bool
+def write_results(
+    settings: Settings,
+    machine: dict[str, str],
+    outcomes: "Sequence[Outcome]",
+    markdown: bool,
+    **details: Any,
 ) -> None:
+    """Print the results in the chosen format. JSON and YAML also get the fields `details`."""
     from prism_cli.bench import report
     from prism_cli.terminal.output import write_data
 
     if markdown:
         typer.echo(report.markdown(machine, outcomes))
     elif settings.format in (Format.JSON, Format.YAML):
-        write_data(settings.format, report.as_data(machine, outcomes))
+        write_data(settings.format, report.as_data(machine, outcomes) | details)
     else:
         report.write_table(machine, outcomes)

@@ -127,10 +127,12 @@ def as_data(machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> dict[str
     return {"machine": dict(machine), "workloads": [asdict(outcome) for outcome in outcomes]}
 
 
-def write_json(path: Path, machine: Mapping[str, str], outcomes: Sequence[Outcome]) -> None:
-    """Write the results as JSON. The file is replaced atomically."""
+def write_json(
+    path: Path, machine: Mapping[str, str], outcomes: Sequence[Outcome], **details: Any
+) -> None:
+    """Write the results and the fields `details` as JSON. The file is replaced atomically."""
     with errors_of(path, "--json"), write_atomically(path, 0o666) as file:
-        file.write(json.dumps(as_data(machine, outcomes), indent=2).encode() + b"\n")
+        file.write(json.dumps(as_data(machine, outcomes) | details, indent=2).encode() + b"\n")
 
 
 def fsync_p50_ms(directory: Path) -> float:

@@ -94,6 +94,7 @@ def test_a_signal_ends_forwarding_on_windows(
         ("darwin", "down", "Linux;"),
         ("darwin", "status", "Linux;"),
         ("darwin", "bench", "Linux;"),
+        ("darwin", "bench episodes", "Linux;"),
         ("win32", "ssh setup", "Linux or macOS; run it in WSL"),
         ("win32", "docker serve", "Linux or macOS;"),
         ("win32", "exec -it web sh", "Linux or macOS; use prismctl exec -i without -t"),

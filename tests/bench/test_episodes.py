@@ -1,0 +1,22 @@
+"""The episodes of `prismctl bench episodes` have the shape of real ones."""
+
+import pytest
+
+from prism_cli.bench.episodes import make_script
+from prism_cli.bench.figures import percentile
+
+
+def test_scripts_have_the_lengths_and_pauses_of_recorded_episodes() -> None:
+    scripts = [make_script(1, number, time_scale=0.5) for number in range(1000)]
+    commands = [command for each in scripts for command in each.commands]
+    for values, expected in (
+        ([len(each.commands) for each in scripts], [42, 96, 150]),
+        ([each.pause_s / 0.5 for each in commands], [3.3, 12, 28]),
+    ):
+        assert [percentile(values, it) for it in (0.5, 0.9, 0.99)] == pytest.approx(expected, 0.1)
+    assert sum(">>" in each.text for each in commands) == pytest.approx(len(commands) / 3, 0.05)
+    assert {each.reward for each in scripts} == {0, 1}
+
+
+def test_the_same_seed_gives_the_same_script() -> None:
+    assert make_script(1, 0, 1) == make_script(1, 0, 1) != make_script(2, 0, 1)

@@ -1,0 +1,62 @@
+"""`prismctl bench episodes` on real nodes. These tests do not check speed."""
+
+import asyncio
+import json
+from pathlib import Path
+
+from prism_cli.bench.episodes import Command, Episodes, make_script, make_task
+from tests.integration.harness import until, until_result
+from tests.integration.test_catalogue import pytestmark, start  # noqa: F401
+
+
+async def test_a_run_reports_each_window_and_each_daemon_and_leaves_nothing(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        file, prism = tmp_path / "result.json", cluster.prism
+        flags = f"--count=3 --concurrency=2 --time-scale=0.002 --window=0.3s --json={file}"
+        assert "0 errors, 0 wrong" in cluster.run(f"bench episodes {flags}")
+        data = json.loads(file.read_text())
+        total = data["workloads"][0]["rounds"][0]["figures"]
+        assert total["graded"] == sum(each["figures"]["graded"] for each in data["windows"]) == 3
+        assert len([name for name in total if name.endswith("_cpu_s")]) == 3
+        assert total["prism-agent/one_memory_mb"] > 0
+        assert not cluster.control.call("ListSandboxes").sandboxes
+        assert not await prism.snapshots.list()
+        assert not await prism.histories.list()
+
+
+async def test_a_changed_file_fails_the_run(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster, asyncio.TaskGroup() as group:
+        prism, command = cluster.prism, "bench episodes --count=1 --time-scale=0.03"
+        running = group.create_task(asyncio.to_thread(cluster.run, command, status=1))
+        await until(prism.histories.list)
+        sandbox = await prism.connect((await prism.histories.list())[0].sandbox_id)
+        await sandbox.exec("echo more >>task/log", check=True)
+        assert f"wrong: {sandbox.id}: the submission has wrong files" in await running
+        assert await prism.history(sandbox.id)
+
+
+async def test_a_wrong_reward_is_counted_apart_from_errors(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        load = Episodes(cluster.prism, await make_task(cluster.prism, {}), {})
+        right = make_script(1, 0, time_scale=0, length=3)
+        failing = right._replace(commands=[Command(0, "false")])
+        await load.run([right, right._replace(reward=1 - right.reward), failing], concurrency=8)
+        tally = load.take_tally()
+        assert (tally.graded, len(tally.wrong), tally.errors.total()) == (2, 1, 1)
+
+
+async def test_a_command_that_a_drain_interrupts_takes_effect_once(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster, asyncio.TaskGroup() as group:
+        prism = cluster.prism
+        task = await make_task(prism, {})
+        load = Episodes(prism, task, {"history": "1h", "on_node_loss": "restore"})
+        script = make_script(1, 0, time_scale=0, length=4)
+        script.commands[-1] = Command(0, f"{script.commands[-1].text}; sleep 5")
+        running = group.create_task(load.run([script], concurrency=1))
+        await until(prism.histories.list)
+        sandbox = await prism.connect((await prism.histories.list())[0].sandbox_id)
+        await until_result(lambda: sandbox.files.read("task/log"), lambda it: it == script.log)
+        await asyncio.to_thread(cluster.run, f"node drain {(await sandbox.info()).node}")
+        await running
+        tally = load.take_tally()
+        assert (tally.graded, tally.restored, tally.wrong, tally.errors) == (1, 1, [], {})
