@@ -12,6 +12,7 @@ import contextlib
 import gc
 import json
 import os
+import runpy
 import statistics
 import sys
 import time
@@ -45,6 +46,10 @@ _LIVES: Final = 10
 _COMMANDS: Final = 40
 #: What a sandbox has written before its snapshots and forks.
 _WRITTEN_MIB: Final = 64
+#: Each turn has one group of short episodes, with a twentieth of the real pauses.
+_EPISODE_TURNS: Final = 2
+_EPISODE_COMMANDS: Final = 12
+_EPISODE_TIME_SCALE: Final = 0.05
 
 
 class _Cluster:
@@ -62,8 +67,11 @@ class _Cluster:
     def _cpu_s(self) -> Figures:
         """Return the CPU time so far. Helper processes of agents count only for the machine."""
         pids = (*(node.process.pid for node in self._control.nodes), *self.agent_pids)
+        followers = [node.process.pid for node in self._control.nodes if node is not self.leader]
         return {
             "leader": processor_s(self.leader.process.pid),
+            "followers": sum(map(processor_s, followers)),
+            "nodes": sum(map(processor_s, self.agent_pids)),
             "daemons": sum(map(processor_s, pids)),
             "machine": _machine_cpu_s(),
         }
@@ -187,6 +195,39 @@ def _one_node(cluster: _Cluster, size: Size) -> Steps:
         prism.snapshots.delete(each)
 
 
+def _episodes(cluster: _Cluster, size: Size) -> Steps:
+    target, prism = cluster.target, cluster.target.async_prism
+    if not hasattr(prism, "histories") or not hasattr(prism, "create_grader"):
+        yield from [{}] * (1 + _EPISODE_TURNS)  # both sides need the same number of turns
+        return
+    # An import would find the file of the other commit, which may differ or be missing.
+    module = runpy.run_path(str(Path(__file__).parents[1] / "prism_cli/bench/episodes.py"))
+    options = {"labels": target.labels, "history": "1h", "on_node_loss": "restore"}
+    load = module["Episodes"](prism, run(module["make_task"](prism, target.labels)), options)
+    count = size.limit(module["GROUP_SIZE"])
+
+    def run_group(seed: int, length: int) -> None:
+        make_script = module["make_script"]
+        scripts = [make_script(seed, it, _EPISODE_TIME_SCALE, length) for it in range(count)]
+        run(load.run(scripts, count))
+        tally = load.take_tally()
+        assert not tally.errors, f"episodes have failed: {tally.errors}"
+        assert not tally.wrong, tally.wrong
+        target.remove_run()
+        # The last steps are replicated after the delete. Frequent lists would cost CPU time.
+        deadline_s = time.monotonic() + harness.WAIT_S
+        while not all(each.is_replicated for each in run(prism.histories.list())):
+            assert time.monotonic() < deadline_s, "the histories are not replicated"
+            time.sleep(0.5)
+
+    run_group(0, 1)  # loads code, and brings the task to both nodes
+    yield {}
+    for turn in range(_EPISODE_TURNS):
+        with cluster.counting_cpu(count, "leader", "followers", "nodes", "machine") as figures:
+            run_group(1 + turn, _EPISODE_COMMANDS)
+        yield {"episode": figures}
+
+
 def _real(control: harness.Cluster, directory: Path, image: str, size: Size) -> Steps:
     with _agent(directory / "first", control) as first:
         control.leader().wait_for_nodes(1)
@@ -205,6 +246,7 @@ def _real(control: harness.Cluster, directory: Path, image: str, size: Size) -> 
             with cluster.counting_cpu(1, "machine") as figures:
                 figures["took_ms"] = 1e3 * _time_s(lambda: first_command(image, "second"))
             yield {"image-of-another-node": figures}
+            yield from _episodes(cluster, size)
 
 
 def _all(directory: Path, image: str, size: Size) -> Steps:

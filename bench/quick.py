@@ -68,6 +68,8 @@ class Ratio(NamedTuple):
 def lines(other: Values, this: Values) -> Iterator[tuple[str, ...]]:
     """Return a line for each figure: workload, figure, both values, ratio and verdict."""
     for (workload, figure), values in this.items():
+        if (workload, figure) not in other:  # the other commit lacks a feature
+            continue
         label, before = format_figure(figure, other[workload, figure])
         ratio = Ratio.of(other[workload, figure], values)
         shown = f"{ratio.mean:.2f} [{ratio.low:.2f}–{ratio.high:.2f}]"

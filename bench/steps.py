@@ -1,0 +1,287 @@
+"""Measures what a recorded and replicated step adds to the cost of a command. Needs root.
+
+    python -m bench.steps
+    python -m bench.steps --object-store --against HEAD~5 --rounds 3
+
+Each measurement runs this file in a new process, whose imports come from the measured checkout. So
+the file must use only names that the other commit has too.
+"""
+
+import asyncio
+import contextlib
+import gc
+import itertools
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, Final, NamedTuple
+
+import boto3
+import psutil
+import typer
+from botocore.exceptions import BotoCoreError, ClientError
+
+from bench.clusters import LocalTarget
+from bench.compare import checkout
+from bench.faults import processor_s
+from prism_cli.bench.figures import latencies_ms
+from prism_cli.bench.report import describe, format_figure
+from prism_client import AsyncSandbox
+from prism_client.sync.event_loop import run
+from tests.integration import harness
+from tests.integration.agent.process import AgentProcess
+from tests.object_store import CREDENTIALS
+from tests.ports import free_port
+
+Figures = dict[str, float]
+
+_NODES: Final = ("first", "second")
+#: Time between two commands of a sandbox.
+_INTERVAL_S: Final = 3.0
+#: Plain sandboxes come first, because histories cause work after their sandboxes are deleted.
+_MODES: Final = {"plain": {"history": 0}, "restore": {"history": "1h", "on_node_loss": "restore"}}
+
+
+class _Store(NamedTuple):
+    url: str
+    metrics_url: str
+    pid: int
+
+    def requests(self) -> float:
+        found = re.findall(r"^SeaweedFS_s3_request_total\S* (\S+)", _http(self.metrics_url), re.M)
+        assert found, "SeaweedFS does not count its requests"
+        return sum(map(float, found))
+
+
+def _http(url: str) -> str:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(url, timeout=harness.WAIT_S) as answer:
+        return answer.read().decode()
+
+
+@contextlib.contextmanager
+def _seaweed(directory: Path) -> Iterator[_Store]:
+    """Run SeaweedFS with one bucket on the loopback interface."""
+    servers = ("master", "volume", "filer", "s3")
+    ports = {f"{each}.port{kind}": free_port() for each in servers for kind in ("", ".grpc")}
+    ports["metricsPort"] = free_port()
+    endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+    command = [
+        "weed", "server", "-s3", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1",
+        "-master.volumeSizeLimitMB=256", "-volume.max=32", "-master.telemetry=false",
+        "-master.peers=none",  # starts without an election
+        "-s3.port.iceberg=0", "-s3.localSocket=s3.sock", "-filer.localSocket=filer.sock",
+        *(f"-{flag}={port}" for flag, port in ports.items()),
+    ]  # fmt: skip
+
+    def has_bucket() -> bool:
+        assert process.poll() is None, f"weed has ended: {log.read_text()[-1000:]}"
+        with contextlib.suppress(OSError, BotoCoreError, ClientError):
+            socket.create_connection(("127.0.0.1", ports["s3.port"])).close()  # boto3 backs off
+            boto3.client("s3", "us-east-1", endpoint_url=endpoint).create_bucket(Bucket="bench")
+            return True
+        return False
+
+    directory.mkdir()
+    log = directory / "log"
+    # The server, boto3 and the agents all take the credentials from the environment.
+    with log.open("wb") as output:
+        process = subprocess.Popen(command, cwd=directory, stdout=output, stderr=output)
+    try:
+        harness.wait_for("SeaweedFS", has_bucket)
+        metrics_url = f"http://127.0.0.1:{ports['metricsPort']}/metrics"
+        yield _Store(f"{endpoint}/bench/prism", metrics_url, process.pid)
+    finally:
+        process.kill()
+        process.wait()
+        for port in ports.values():  # no flag moves these sockets
+            for path in Path("/tmp").glob(f"seaweedfs-*-grpc-{port}.sock"):
+                path.unlink()
+
+
+def _cpu_s(pids: dict[str, list[int]]) -> Figures:
+    """Return the CPU time of the machine, up to a constant, and of groups of processes."""
+    times = psutil.cpu_times()
+    machine_s = time.monotonic() * psutil.cpu_count() - times.idle - times.iowait - times.steal
+    return {"machine": machine_s} | {name: sum(map(processor_s, it)) for name, it in pids.items()}
+
+
+async def _send_commands(sandboxes: Sequence[AsyncSandbox], turns: int) -> list[float]:
+    """Run commands at a fixed rate, and return their latencies from the time they were due."""
+
+    async def send(sandbox: AsyncSandbox, writes: bool, due_s: float) -> float:
+        await sandbox.exec(f"echo {due_s}{' >>log' * writes}", check=True)
+        return time.monotonic() - due_s
+
+    tasks, due_s = [], time.monotonic()
+    async with asyncio.TaskGroup() as group:
+        for turn in range(turns):
+            for number, sandbox in enumerate(sandboxes):
+                due_s += _INTERVAL_S / len(sandboxes)
+                await asyncio.sleep(due_s - time.monotonic())
+                tasks.append(group.create_task(send(sandbox, (turn + number) % 3 == 0, due_s)))
+    return [each.result() for each in tasks]
+
+
+async def _sync(sandboxes: Sequence[AsyncSandbox]) -> float:
+    """Return the time until all steps so far are replicated."""
+    began_s = time.monotonic()
+    async with asyncio.TaskGroup() as group:
+        for each in sandboxes:
+            group.create_task(each.sync())
+    return time.monotonic() - began_s
+
+
+def _measure_commands(
+    sandboxes: Sequence[AsyncSandbox], turns: int, pids: dict[str, list[int]], store: _Store | None
+) -> Figures:
+    # The background work that this turn leaves makes up for the work that the last turn leaves.
+    run(_send_commands(sandboxes, 1))
+    requests = store.requests() if store else 0
+    began_s, before_s = time.monotonic(), _cpu_s(pids)
+    latencies_s = run(_send_commands(sandboxes, turns))
+    took_s, after_s = time.monotonic() - began_s, _cpu_s(pids)
+    figures = {
+        f"{name}_cpu_ms": 1e3 * (after_s[name] - before_s[name]) / len(latencies_s)
+        for name in after_s
+    }
+    figures |= {**latencies_ms(latencies_s), "commands_per_s": len(latencies_s) / took_s}
+    if store:
+        figures["s3_requests_per_s"] = (store.requests() - requests) / took_s
+    return figures
+
+
+def _measure(directory: Path, count: int, turns: int, has_store: bool) -> dict[str, Figures]:
+    """Start a cluster, and return the figures of each mode."""
+    with contextlib.ExitStack() as stack:
+        store = stack.enter_context(_seaweed(directory / "store")) if has_store else None
+        control = stack.enter_context(harness.cluster(directory / "control", 3, harness.CLOSED))
+        api, agents = ",".join(node.api for node in control.nodes), []
+        flags = ["--runtime=namespaces", "--on-exit=delete"]
+        if store:
+            flags.append(f"--object-store={store.url}")
+        for name in _NODES:
+            own = f"--name={name}", f"--label=name={name}"
+            agents.append(agent := AgentProcess(directory / name, api, *own, *flags))
+            run(agent.start())
+            stack.callback(run, agent.clear())
+            stack.callback(run, agent.end())
+        leader = control.leader()
+        leader.wait_for_nodes(len(agents))
+        target = stack.enter_context(contextlib.closing(LocalTarget(control)))
+        pids = {
+            "leader": [leader.process.pid],
+            "followers": [each.process.pid for each in control.followers()],
+            "nodes": [each.pid for each in agents],
+            "client": [os.getpid()],
+            **({"store": [store.pid]} if store else {}),
+        }
+        with target.prism.create(labels=target.labels) as sandbox:
+            sandbox.exec("echo task >log", check=True)
+            common = {"snapshot": str(sandbox.snapshot()), "labels": target.labels}
+
+        def is_replicated() -> bool:
+            found = leader.call("GetSnapshot", name=common["snapshot"]).redundancy
+            return found.in_object_store if store else found.reachable > 1
+
+        harness.wait_for("a replica of the snapshot", is_replicated)
+        results = {}
+        for mode, options in _MODES.items():
+            # Each node gets half. The scheduler would prefer the node that made the snapshot.
+            sandboxes = [
+                run(target.async_prism.create(**common, **options, node_selector={"name": name}))
+                for name in itertools.islice(itertools.cycle(_NODES), count)
+            ]
+            if options["history"]:
+                run(_sync(sandboxes))
+            results[mode] = _measure_commands(sandboxes, turns, pids, store)
+            if options["history"]:
+                results[mode]["final_sync_s"] = run(_sync(sandboxes))
+            assert leader.leads, "the leader has changed, so its CPU time is not known"
+            target.remove_run()
+    plain, restore = results.values()
+    return results | {"added": {it: restore[it] - plain[it] for it in plain if "_cpu_" in it}}
+
+
+def _measure_checkout(code: Path) -> dict[str, Figures]:
+    with tempfile.TemporaryDirectory(prefix="prism-bench-") as directory:
+        process = subprocess.Popen(
+            [sys.executable, "-P", __file__, *sys.argv[1:], f"--measure-in={directory}"],
+            env={**harness.environment(code), **CREDENTIALS, "XDG_CONFIG_HOME": directory},
+            cwd=code, stdout=subprocess.PIPE,
+        )  # fmt: skip
+        try:
+            output, _ = process.communicate()
+        finally:
+            process.wait()  # after Ctrl-C, the process removes its cluster
+    if process.returncode:
+        sys.exit("bench.steps: a measurement has failed, as printed above")
+    return json.loads(output)
+
+
+def _print_table(results: dict[str, list[dict[str, Figures]]]) -> None:
+    columns = {
+        f"{side}: {mode}": [each[mode] for each in rounds]
+        for side, rounds in results.items()
+        for mode in rounds[0]
+    }
+    rows = [["FIGURE", *columns]]
+    for name in dict.fromkeys(name for rounds in columns.values() for name in rounds[0]):
+        cells = ([each[name] for each in rounds if name in each] for rounds in columns.values())
+        label, _ = format_figure(name, [0])
+        rows.append([label, *(format_figure(name, it)[1] if it else "" for it in cells)])
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print("  ".join(map(str.ljust, row, widths)).rstrip())
+    print("\nValues are medians [lowest–highest], and CPU times are for each command.")
+
+
+def main(
+    count: Annotated[int, typer.Option(min=1, help="Number of sandboxes.")] = 150,
+    seconds: Annotated[float, typer.Option(min=_INTERVAL_S, help="Duration of each mode.")] = 18,
+    object_store: Annotated[bool, typer.Option(help="Use SeaweedFS: `weed` in PATH.")] = False,
+    against: Annotated[str, typer.Option(help="A commit, or the path of a built checkout.")] = "",
+    rounds: Annotated[int, typer.Option(min=1, help="Measurements of each side.")] = 1,
+    json_file: Annotated[Path | None, typer.Option("--json", help="Gets all figures.")] = None,
+    measure_in: Annotated[Path | None, typer.Option(hidden=True)] = None,
+) -> None:
+    """Compare commands in plain and in restorable sandboxes, also by turns with another commit."""
+    if measure_in:
+        gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
+        print(json.dumps(_measure(measure_in, count, round(seconds / _INTERVAL_S), object_store)))
+        return
+    if os.geteuid():
+        sys.exit("bench.steps: snapshots need root; run it with sudo")
+    if object_store and not shutil.which("weed"):
+        sys.exit("--object-store: `weed` is not in PATH; install SeaweedFS")
+    machine, results = describe(), defaultdict(list)
+    print("; ".join(f"{key}: {value}" for key, value in machine.items()), flush=True)
+    with contextlib.ExitStack() as stack:
+        stack.callback(_print_table, results)  # also if a later round fails
+        sides = [("this", harness.ROOT)]
+        if against:
+            is_path = Path(against, "prism_agent").is_dir()
+            code = Path(against).resolve() if is_path else stack.enter_context(checkout(against))
+            sides.insert(0, (against, code))
+        for number in range(rounds):
+            for side, code in sides:
+                sys.stderr.write(f"round {number + 1} of {rounds}: {side}\n")
+                figures = _measure_checkout(code)
+                results[side].append(figures)
+                if json_file:
+                    json_file.write_text(json.dumps({"machine": machine, **results}, indent=2))
+            sides.reverse()  # a machine that becomes slower must not favour one side
+
+
+if __name__ == "__main__":
+    typer.run(main)
