@@ -37,16 +37,20 @@ class Episode:
 
     async def run(self) -> str:
         """Return what describes the files and the commits at the end."""
-        is_restored = False
+        is_restored = must_undo = False
         while True:
             is_last = self.done == self.length
             command = _FILES if is_last else _COMMANDS[self.done % len(_COMMANDS)].format(self.done)
             try:
+                if must_undo:  # the sandbox may have a step whose result never arrived
+                    await self.sandbox.restore(max(self._done_after, default=0))
+                    must_undo = False
                 result = await self.sandbox.exec(command, check=True)
             except SandboxRestoredError as restored:
                 self._done_after = {k: v for k, v in self._done_after.items() if k <= restored.step}
                 kept = max(self._done_after.values(), default=0)
                 self.repeated, self.done, is_restored = self.repeated + self.done - kept, kept, True
+                must_undo = True
                 continue
             if is_restored and not self.went_on_s:
                 self.went_on_s = time.monotonic()

@@ -23,7 +23,9 @@ class ObjectStore:
         url: For --object-store.
         fault: What happens to the reads of packs: "", "breaks", "hangs" or "lies". With "refuses",
             writes and removals fail instead. With "holds", the record of a folder waits for `go`.
+            With "away", all requests get the status 503.
         fault_at: If set, only reads with these bytes fail, and exactly there.
+        requests: Number of all requests.
         written_bytes: Size of all objects that were written.
     """
 
@@ -35,7 +37,7 @@ class ObjectStore:
         self._app.test_client().put(f"/{self._name}")
         self.url = self.fault = ""
         self.fault_at = b""
-        self.written_bytes = 0
+        self.requests = self.written_bytes = 0
         self.go = threading.Event()
 
     def bucket(self) -> Bucket:
@@ -58,6 +60,12 @@ class ObjectStore:
 
     def __call__(self, request: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
         method, fault = request["REQUEST_METHOD"], self.fault
+        self.requests += 1
+        if fault == "away":
+            request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
+            start("503 Service Unavailable", [])
+            yield b"<Error><Code>ServiceUnavailable</Code></Error>"
+            return
         if fault == "refuses" and method != "GET":
             request["wsgi.input"].read(int(request.get("CONTENT_LENGTH") or 0))
             start("403 Forbidden", [])

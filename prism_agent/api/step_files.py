@@ -1,7 +1,7 @@
 """Opens the files after a step: to read them, or to store them as the layers of a snapshot."""
 
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from prism.agent.v1 import steps_pb2
@@ -140,7 +140,7 @@ class StepOpener:
 
         @functools.lru_cache(_CHUNKS_MAX)
         def read_chunk(digest: bytes) -> bytes:
-            return b"".join(step.log.chunks([(digest, step.files.places[digest])]))
+            return b"".join(step.files.read(step.log, [digest]))
 
         def read(piece: Piece) -> bytes:
             if piece.chunk not in step.files.places:
@@ -152,12 +152,7 @@ class StepOpener:
     async def save(self, step: OpenStep, owner: str, hold: Callable[[str], None]) -> Saved:
         """Store the files of a step as layers, which `hold` pins."""
         log, files = step.log, step.files
-
-        def read(digests: Sequence[bytes]) -> Iterator[bytes]:
-            if not files.places.keys() >= {*digests}:
-                raise damaged("it lacks a chunk")
-            return log.chunks([(it, files.places[it]) for it in digests])
-
+        read = functools.partial(files.read, log)
         # The layers of an earlier step are reused, so the cost depends on the changes since then.
         earlier = (self._saved.get((log.id, it)) for it in reversed(files.steps))
         base = files.checkpoint.layers

@@ -183,7 +183,7 @@ class Episodes:
             except SandboxRestoredError as restored:
                 self._tally.restored += 1
                 steps = [number for number in steps if number <= restored.step]
-                was_interrupted |= restored.cause in ("NODE_DRAINED", "PREEMPTED")
+                was_interrupted = True
 
     @contextmanager
     def _timing(self, operation: str, due_in_s: float = 0.0) -> Iterator[None]:

@@ -63,6 +63,67 @@ async def test_copies_of_copies_on_other_nodes_stay_equal_under_random_changes(
 
 
 @pytest.mark.timeout(120 + 30 * ROUNDS)
+async def test_branches_and_restores_of_steps_stay_equal_under_random_changes(
+    tmp_path: Path,
+) -> None:
+    choice = random.Random(SEED)
+    async with start(tmp_path, "one", "two") as cluster:
+        began_ns, prism = time.time_ns(), cluster.prism
+        async with prism.create() as first:
+            await first.exec("mkdir /srv/many; cd /srv/many; seq 2000 | xargs touch", user="root")
+            await python(first, PROGRAM, "change", SEED, 40)
+            await first.snapshot("task")
+        sandbox = await prism.create(snapshot="task", history="1h")
+        await prism.snapshots.delete("task")
+        for number in range(ROUNDS):
+            states = []
+            for _ in range(choice.randint(2, 4)):
+                if choice.random() < 0.1:
+                    agent = cluster.agents[(await sandbox.info()).node]
+                    await agent.kill()
+                    await agent.start()
+                change = "change", choice.randrange(10**9), choice.choice((1, 5, 20, 80))
+                await python(sandbox, PROGRAM, *change)
+                files = await python(sandbox, PROGRAM, "describe", began_ns)
+                states.append(((await sandbox.history())[-1], files))
+                assert not await sandbox.diff(since=states[-1][0].number)
+            for step, files in choice.sample(states, 2):
+                if number % 2:
+                    node = choice.choice(("one", "two"))
+                    await sandbox.delete()
+                    sandbox = await prism.create(snapshot=step.snapshot, node_selector={"n": node})
+                else:
+                    await sandbox.restore(step.number)
+                assert await python(sandbox, PROGRAM, "describe", began_ns) == files
+
+
+_WRITE_TO_A_MAPPING = """
+import mmap, sys
+with open("mapped", "w+b") as file:
+    file.truncate(1)
+    page = mmap.mmap(file.fileno(), 1)
+for line in sys.stdin.buffer:
+    page[0] = line[0]
+    print(flush=True)
+"""
+
+
+async def test_a_step_has_each_write_to_a_page_that_stays_mapped(tmp_path: Path) -> None:
+    async with start(tmp_path, "one") as cluster:
+        sandbox = await cluster.prism.create(history="1h")
+        async with sandbox.start_exec(["python3", "-c", _WRITE_TO_A_MAPPING]) as writer:
+            lines = writer.lines()
+            for letter in "abcde":
+                await writer.write(f"{letter}\n")
+                await anext(lines)
+                for _ in range(2):
+                    await sandbox.exec("true")
+                    assert (
+                        await (await sandbox.history())[-1].snapshot.files.read("mapped") == letter
+                    )
+
+
+@pytest.mark.timeout(120 + 30 * ROUNDS)
 async def test_a_sandbox_and_its_volume_stay_equal_when_they_move_to_new_file_systems(
     tmp_path: Path,
 ) -> None:

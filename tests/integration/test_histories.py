@@ -31,7 +31,17 @@ from tests.integration.harness import until, wait_for
 from tests.integration.test_catalogue import _SHORT_LEASE, BASE, archive, pytestmark, start  # noqa: F401
 from tests.integration.two_nodes import run_agents
 
-_COMMITS = "prism_raft_commit_index"
+#: For a control node: appends the name and the size of each command in its Raft log to a file.
+_LIST_COMMANDS = """
+import msgspec
+from prism_control.state import commands, machine
+def apply(self, index, data, *rest, apply=machine.Machine.apply):
+    with open({path!r}, "a") as file:
+        for each in (commands.decode(data) if isinstance(data, bytes) else data).items:
+            print(type(each).__name__, len(msgspec.msgpack.encode(each)), file=file)
+    return apply(self, index, data, *rest)
+machine.Machine.apply = apply
+"""
 
 
 async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(tmp_path: Path) -> None:
@@ -85,14 +95,29 @@ async def test_steps_outlive_their_sandbox_and_each_can_be_read_and_started(tmp_
 async def test_each_of_many_quick_steps_has_exactly_its_own_files(tmp_path: Path) -> None:
     async with start(tmp_path, "one", flags=("--copies=1",)) as cluster:
         sandbox = await cluster.prism.create(history="1h")
-        await sandbox.history()
-        commits, began_s = cluster.leader.metric(_COMMITS), time.monotonic()
-        for number in range(1, 101):
+        for number in range(1, 141):
             await sandbox.exec(f"echo {number} > a; head -c 300K /dev/urandom > b", check=True)
-        # Two for a version, one for its report, and one to remove the last one, every ten seconds.
-        assert cluster.leader.metric(_COMMITS) - commits < 10 + (time.monotonic() - began_s)
         for step in (await sandbox.history())[1:]:
             assert await step.snapshot.files.read("a") == f"{step.number}\n"
+
+
+async def test_the_raft_log_is_the_same_for_ten_steps_and_for_a_thousand(tmp_path: Path) -> None:
+    path, logs = tmp_path / "commands", list[list[str]]()
+    prelude = _LIST_COMMANDS.format(path=str(path))
+    async with start(tmp_path, "one", "two", control_prelude=prelude) as cluster:
+        options = {"history": "1h", "node_selector": {"n": "one"}}
+        await cluster.prism.create(**options)  # it keeps the log open, as in a training run
+        for count in (10, 1000):
+            path.write_text("")
+            async with cluster.prism.create(**options, name="episode") as sandbox:
+                for number in range(count):
+                    await sandbox.exec("true" if number % 3 else "echo >> a", check=True)
+                assert await sandbox.sync() == count
+            wait_for("its end", lambda: len(cluster.control.call("ListSandboxes").sandboxes) == 1)
+            # Nodes report their usage once a minute, with or without histories.
+            logs.append([it for it in path.read_text().splitlines() if "RecordUsage" not in it])
+    print(logs)
+    assert logs[0] == logs[1] != []
 
 
 async def test_the_programs_on_the_page_work(tmp_path: Path) -> None:
@@ -155,7 +180,6 @@ async def test_a_full_quota_leaves_a_gap_and_fails_no_command(tmp_path: Path) ->
     async with start(tmp_path, "one") as cluster:
         cluster.run("project update default --snapshot-size 4Mi")
         sandbox = await cluster.prism.create(history="1h")
-        await sandbox.history()  # the node knows the quota from now on
         for command in ("echo 1 > a", "head -c 8M /dev/urandom > big", "rm big; echo 2 > b"):
             await sandbox.exec(command, check=True)
         _, small, large, last = await sandbox.history()
@@ -196,7 +220,7 @@ async def test_a_history_goes_on_through_restarts_and_restores_and_then_expires(
         await sandbox.delete()
 
         async def is_gone() -> bool:
-            chunks = agent.data_dir.glob("*/chunks/blobs/*")
+            chunks = [*agent.data_dir.glob("*/chunks/blobs/*"), *agent.data_dir.glob("*/log-*")]
             return not (await prism.histories.list() or await prism.images.list() or any(chunks))
 
         await until(is_gone)

@@ -24,18 +24,6 @@ async def store(self, *arguments, store=Recorder._store):
     await store(self, *arguments)
 Recorder._store = store
 """
-#: For agents: while a file exists, they get no snapshot. They wait for a source for some seconds.
-_HELD_PULLS = """
-import asyncio, os
-from prism_agent.data.snapshots.source import ImagesAndSnapshots
-from prism_agent.sandboxes import pull
-pull._SOURCE_WAIT_S = {seconds}
-async def held(self, *arguments, pull=ImagesAndSnapshots.pull, **options):
-    while os.path.exists({hold!r}):
-        await asyncio.sleep(0.02)
-    return await pull(self, *arguments, **options)
-ImagesAndSnapshots.pull = held
-"""
 
 
 async def has_recovered(cluster: Cluster, sandbox: AsyncSandbox, count: int) -> None:
@@ -87,28 +75,6 @@ async def test_after_two_recoveries_the_error_names_the_step_of_the_first(
                 with pytest.raises(SandboxRestoredError) as restored:
                     await each.files.read("a") if each is late else await each.exec("true")
                 assert restored.value.step > last.step
-
-
-async def test_a_sandbox_goes_back_further_if_its_node_is_lost_during_a_drain(
-    tmp_path: Path, slack: int
-) -> None:
-    lease, hold = _SHORT_LEASE.format(seconds=4 * slack), tmp_path / "hold"
-    prelude = _HELD_PULLS.format(hold=str(hold), seconds=8 * slack)
-    async with start(tmp_path, "one", "two", control_prelude=lease, prelude=prelude) as cluster:
-        sandbox = await cluster.prism.create(on_node_loss="restore")
-        await sandbox.exec("echo 1 > a")
-        await sandbox.sync()
-        node = (await sandbox.info()).node
-        hold.touch()
-        cluster.control.call("DrainNode", node=node)
-        found = partial(cluster.control.call, "GetSandbox", sandbox=sandbox.id)
-        wait_for("it has another node", lambda: found().node_name not in ("", node))
-        await cluster.agents[node].kill()
-        hold.unlink()
-        with pytest.raises(SandboxRestoredError) as restored:
-            await sandbox.exec("true")
-        assert restored.value.step == 1
-        assert (await sandbox.exec("cat a")).stdout == "1\n"
 
 
 async def test_no_copy_and_no_sync_hides_a_recovery(tmp_path: Path) -> None:
@@ -189,23 +155,21 @@ async def test_a_history_can_be_read_without_the_steps_that_only_a_lost_node_has
     tmp_path: Path, slack: int
 ) -> None:
     lease = _SHORT_LEASE.format(seconds=4 * slack)
-    async with start(tmp_path, "one", "two", "three", control_prelude=lease) as cluster:
-        for name in ("two", "three"):
-            cluster.control.call("CordonNode", node=name)
-        sandbox = await cluster.prism.create(on_node_loss="restore")
+    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+        cluster.control.call("CordonNode", node="two")
+        sandbox = await cluster.prism.create(history="1h", on_node_loss="reschedule")
         await sandbox.exec("echo 1 > a")
         await sandbox.history()
         await cluster.agents["one"].kill()
-        for name in ("two", "three"):
-            cluster.control.call("UncordonNode", node=name)
-        await has_recovered(cluster, sandbox, 1)
-        with pytest.raises(SandboxRestoredError) as restored:
-            await sandbox.exec("true")
-        assert restored.value.step == 0
-        assert [(it.number, it.kind) for it in await sandbox.history()] == [(2, "start")]
-        await sandbox.sync()
-        history = await cluster.prism.histories.get(sandbox.id)
-        assert (history.is_replicated, history.gaps) == (True, 2)
+        cluster.control.call("UncordonNode", node="two")
+        found = partial(cluster.control.call, "GetSandbox", sandbox=sandbox.id)
+        wait_for("it runs", lambda: found().node_name == "two" and found().HasField("ready_time"))
+        page = cluster.control.call("ListSteps", sandbox=sandbox.id)
+        assert [it.number for it in page.steps] == [1_000_000]
+        assert "on node one, which is LOST" in page.warning
+        await cluster.agents["one"].start()
+        cluster.control.wait_for_nodes(2)
+        assert (await sandbox.history())[1].command == "echo 1 > a"
 
 
 async def test_the_history_of_a_lost_sandbox_is_kept_from_its_deletion_on(
@@ -232,10 +196,22 @@ async def test_files_that_exceed_the_quota_do_not_get_into_the_next_step(tmp_pat
     async with start(tmp_path, "one") as cluster:
         cluster.run("project update default --snapshot-size 4Mi")
         sandbox = await cluster.prism.create(on_node_loss="restore")
-        await sandbox.history()  # the node knows the quota from now on
         for command in ("head -c 8M /dev/urandom > big", "true", "echo 1 > a", "rm big"):
             await sandbox.exec(command, check=True)
         assert [bool(it.gap) for it in await sandbox.history()] == [False, True, True, True, False]
+
+
+async def test_with_a_full_quota_sync_fails_but_a_drain_loses_no_files(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two") as cluster:
+        cluster.run("project update default --snapshot-size 4Mi")
+        sandbox = await cluster.prism.create(on_node_loss="restore")
+        expected = (await sandbox.exec("head -c 8M /dev/urandom > big; sha1sum big")).stdout
+        with pytest.raises(WrongStateError, match="quota"):
+            await sandbox.sync()
+        await drain(cluster, sandbox, 1)
+        with pytest.raises(SandboxRestoredError):
+            await sandbox.exec("true")
+        assert (await sandbox.exec("sha1sum big")).stdout == expected
 
 
 async def test_sync_includes_the_steps_that_a_restored_backup_lacks(tmp_path: Path) -> None:

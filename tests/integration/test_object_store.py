@@ -3,6 +3,7 @@
 import contextlib
 import os
 import re
+import time
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from pathlib import Path
@@ -372,3 +373,16 @@ async def test_a_sandbox_goes_on_from_the_steps_in_the_store(
             await sandbox.exec(SUM)
         assert (await sandbox.exec(SUM)).stdout == expected
         assert (await sandbox.history())[1].output == expected
+
+
+async def test_a_node_writes_once_a_second_whatever_its_steps(
+    tmp_path: Path, store: ObjectStore
+) -> None:
+    async with start(tmp_path, store, "one") as cluster:
+        sandboxes = await cluster.prism.create_many(4, image=BASE, on_node_loss="restore")
+        await sandboxes[0].sync()
+        requests, began_s = store.requests, time.monotonic()
+        for sandbox in 40 * [*sandboxes]:
+            await sandbox.exec("echo >> /log", check=True)
+        assert await sandboxes[-1].sync() == 40
+        assert store.requests - requests <= 3 + time.monotonic() - began_s

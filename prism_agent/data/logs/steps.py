@@ -79,6 +79,12 @@ class StepFiles(NamedTuple):
     tree: Tree
     places: dict[bytes, Place]
 
+    def read(self, log: LogReader, digests: Sequence[bytes]) -> Iterator[bytes]:
+        """Yield chunks that have a place. Blocking. Raises like `LogReader`."""
+        if not self.places.keys() >= {*digests}:
+            raise damaged("it lacks a chunk")
+        return log.chunks([(it, self.places[it]) for it in digests])
+
 
 def encode_places(places: Iterable[tuple[bytes, Place]]) -> bytes:
     """Encode the digests and the places of chunks."""

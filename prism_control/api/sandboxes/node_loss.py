@@ -122,6 +122,7 @@ class RestorableCall:
     ) -> bytes | PrismError | None:
         """Return the first response, or an error as soon as the sandbox has left its node."""
         loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
 
         # A frozen node keeps its connection open, so the call itself would not fail. A timer costs
         # a short call far less than a task that waits for changes.
@@ -133,7 +134,7 @@ class RestorableCall:
             else:
                 timer = loop.call_later(_LOOK_INTERVAL_S, look)
 
-        timer: asyncio.TimerHandle = loop.call_later(_LOOK_INTERVAL_S, look)
+        timer = loop.call_later(_LOOK_INTERVAL_S, look)
         try:
             async with asyncio.timeout(None) as deadline:
                 return await anext(responses, None)

@@ -268,13 +268,3 @@ def test_a_version_on_a_machine_that_is_taken_away_replaces_no_other():
     assert replaced_versions(cluster.machine, [versions]) == versions[:1]
     cluster.run(ChangeInstances((InstanceChange("b", "cpu", ENDING),)))
     assert replaced_versions(cluster.machine, [versions]) == []
-
-
-def test_new_steps_of_many_sandboxes_do_not_wait_for_large_copies():
-    cluster = Cluster("a", "b", "c")
-    for number in range(40):
-        cluster.save(f"snapshot://large-{number}", "a", kind=Kind.HISTORY, size_bytes=1 << 30)
-    assert len(cluster.plan()) == 4
-    for number in range(40):
-        cluster.save(f"snapshot://small-{number}", "a", kind=Kind.HISTORY, size_bytes=1 << 20)
-    assert len([*cluster.plan(), *cluster.plan()]) == 2 * 16

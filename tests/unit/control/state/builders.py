@@ -268,18 +268,15 @@ def _check_objects(machine: Machine, sandboxes: Iterable[SandboxRow]) -> None:
     pins |= {lease.pin for lease in catalogue.leases.values()}
     keepers = (*catalogue.leases.values(), *catalogue.rows.values())
     pins |= {reference for each in keepers for reference in each.mounted}
+    histories = machine.histories
+    pins |= {it for row in histories.rows.values() for it in (row.base, row.origin[1], *row.pins)}
+    pins |= {it.pin for log in histories.logs.rows.values() for it in log.images}
     needed = pins | {row.parent for row in catalogue.rows.values()}
     assert Status.TOMBSTONE not in map(catalogue.status, needed), "a needed object was removed"
     for row in catalogue.rows.values():
         assert catalogue.is_pinned(row) == (row.reference in pins)
         assert (catalogue.named(row.name) is row) == row.is_named
         assert row.reference in needed or (row.is_named and row.kind not in SANDBOX_OWNED_KINDS)
-    named = [row for row in catalogue.rows.values() if row.kind is Kind.HISTORY and row.is_named]
-    assert {*catalogue.history_ids()} == {row.sandbox_id for row in named}
-    for row in named:
-        versions = catalogue.versions(row.sandbox_id)
-        assert versions == [each for each in named if each.sandbox_id == row.sandbox_id]
-        assert versions in catalogue.histories(row.owner)
 
 
 def _check_nodes(machine: Machine, rows: Iterable[SandboxRow]) -> None:

@@ -1,55 +1,122 @@
-"""Histories in the state machine. tests/sim/data checks them with faults."""
+"""Histories and logs in the state machine. tests/sim/data checks them with faults."""
 
+import pytest
 from msgspec.structs import replace
 
+from prism_control.scheduler.logs import LogPlanner, Progress
 from prism_control.state import commands as c
-from prism_control.state.model import SandboxState
-from prism_control.state.objects import HistoryVersion, Kind, SavedRow, SaveHistories, Steps
+from prism_control.state import histories
+from prism_control.state.histories import RemoveHistories, ResumeHistory
+from prism_control.state.logs import ChangeLog, LogRow
+from prism_control.state.model import ObservedState, SandboxState
+from prism_control.state.objects import Kind
+from prism_control.state.results import Applied, RefusalKind
 from prism_control.state.specs import OnNodeLoss
-from tests.unit.control.state.builders import Driver, register, restored
+from tests.unit.control.state.builders import Driver, create, register, restored
 
 
-def save(state: Driver, first: int, last: int, *holders: str) -> SavedRow:
-    sandbox = state.sandbox()
-    begun = state.begin_save(f"snapshot://s1.{last}", kind=Kind.HISTORY, sandbox_id="s1")
-    row = replace(*begun.rows, node_id=sandbox.node_id, steps=Steps(first, last, last))
-    command = SaveHistories(begun.lease, (HistoryVersion(sandbox.generation, row),))
-    assert state.run_one(command).refusals == ("",)
-    for node_id in holders:
-        state.hold(node_id, row.reference)
-    return row
+def start(state: Driver, key: str, **options: object) -> None:
+    state.run(create(key, on_node_loss=OnNodeLoss.RESTORE, history_ms=1000, **options))
+    state.place(key)
+    state.report(ObservedState.READY, key)
 
 
-def test_a_member_that_has_loaded_a_snapshot_goes_back_to_the_same_step() -> None:
-    state = Driver()
-    state.create_in_state(SandboxState.READY, on_node_loss=OnNodeLoss.RESTORE, history_ms=1000)
-    state.run(register("n2"), register("n3"))
-    safe, abandoned = save(state, 0, 1, "n1", "n2", "n3"), save(state, 0, 3, "n1")
-    state.run(c.LoseNode("n1", "i1", 0))
-    state.place(node_id="n2")
-    later = save(state, 4, 5, "n2")
-    state.run(register("n1"))
-    state.hold("n1", safe.reference, abandoned.reference)
+def delete(state: Driver, key: str) -> None:
+    state.run(c.DeleteSandbox("", b"", key))
+    state.report(ObservedState.DELETED, key)
 
-    original, state.machine = state.machine, restored(state.machine)
-    assert state.machine.catalogue.versions("s1") == [safe, abandoned, later]
+
+@pytest.fixture
+def state() -> Driver:
+    """The sandbox sb-1 runs on n1, whose log goes to n2. n3 has nothing."""
+    driver = Driver()
+    driver.run(register("n1"), register("n2"))
+    start(driver, "sb-1")
+    driver.run(register("n3"))
+    return driver
+
+
+def first_log(state: Driver) -> LogRow:
+    return next(iter(state.machine.histories.logs.rows.values()))
+
+
+def plan(state: Driver, *progress: object) -> LogRow:
+    new = LogPlanner(state.machine).plan(first_log(state), Progress(*progress), (), state.now_ms)
+    state.run(ChangeLog.to(new))
+    return first_log(state)
+
+
+def test_a_lost_replica_is_given_up_only_when_its_successor_has_caught_up(state: Driver) -> None:
     state.run(c.LoseNode("n2", "i1", 0))
+    for _ in range(2):
+        log = plan(state)
+        assert (log.holders, log.joining, log.stale) == (("n1", "n2"), ("n3",), ())
+    log = plan(state, ["n3"])
+    assert (log.holders, log.joining, log.stale) == (("n1", "n3"), (), ("n2",))
+    assert LogPlanner(state.machine).may_remove_stale(log)
+    state.run(c.LoseNode("n3", "i1", 0))
+    assert not LogPlanner(state.machine).may_remove_stale(log)
+
+
+def test_nothing_changes_while_all_replicas_are_lost(state: Driver) -> None:
+    log = first_log(state)
+    state.run(c.LoseNode("n2", "i1", 0), c.LoseNode("n1", "i1", 0))
+    state.now_ms += 48 * 3600_000
+    state.run(register("n4"))
+    assert plan(state) == log
+    assert state.run_one(c.RemoveNode("n2")).kind is RefusalKind.WRONG_STATE
+
+
+def test_a_node_stays_until_its_replica_has_the_last_step(state: Driver) -> None:
+    def only_copies() -> list[str]:
+        return state.machine.only_copies().on(state.machine.find_node("n1"))
+
+    delete(state, "sb-1")
+    late = ChangeLog.to(replace(first_log(state), is_complete=True))
+    start(state, "sb-2")
+    delete(state, "sb-2")
+    state.run(late)
+    assert only_copies() == ["histories"]
+    plan(state, (), 100)
+    assert only_copies() == []
+
+
+def test_a_log_goes_with_its_last_history_and_a_snapshot_with_its_own(state: Driver) -> None:
+    task = state.save("snapshot://task", "n1")
+    start(state, "sb-2", image=task.name)
+    state.remove(task)
+    delete(state, "sb-2")
+    assert state.machine.catalogue.is_kept_for_history(task)
+    state.run(RemoveHistories(("sb-1", "sb-2")))  # the first sandbox still exists
+    assert (first_log(state).stale, state.machine.catalogue.rows) == ((), {})
+    delete(state, "sb-1")
+    state.run(RemoveHistories(("sb-1",)))
+    assert (first_log(state).holders, first_log(state).stale) == ((), ("n1", "n2"))
+
+
+def test_no_name_shows_a_step_that_a_recovery_has_left_out(state: Driver) -> None:
+    (stream,) = state.machine.histories.rows["sb-1"].streams
+    step = {"kind": Kind.STEP, "sandbox_id": "sb-1", "stream": stream.id}
+    kept, _ = (state.save(f"snapshot://sb-1-step-{it}", "n2", **step) for it in (5, 6))
+    late = state.begin_save("snapshot://sb-1-step-7", **step)
+    state.run(c.LoseNode("n1", "i1", 0))
+    state.place("sb-1", "n2")
+
+    # A member that has loaded a snapshot of the state does the same.
+    original, state.machine = state.machine, restored(state.machine)
+    resume = ResumeHistory("sb-1", 2, ((stream.id, 5),), 5, kept.reference)
+    assert state.run_one(resume) == Applied()
     original.apply(len(state.log), c.encode(state.log[-1]))
     assert state.machine.snapshot_view() == original.snapshot_view()
-    row = state.sandbox()
-    assert (row.recovery.step, row.recovery.next_step, row.pin) == (1, 6, safe.reference)
 
-    # A version that only a sandbox keeps does not come back as a part of the history.
-    state.remove(safe, abandoned, later)
-    catalogue = restored(state.machine).catalogue
-    assert ([*catalogue.rows], catalogue.versions("s1")) == ([safe.reference], ())
+    assert state.run_one(late).kind is RefusalKind.NOT_FOUND
+    assert [*state.machine.catalogue.rows] == [kept.reference]
+    row = state.sandbox("sb-1")
+    assert (row.state, row.recovery.step, row.next_step) == (SandboxState.SCHEDULED, 5, 6)
 
 
-def test_a_version_on_lost_nodes_is_not_superseded() -> None:
-    state = Driver()
-    state.create_in_state(SandboxState.READY, on_node_loss=OnNodeLoss.RESTORE, history_ms=1000)
-    state.run(register("n2"))
-    save(state, 0, 5, "n1", "n2")
-    save(state, 0, 6, "n1")
-    state.run(c.LoseNode("n2", "i1", 0), c.LoseNode("n1", "i1", 0))
-    assert state.machine.superseded_versions("s1") == []
+def test_a_history_without_room_is_refused_at_the_create(
+    state: Driver, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(histories, "OWNER_HISTORIES_BYTES_MAX", 1000)
+    assert state.run_one(create("sb-2", history_ms=1)).kind is RefusalKind.QUOTA_EXCEEDED

@@ -1,0 +1,285 @@
+"""Unreachable does not mean gone: no overlap of faults loses a synced step (docs/histories.md).
+
+Most tests run twice: with steps that go to another node, and to an object store.
+"""
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import AsyncIterator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+from prism.node.v1 import node_pb2
+
+from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError
+from tests.image_builder import busybox_image
+from tests.integration import harness
+from tests.integration.agent.steps import kill_all
+from tests.integration.harness import until, wait_for
+from tests.integration.test_catalogue import (  # noqa: F401
+    _SHORT_LEASE,
+    QUICK_RETRIES,
+    Cluster,
+    pytestmark,
+)
+from tests.integration.two_nodes import run_agents
+from tests.object_store import ObjectStore, run_object_store
+from tests.registry import Registry
+
+#: For agents: while their directory has the file `mute`, they send no segment. While it has `deaf`,
+#: they load only the metadata of snapshots.
+_SWITCHES = """
+import asyncio, os, sys
+from prism_agent.data.logs.sending import Sender
+from prism_agent.data.snapshots import layers
+def held(function, name):
+    async def call(*arguments, **options):
+        while os.path.exists(sys.argv[1].removeprefix("--data-dir=") + "/" + name):
+            await asyncio.sleep(0.02)
+        return await function(*arguments, **options)
+    return call
+Sender._send_next = held(Sender._send_next, "mute")
+layers.fetch_all = held(layers.fetch_all, "deaf")
+from prism_agent.sandboxes.history import recorder
+recorder._LEAVE_WAIT_S = 1.0
+"""
+
+
+@pytest.fixture(params=["nodes", "store"])
+def store(request: pytest.FixtureRequest) -> Iterator[ObjectStore | None]:
+    with run_object_store() if request.param == "store" else contextlib.nullcontext() as found:
+        yield found
+
+
+@dataclass
+class Lab(Cluster):
+    async def episode(self, steps: int, **options: Any) -> tuple[AsyncSandbox, str]:
+        """Return a sandbox whose file `a` has a line for each synced step, and its node."""
+        sandbox = await self.prism.create(on_node_loss="restore", **options)
+        for number in range(1, steps + 1):
+            await sandbox.exec(f"echo {number} >> a", check=True)
+        assert await sandbox.sync() == steps
+        return sandbox, (await sandbox.info()).node
+
+    def other(self, *names: str) -> str:
+        return next(it for it in self.agents if it not in names)
+
+    def switch(self, node: str, name: str) -> Path:
+        return self.agents[node].data_dir / name
+
+    def holders(self) -> list[str]:
+        return [name for name, it in self.agents.items() if any(it.data_dir.glob("steps/log-*/0"))]
+
+    def wait_until_lost(self, name: str) -> None:
+        lost = node_pb2.NODE_STATE_LOST
+        wait_for(f"{name} is lost", lambda: self.control.call("GetNode", node=name).state == lost)
+
+    async def lose(self, *names: str) -> None:
+        for name in names:
+            await self.agents[name].kill()
+        for name in names:
+            self.wait_until_lost(name)
+
+    def row(self, sandbox: AsyncSandbox) -> Any:
+        return self.control.call("GetSandbox", sandbox=sandbox.id)
+
+
+@contextlib.asynccontextmanager
+async def start(
+    directory: Path, store: ObjectStore | None, lease_s: int, *flags: str, nodes: int = 2
+) -> AsyncIterator[Lab]:
+    lease, names = _SHORT_LEASE.format(seconds=lease_s), ("one", "two", "three")[:nodes]
+    flags += (f"--object-store={store.url}",) if store else ()
+    with harness.cluster(directory / "control", 1, prelude=lease) as made:
+        control, prelude = made.leader(), QUICK_RETRIES + _SWITCHES
+        async with (
+            run_agents(control, directory, *flags, names=names, prelude=prelude) as agents,
+            AsyncPrism(control.api, request_timeout=60) as prism,
+        ):
+            yield Lab(control, control, agents, prism)
+
+
+async def recovered(sandbox: AsyncSandbox) -> tuple[int, str]:
+    """Return the step that the next error names, and the lines of the file `a`."""
+    with pytest.raises(SandboxRestoredError) as restored:
+        await sandbox.exec("true")
+    return restored.value.step, (await sandbox.files.read("a")).replace("\n", "")
+
+
+async def test_the_last_copy_stays_while_its_node_and_the_owner_are_lost(
+    tmp_path: Path, store: ObjectStore | None, slack: int
+) -> None:
+    async with start(tmp_path, store, 4 * slack) as lab:
+        sandbox, owner = await lab.episode(5)
+        lab.switch(owner, "mute").touch()
+        await sandbox.exec("echo 6 >> a")
+        await lab.lose(lab.other(owner))
+        await lab.lose(owner)
+        await lab.agents[lab.other(owner)].start()
+        assert await recovered(sandbox) == (5, "12345")
+
+
+async def test_sandboxes_keep_their_steps_if_all_nodes_are_silent_and_return(
+    tmp_path: Path, store: ObjectStore | None, slack: int
+) -> None:
+    async with start(tmp_path, store, 4 * slack) as lab:
+        sandbox, _ = await lab.episode(3)
+        with contextlib.ExitStack() as frozen:
+            for agent in lab.agents.values():
+                os.kill(agent.pid, signal.SIGSTOP)
+                frozen.callback(os.kill, agent.pid, signal.SIGCONT)
+            for name in lab.agents:
+                lab.wait_until_lost(name)
+        assert await recovered(sandbox) == (3, "123")
+        await sandbox.sync()
+
+
+@pytest.mark.parametrize("is_synced", [True, False], ids=["synced", "not-synced"])
+async def test_after_a_recovery_and_a_restore_the_files_are_those_of_the_named_step(
+    tmp_path: Path, store: ObjectStore | None, slack: int, is_synced: bool
+) -> None:
+    async with start(tmp_path, store, 4 * slack, nodes=3) as lab:
+        sandbox, first = await lab.episode(2)
+        await lab.lose(first)
+        assert await recovered(sandbox) == (2, "12")
+        await sandbox.snapshot("named")
+        await sandbox.restore(1)
+        assert await sandbox.sync() == 4
+        second = (await sandbox.info()).node
+        if not is_synced:
+            lab.switch(second, "mute").touch()
+        await sandbox.restore("named")
+        if is_synced:
+            await sandbox.sync()
+        await lab.lose(second)
+        assert await recovered(sandbox) == ((5, "12") if is_synced else (4, "1"))
+
+
+async def test_a_recovery_waits_for_its_replicas_and_says_so(
+    tmp_path: Path, store: ObjectStore | None, slack: int
+) -> None:
+    """PRISM_OUTAGE_S makes the outage longer."""
+    async with start(tmp_path, store, 4 * slack, nodes=3) as lab:
+        sandbox, owner = await lab.episode(2)
+        replicas = [it for it in lab.holders() if it != owner]
+        if store:
+            store.fault = "away"
+        await lab.lose(owner, *replicas)
+        why = "the object store: it answers" if store else f"node {replicas[0]}, which is LOST"
+        wait_for("it says why", lambda: why in lab.row(sandbox).message, timeout_s=60)
+        await asyncio.sleep(float(os.environ.get("PRISM_OUTAGE_S", "0")))
+        assert lab.row(sandbox).reason == "HISTORY_UNREACHABLE"
+        if store:
+            store.fault = ""
+        else:
+            await lab.agents[replicas[0]].start()
+        assert await recovered(sandbox) == (2, "12")
+
+
+async def test_a_sandbox_fails_only_when_all_nodes_with_its_steps_are_removed(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, None, 15, nodes=3) as lab:
+        sandbox, _ = await lab.episode(1)
+        for name in (holders := lab.holders()):
+            await lab.agents[name].kill()
+        for name in holders:
+            lab.control.call("DeleteNode", node=name, force=True)
+        with pytest.raises(PrismError, match="only on nodes that were removed"):
+            await sandbox.exec("true")
+
+
+async def test_a_drained_node_ends_before_the_new_one_has_all_files(
+    tmp_path: Path, store: ObjectStore | None, slack: int
+) -> None:
+    async with start(tmp_path, store, 4 * slack) as lab:
+        sandbox, old = await lab.episode(1)
+        new = lab.other(old)
+        lab.switch(old, "mute").touch()
+        lab.switch(new, "deaf").touch()
+        await sandbox.exec("echo 2 >> a; head -c 20M /dev/urandom > big")
+        lab.control.call("DrainNode", node=old)
+        wait_for("the metadata", lambda: any(lab.switch(new, "snapshots").glob("snap-*")))
+        await lab.agents[old].kill()
+        lab.switch(new, "deaf").unlink()
+        assert await recovered(sandbox) == (1, "1")
+        await sandbox.exec("cat *; echo 3 >> a", check=True)
+        assert [it.gap for it in await sandbox.history()] == [""] * 4
+
+
+async def test_an_agent_that_dies_with_its_sandboxes_restores_them(
+    tmp_path: Path, store: ObjectStore | None
+) -> None:
+    async with start(tmp_path, store, 60) as lab:
+        sandbox, node = await lab.episode(2)
+        agent = lab.agents[node]
+        await agent.kill()
+        kill_all(agent.supervised(sandbox.id))
+        wait_for("its programs end", lambda: not agent.supervised(sandbox.id))
+        await agent.start()
+        assert await recovered(sandbox) == (2, "12")
+
+
+async def test_an_agent_that_deletes_its_sandboxes_at_its_exit_sends_their_last_steps(
+    tmp_path: Path, store: ObjectStore | None, slack: int
+) -> None:
+    async with start(tmp_path, store, 4 * slack, "--on-exit=delete") as lab:
+        sandbox, node = await lab.episode(1)
+        await sandbox.exec("echo 2 >> a")
+        assert await lab.agents[node].end() == 0
+        assert await recovered(sandbox) == (3, "12")
+
+
+async def test_a_finished_history_outlives_one_node_after_the_other_and_then_leaves_nothing(
+    tmp_path: Path, store: ObjectStore | None, slack: int, registry: Registry
+) -> None:
+    image = registry.push(busybox_image(tmp_path / "app"), f"steps-{bool(store):d}:1")
+    async with start(tmp_path, store, 4 * slack, nodes=3) as lab:
+        sandbox, first = await lab.episode(2, image=image)
+        await sandbox.delete()
+        # The tag moves on, so only the cluster has the image of the steps.
+        other = busybox_image(tmp_path / "other", environment={"A": "1"})
+        registry.push(other, image.rpartition("/")[2])
+        lab.run(f"node drain {first} --wait")
+        await lab.lose(first)
+
+        async def is_replicated() -> bool:
+            return (await lab.prism.histories.get(sandbox.id)).is_replicated
+
+        await until(is_replicated)
+        await lab.lose(second := lab.other(first))
+        steps = await lab.prism.history(sandbox.id)
+        assert [it.kind for it in steps] == ["start", "command", "command", "end"]
+        async with lab.prism.create(snapshot=steps[2].snapshot) as copy:
+            assert (await copy.exec("cat a")).stdout == "1\n2\n"
+        for each in (sandbox, copy):
+            await lab.prism.histories.delete(each.id)
+        for name in (first, second):
+            await lab.agents[name].start()
+        wait_for("no node has a log", lambda: not any(tmp_path.glob("*/steps/log-*")))
+        wait_for("the store is empty", lambda: not (store and store.folders()))
+
+
+async def test_a_history_goes_on_after_a_move_and_after_a_start_from_scratch(
+    tmp_path: Path,
+) -> None:
+    async with start(tmp_path, None, 15) as lab:
+        sandbox = await lab.prism.create(history="1h", on_node_loss="reschedule")
+        await sandbox.exec("echo 1 > a")
+        first = (await sandbox.info()).node
+        await sandbox.stop()
+        lab.run(f"node drain {first} --wait")
+        lab.run(f"node uncordon {first}")
+        await sandbox.restart()
+        assert (await sandbox.exec("echo 2 >> a")).step == 4
+        lab.run(f"node drain {lab.other(first)} --wait")
+        wait_for("it runs", lambda: lab.row(sandbox).HasField("ready_time"))
+        assert (await sandbox.exec("echo 3 >> a")).step == 7
+        steps = await sandbox.history()
+        assert [it.number for it in steps] == [*range(8)]
+        files = [await steps[it].snapshot.files.read("a") for it in (1, 4, 7)]
+        assert files == ["1\n", "1\n2\n", "3\n"]
