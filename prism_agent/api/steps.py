@@ -16,7 +16,9 @@ from prism.snapshot.v1 import snapshot_pb2
 from prism_agent.api.step_files import StepOpener
 from prism_agent.data.logs import segment
 from prism_agent.data.logs.log import LogReader, LogWriter
+from prism_agent.data.logs.replica import READ_PLACES_MAX
 from prism_agent.data.logs.segment import Entry
+from prism_agent.data.logs.sending import STORE_THREADS
 from prism_agent.data.logs.steps import read_records
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.object_store.bucket import ObjectStoreError
@@ -108,6 +110,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             return response
 
         with _explained():
+            if request.ticket:
+                self._logs.allow_reads(request.log, request.ticket)
             return await self._store.layers.run(summarize, self._logs.open(request.log))
 
     async def ReadSteps(
@@ -189,6 +193,18 @@ class SegmentService(steps_pb2_grpc.SegmentServiceServicer):
         with _explained():
             await self._logs.receive(request.log, request.epoch, request.number, request.data)
         return empty_pb2.Empty()
+
+    async def ReadSegments(
+        self, request: steps_pb2.ReadSegmentsRequest, context: _Context
+    ) -> steps_pb2.ReadSegmentsResponse:
+        """Send parts of a log to a node that restores a sandbox from it."""
+        numbers = request.places[: 3 * (READ_PLACES_MAX + 1)]
+        places = [*map(segment.Place, numbers[::3], numbers[1::3], numbers[2::3])]
+        with _explained():
+            loop = asyncio.get_running_loop()
+            return await loop.run_in_executor(
+                STORE_THREADS, self._logs.read, request.ticket, places
+            )
 
 
 @contextlib.contextmanager

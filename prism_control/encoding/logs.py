@@ -1,12 +1,14 @@
 """Converts logs and streams to the messages for agents."""
 
 from prism.agent.v1 import agent_pb2, steps_pb2
+from prism.image.v1 import image_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_control.state.histories import Stream
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import RESTARTING_STATES, SandboxRow
+from prism_control.state.nodes import NodeRow
 
 
 def set_stream(assignment: agent_pb2.Assignment, machine: Machine, row: SandboxRow) -> None:
@@ -31,6 +33,11 @@ def log_proto(log: LogRow, node_id: str) -> steps_pb2.Log:
     """Return the replica of a log that a node reads: its own one, or that in the object store."""
     store = "" if node_id in log.holders else log.store
     return steps_pb2.Log(id=log.id, key=log.key, store=store, version=log.is_complete * log.streams)
+
+
+def peer_proto(node: NodeRow) -> image_pb2.Neighbour:
+    """Return how other nodes reach a node."""
+    return image_pb2.Neighbour(name=node.name, address=node.address, is_certified=node.is_certified)
 
 
 def range_proto(stream: Stream) -> steps_pb2.StreamRange:

@@ -25,6 +25,7 @@ from prism_control.api.context import ApiContext, commit
 from prism_control.api.copies.sources import find_by_digest
 from prism_control.api.histories.readers import ask_readers, steps_of, summarize_on
 from prism_control.api.projects.quota import StoredQuota
+from prism_control.encoding.logs import peer_proto
 from prism_control.encoding.rows import sanitize_agent_text
 from prism_control.metrics import LeaderMetrics
 from prism_control.scheduler.logs import LogPlanner, Progress
@@ -253,12 +254,7 @@ class LogKeeper:
                 if place.startswith(STORE):
                     request.orders[-1].targets.add(place=place)
                 elif place != node.id and (peer := machine.node(place)) is not None:
-                    to = request.orders[-1].targets.add(place=place).node
-                    to.name, to.address, to.is_certified = (
-                        peer.name,
-                        peer.address,
-                        peer.is_certified,
-                    )
+                    request.orders[-1].targets.add(place=place, node=peer_proto(peer))
         removals = orders.removals[:_REMOVALS_MAX]
         request.removals.extend(_order(log, place) for log, place in removals)
         final = {

@@ -375,6 +375,12 @@ async def drain_restore(cluster: ChaosCluster) -> float:
     return await _run_tests(cluster, "../../test_histories.py", "-k", "a_drain_and_a_preemption")
 
 
+@scenario("overlap-restore", "the whole test", 600)
+async def overlap_restore(cluster: ChaosCluster) -> float:
+    """Take nodes and the object store away together, and during recoveries."""
+    return await _run_tests(cluster, "../../test_overlapping_faults.py")
+
+
 @scenario("history-agent", "the whole test", 60)
 async def history_agent(cluster: ChaosCluster) -> float:
     """Kill the agent before it has stored a step."""
@@ -454,6 +460,7 @@ SCENARIOS: Final = (
     restore_source,
     node_restore,
     drain_restore,
+    overlap_restore,
     history_agent,
     node_disk_slow,
     runtime_missing,

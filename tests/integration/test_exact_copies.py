@@ -111,7 +111,7 @@ for line in sys.stdin.buffer:
 async def test_a_step_has_each_write_to_a_page_that_stays_mapped(tmp_path: Path) -> None:
     async with start(tmp_path, "one") as cluster:
         sandbox = await cluster.prism.create(history="1h")
-        async with sandbox.start_exec(["python3", "-c", _WRITE_TO_A_MAPPING]) as writer:
+        async with sandbox.start_exec(["python3", "-c", _WRITE_TO_A_MAPPING], stdin=True) as writer:
             lines = writer.lines()
             for letter in "abcde":
                 await writer.write(f"{letter}\n")

@@ -168,7 +168,8 @@ async def test_a_history_can_be_read_without_the_steps_that_only_a_lost_node_has
         assert [it.number for it in page.steps] == [1_000_000]
         assert "on node one, which is LOST" in page.warning
         await cluster.agents["one"].start()
-        cluster.control.wait_for_nodes(2)
+        steps = partial(cluster.control.call, "ListSteps", sandbox=sandbox.id)
+        wait_for("the node is back", lambda: not steps().warning)
         assert (await sandbox.history())[1].command == "echo 1 > a"
 
 

@@ -283,3 +283,27 @@ async def test_a_history_goes_on_after_a_move_and_after_a_start_from_scratch(
         assert [it.number for it in steps] == [*range(8)]
         files = [await steps[it].snapshot.files.read("a") for it in (1, 4, 7)]
         assert files == ["1\n", "1\n2\n", "3\n"]
+
+
+async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, slack: int) -> None:
+    async with start(tmp_path, None, 4 * slack, nodes=3) as lab:
+        sandbox, owner = await lab.episode(0)
+        await sandbox.files.write("a", "honest")
+        await sandbox.sync()
+        (name,) = {*lab.holders()} - {owner}
+        lab.control.call("CordonNode", node=name)
+        replica = lab.agents[name]
+        await replica.kill()
+        segments = {path: path.read_bytes() for path in replica.data_dir.glob("steps/log-*/*")}
+        for path, data in segments.items():
+            path.write_bytes(data.replace(b"honest", b"forged"))
+        await lab.lose(owner)
+        await replica.start()
+        wait_for("it is noticed", lambda: "another digest" in lab.row(sandbox).message)
+        # This segment never becomes a replica elsewhere, so the new node must read it from here.
+        first = next(it for it in segments if it.name == "0")
+        segments[first] = segments[first][:5] + b"\0\0\0\0" + segments[first][9:]
+        for path, data in sorted(segments.items()):
+            path.write_bytes(data)
+        assert await recovered(sandbox) == (1, "honest")
+        assert not any(replica.data_dir.glob("snapshots/*"))

@@ -12,7 +12,7 @@ class Histories:
     """The histories of all sandboxes of a job.
 
     Attributes:
-        size_bytes: The sum of their sizes. Data that several of them share counts for each.
+        size_bytes: The sum of their sizes.
         problems: What is wrong with the last steps of trials.
     """
 
@@ -31,7 +31,7 @@ def examine(prism: Prism, job: Path) -> Histories:
         last_steps = []
         for listed in prism.histories.list(labels={"harbor-trial": trial.name}):
             found = prism.history(listed.sandbox_id)
-            history = prism.histories.get(listed.sandbox_id)  # the list can lack the last steps
+            history = prism.histories.get(listed.sandbox_id)  # it waits for the last steps
             count, steps = count + 1, steps + len(found)
             gaps, size_bytes = gaps + history.gaps, size_bytes + history.size_bytes
             last_steps.append(found[-1])

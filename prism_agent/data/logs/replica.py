@@ -1,24 +1,34 @@
-"""One replica of a log: numbered segments in a directory, or in a folder of the object store."""
+"""One replica of a log: numbered segments in a directory, in the object store, or on a peer."""
 
 import contextlib
+import errno
 import os
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from pathlib import Path
 from typing import Final, Protocol
 
+import grpc
+from prism.agent.v1 import steps_pb2, steps_pb2_grpc
+
+from prism_agent.data.chunks.neighbours import Channels
 from prism_agent.data.disks.disk_copy import check_reserve
 from prism_agent.data.logs.segment import SEGMENT_BYTES_MAX, Place, damaged
 from prism_agent.data.object_store.bucket import Bucket
 from prism_agent.data.object_store.upload import remove_folder
 from prism_agent.storage.file_remover import remove_tree
+from prism_contract.limits import MIB
+from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import sync_directory, write_atomically
 
 #: Segments of one log that are sent at the same time. So some can arrive before an earlier one.
 WRITES_MAX: Final = 4
 #: Reads of the object store that one call makes at the same time.
 _READS_MAX: Final = 16
+#: Limits of one read from another node, and the timeout of a call, for which it may sync its disk.
+READ_BYTES_MAX, READ_PLACES_MAX, TIMEOUT_S = 3 * MIB, 256, 20.0
 #: The suffix of the writer's segments that may not survive a crash of the machine yet.
 UNSYNCED: Final = ".open"
 
@@ -31,12 +41,6 @@ class Replica(Protocol):
 
     def read(self, places: Sequence[Place]) -> Iterator[bytes]:
         """Yield the data at each place."""
-
-    def write(self, number: int, data: bytes) -> None:
-        """Store a segment durably."""
-
-    def remove(self) -> None:
-        """Remove all segments."""
 
 
 class LocalReplica:
@@ -127,6 +131,38 @@ class StoredReplica:
     def remove(self) -> None:
         """Remove all segments."""
         remove_folder(self._bucket, self._folder)
+
+
+class RemoteReplica:
+    """The `Replica` of another node, which has given out a ticket for it."""
+
+    def __init__(self, channels: Channels, wanted: steps_pb2.Log) -> None:
+        self._channels, self._node, self._ticket = channels, wanted.node, wanted.ticket
+
+    def sizes(self) -> list[int]:
+        """Return the size of each segment, up to the first missing one."""
+        return _prefix({str(number): size for number, size in enumerate(self._call([]).sizes)})
+
+    def read(self, places: Sequence[Place]) -> Iterator[bytes]:
+        """Yield the data at each place."""
+        batch, size = list[Place](), 0
+        for place in places:
+            if batch and (size + place.size > READ_BYTES_MAX or len(batch) == READ_PLACES_MAX):
+                yield from self._call(batch).parts
+                batch, size = [], 0
+            batch.append(place)
+            size += place.size
+        yield from self._call(batch).parts if batch else ()
+
+    def _call(self, places: list[Place]) -> steps_pb2.ReadSegmentsResponse:
+        node = self._node
+        channel = self._channels.get(node.address, PeerRole.AGENT, node.name * node.is_certified)
+        request = steps_pb2.ReadSegmentsRequest(ticket=self._ticket, places=chain(*places))
+        with contextlib.suppress(grpc.RpcError, ValueError):  # the channel may be closed
+            stub = steps_pb2_grpc.SegmentServiceStub(channel)
+            if len((answer := stub.ReadSegments(request, timeout=TIMEOUT_S)).parts) == len(places):
+                return answer
+        raise OSError(errno.EIO, f"node {node.name} does not send the steps")
 
 
 def _prefix(by_name: Mapping[str, int]) -> list[int]:

@@ -10,7 +10,7 @@ import grpc.aio
 from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 
 from prism_agent.data.logs.log import LogReader, LogWriter
-from prism_agent.data.logs.replica import WRITES_MAX, Replica
+from prism_agent.data.logs.replica import TIMEOUT_S, WRITES_MAX, LocalReplica, StoredReplica
 from prism_agent.data.logs.segment import Place, check_segment
 from prism_contract.errors import PrismError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
@@ -20,8 +20,6 @@ from prism_daemon_base.notifier import Notifier
 _RETRY_MIN_S, _RETRY_MAX_S = 0.02, 1.0
 #: How long a new target may need to get its own order from the leader.
 _GRACE_S: Final = 10.0
-#: Timeout of a call to another node, which syncs its disk.
-_TIMEOUT_S: Final = 20.0
 #: Separate threads, so that an object store that hangs delays nothing else.
 STORE_THREADS: Final = ThreadPoolExecutor(16, "log-store")
 _Result = TypeVar("_Result")
@@ -44,7 +42,7 @@ class StoreTarget:
 
     name = "the object store"
 
-    def __init__(self, replica: Callable[[], Replica]) -> None:
+    def __init__(self, replica: Callable[[], LocalReplica | StoredReplica]) -> None:
         self._replica = replica
 
     async def count(self) -> int:
@@ -74,14 +72,14 @@ class NodeTarget:
     async def count(self) -> int:
         """Return the number of segments, up to the first missing one."""
         request = steps_pb2.CountSegmentsRequest(log=self._log_id, epoch=self._epoch)
-        return (await _answer(self._stub().CountSegments(request, timeout=_TIMEOUT_S))).segments
+        return (await _answer(self._stub().CountSegments(request, timeout=TIMEOUT_S))).segments
 
     async def write(self, number: int, data: bytes) -> None:
         """Store a segment durably."""
         request = steps_pb2.WriteSegmentRequest(
             log=self._log_id, epoch=self._epoch, number=number, data=data
         )
-        await _answer(self._stub().WriteSegment(request, timeout=_TIMEOUT_S))
+        await _answer(self._stub().WriteSegment(request, timeout=TIMEOUT_S))
 
 
 async def _answer(call: Awaitable[_Result | None]) -> _Result:

@@ -9,7 +9,7 @@ import contextlib
 import logging
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -18,12 +18,19 @@ from typing import Final
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from prism.agent.v1 import steps_pb2
 
+from prism_agent.data.chunks.neighbours import Channels
 from prism_agent.data.logs.log import LogReader, LogWriter
-from prism_agent.data.logs.replica import LocalReplica, StoredReplica
-from prism_agent.data.logs.segment import check_segment
+from prism_agent.data.logs.replica import (
+    READ_BYTES_MAX,
+    READ_PLACES_MAX,
+    LocalReplica,
+    RemoteReplica,
+    StoredReplica,
+)
+from prism_agent.data.logs.segment import Place, check_segment
 from prism_agent.data.logs.sending import STORE_THREADS, NodeTarget, Sender, StoreTarget, Target
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
-from prism_contract.errors import InvalidArgumentError, WrongStateError
+from prism_contract.errors import InvalidArgumentError, PermissionDeniedError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import write_atomically
@@ -34,6 +41,8 @@ logger = logging.getLogger(__name__)
 _ID: Final = re.compile("log-[0-9a-f]{24}")
 #: The time between two commits of a log, and the shortest time if somebody waits for one.
 _COMMIT_INTERVAL_S, _URGENT_INTERVAL_S = 1.0, 0.02
+#: How long a ticket is valid: as long as the leader waits for the snapshot of a step.
+_TICKET_S: Final = 600.0
 #: Number of logs without an order whose indexes stay in memory.
 _CACHED_MAX: Final = 16
 
@@ -43,6 +52,7 @@ class _OpenLog:
     """A log that is in use, or was used recently."""
 
     log: LogReader
+    replica: LocalReplica | StoredReplica
     #: Number of sandboxes that write to it.
     users: int = 0
     order: steps_pb2.LogOrder | None = None
@@ -86,7 +96,9 @@ class LogStore:
             write_atomically(path, Ed25519PrivateKey.generate().private_bytes_raw(), durable=True)
         self._key = Ed25519PrivateKey.from_private_bytes(path.read_bytes())
         self.public_key = self._key.public_key().public_bytes_raw()
-        self._channels = ChannelPool(PeerRole.AGENT)
+        self._channels, self._blocking_channels = ChannelPool(PeerRole.AGENT), Channels()
+        #: The replicas that other nodes may read, by the tickets of the leader.
+        self._tickets: dict[str, LocalReplica | StoredReplica] = {}
         #: By the id of the log and the name of the object store, if any. The latest used is last.
         self._open: dict[tuple[str, str], _OpenLog] = {}
         #: The removals in progress, with the same keys.
@@ -106,10 +118,13 @@ class LogStore:
                 finally:
                     self._group = None
         finally:
+            self._blocking_channels.close()
             await self._channels.close()
 
     def open(self, wanted: steps_pb2.Log) -> LogReader:
         """Return a log; call its `refresh` before you read. Raises a PrismError or an OSError."""
+        if wanted.HasField("node"):
+            return LogReader(wanted.id, wanted.key, RemoteReplica(self._blocking_channels, wanted))
         return self._find(wanted).log
 
     def _find(self, wanted: steps_pb2.Log) -> _OpenLog:
@@ -125,9 +140,9 @@ class LogStore:
                 del self._open[each]
             replica = self._replica(*key)
             if isinstance(replica, LocalReplica) and wanted.key == self.public_key:
-                found = _OpenLog(LogWriter(wanted.id, self._key, replica))
+                found = _OpenLog(LogWriter(wanted.id, self._key, replica), replica)
             else:
-                found = _OpenLog(LogReader(wanted.id, wanted.key, replica))
+                found = _OpenLog(LogReader(wanted.id, wanted.key, replica), replica)
         self._open[key] = found
         self.commit_soon(found.log)
         return found
@@ -263,17 +278,31 @@ class LogStore:
         def remove() -> None:
             if found is not None and isinstance(found.log, LogWriter):
                 found.log.close()
-            (self._replica(*key) if found is None else found.log.replica).remove()
+            (self._replica(*key) if found is None else found.replica).remove()
 
         threads = STORE_THREADS if store else None
         self._removals[key] = asyncio.get_running_loop().run_in_executor(threads, remove)
         return False
 
+    def allow_reads(self, wanted: steps_pb2.Log, ticket: str) -> None:
+        """Let the node that has a ticket read a log for a while. Raises like `open`."""
+        self._tickets[ticket] = self._find(wanted).replica
+        asyncio.get_running_loop().call_later(_TICKET_S, self._tickets.pop, ticket, None)
+
     # ── for other nodes ──
+
+    def read(self, ticket: str, places: Sequence[Place]) -> steps_pb2.ReadSegmentsResponse:
+        """Answer ReadSegments. Blocking and thread-safe. Raises a PrismError or an OSError."""
+        if (replica := self._tickets.get(ticket)) is None:
+            raise PermissionDeniedError("the ticket is not valid")
+        if len(places) > READ_PLACES_MAX or sum(it.size for it in places) > READ_BYTES_MAX:
+            raise InvalidArgumentError("places: they are too many or too large", field="places")
+        sizes = () if places else replica.sizes()
+        return steps_pb2.ReadSegmentsResponse(parts=[*replica.read(places)], sizes=sizes)
 
     async def count_received(self, log_id: str, epoch: int) -> int:
         """Return the number of segments of a replica. Raises a PrismError or an OSError."""
-        return len(await asyncio.to_thread(self._receiving(log_id, epoch).log.replica.sizes))
+        return len(await asyncio.to_thread(self._receiving(log_id, epoch).replica.sizes))
 
     async def receive(self, log_id: str, epoch: int, number: int, data: bytes) -> None:
         """Store a segment that the log's writer has signed. Raises a PrismError or an OSError."""
@@ -283,8 +312,8 @@ class LogStore:
             if number < len(found.log.sizes) or found.users:
                 return
             # This node gets back a finished log whose replica it had given up.
-            found.log = LogReader(log_id, found.log.key, found.log.replica)
-        await asyncio.to_thread(self._receiving(log_id, epoch).log.replica.write, number, data)
+            found.log = LogReader(log_id, found.log.key, found.replica)
+        await asyncio.to_thread(self._receiving(log_id, epoch).replica.write, number, data)
 
     def _receiving(self, log_id: str, epoch: int) -> _OpenLog:
         found = self._open.get((log_id, ""))

@@ -89,11 +89,17 @@ def why_outdated(machine: Machine, log: LogRow, reader: NodeRow) -> str:
 
 
 async def summarize_on(
-    api: ApiContext, node: NodeRow, log: LogRow, streams: Sequence[Stream], *, waits: bool = False
+    api: ApiContext,
+    node: NodeRow,
+    log: LogRow,
+    streams: Sequence[Stream],
+    *,
+    waits: bool = False,
+    ticket: str = "",
 ) -> steps_pb2.SummarizeLogResponse:
     """Call SummarizeLog on one node. Raises a PrismError."""
     request = steps_pb2.SummarizeLogRequest(
-        log=log_proto(log, node.id), streams=map(range_proto, streams), waits=waits
+        log=log_proto(log, node.id), streams=map(range_proto, streams), waits=waits, ticket=ticket
     )
     call = steps_of(api, node).SummarizeLog(request, **call_options(READ_TIMEOUT_S))
     answer = await call_agent(call, node.name)

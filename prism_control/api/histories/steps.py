@@ -1,6 +1,7 @@
 """Finds steps in the logs, and makes snapshots of them."""
 
 import contextlib
+import secrets
 import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeAlias
@@ -25,8 +26,9 @@ from prism_control.api.histories.readers import (
     readers_of,
     steps_of,
     summarize,
+    summarize_on,
 )
-from prism_control.encoding.logs import log_proto
+from prism_control.encoding.logs import log_proto, peer_proto
 from prism_control.encoding.rows import assignment_proto, timestamp
 from prism_control.state.histories import HistoryRow, Stream
 from prism_control.state.logs import LogRow
@@ -160,7 +162,7 @@ async def save_step(api: ApiContext, name: str, pulling: Pulling) -> None:
 
 
 async def make_snapshot(
-    api: ApiContext, step: Step, pulling: Pulling, preferred: NodeRow | None = None
+    api: ApiContext, step: Step, pulling: Pulling, target: NodeRow | None = None
 ) -> SavedRow:
     """Return a snapshot of a step that a READY node has. Its name lasts some minutes.
 
@@ -168,7 +170,8 @@ async def make_snapshot(
         api: The leader.
         step: The step.
         pulling: Lets the node fetch what it lacks.
-        preferred: The node that will use the snapshot.
+        target: The node of a recovery. Only it and the writer are trusted with the files, so it
+            reads the other replicas itself, and checks their signatures.
 
     Raises:
         PrismError: There is no such step, it has no files, or no node can read them.
@@ -177,24 +180,38 @@ async def make_snapshot(
     if (known := machine.catalogue.named(step.name)) is not None:
         is_new = known.reference in machine.catalogue.awaited
         holders = map(machine.node, [known.node_id] if is_new else machine.catalogue.holders(known))
-        if any(it is not None and it.state is NodeState.READY for it in holders):
+        is_trusted = target is None or known.node_id in (target.id, step.log.writer)
+        if is_trusted and any(it is not None and it.state is NodeState.READY for it in holders):
             return known
         with contextlib.suppress(NotFoundError):
             await commit(api, RemoveNames((known.reference,)), 128)
     nodes = sorted(readers_of(machine, step.log), key=lambda it: bool(it.drain_ms))
-    if preferred is not None and can_read(preferred, step.log):
-        nodes = [preferred, *(it for it in nodes if it.id != preferred.id)]
-    await ask_readers(machine, step.log, lambda node: _save(api, step, node, pulling), nodes)
+    if target is not None and can_read(target, step.log):
+        # Other nodes without a replica would only read the same object store.
+        nodes = [target, *(it for it in nodes if it.id in {*step.log.holders} - {target.id})]
+
+    async def save(node: NodeRow) -> None:
+        files = step.for_node(machine, node)
+        if target is not None and node.id not in (target.id, step.log.writer):
+            files.log.ticket = secrets.token_hex(16)
+            files.log.node.CopyFrom(peer_proto(node))
+            await summarize_on(api, node, step.log, (), ticket=files.log.ticket)
+            node = target
+        await _save(api, step, files, node, pulling)
+
+    await ask_readers(machine, step.log, save, nodes)
     if (saved := api.machine().catalogue.named(step.name)) is None:
         raise no_step(step.history.id, step.number)
     return saved
 
 
-async def _save(api: ApiContext, step: Step, node: NodeRow, pulling: Pulling) -> None:
+async def _save(
+    api: ApiContext, step: Step, files: steps_pb2.StepFiles, node: NodeRow, pulling: Pulling
+) -> None:
     machine, history = api.machine(), step.history
     async with records.leased(api) as lease:
         name = object_reference(history.owner, lease, is_snapshot=True).removeprefix(SNAPSHOT)
-        request = steps_pb2.SaveStepRequest(step=step.for_node(machine, node), name=name)
+        request = steps_pb2.SaveStepRequest(step=files, name=name)
         with contextlib.ExitStack() as stack, known_as(step.name):
             for row in (needs := step.needs(machine)):
                 stack.enter_context(pulling(node.id, row.reference))

@@ -30,6 +30,8 @@ class Log(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     STORE_FIELD_NUMBER: _builtins.int
     VERSION_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Id of the log."""
     key: _builtins.bytes
@@ -38,6 +40,12 @@ class Log(_message.Message):
     """The object store with the replica, as in Register. Empty: the agent's own disk."""
     version: _builtins.int
     """Not 0 if the log is complete. The log has no new steps until this number changes."""
+    ticket: _builtins.str
+    """With `node`: the ticket for ReadSegments."""
+    @_builtins.property
+    def node(self) -> _image_pb2.Neighbour:
+        """Set if the agent must read the replica of this other node."""
+
     def __init__(
         self,
         *,
@@ -45,10 +53,12 @@ class Log(_message.Message):
         key: _builtins.bytes = ...,
         store: _builtins.str = ...,
         version: _builtins.int = ...,
+        node: _image_pb2.Neighbour | None = ...,
+        ticket: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key", b"key", "store", b"store", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "key", b"key", "node", b"node", "store", b"store", "ticket", b"ticket", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -419,8 +429,11 @@ class SummarizeLogRequest(_message.Message):
     LOG_FIELD_NUMBER: _builtins.int
     STREAMS_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
+    TICKET_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
     """Wait some seconds for steps that have ended, but are not in the log yet."""
+    ticket: _builtins.str
+    """If set, the node that knows this secret may read the log for some minutes."""
     @_builtins.property
     def log(self) -> Global___Log:
         """The log."""
@@ -435,10 +448,11 @@ class SummarizeLogRequest(_message.Message):
         log: Global___Log | None = ...,
         streams: _abc.Iterable[Global___StreamRange] | None = ...,
         waits: _builtins.bool = ...,
+        ticket: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["log", b"log", "streams", b"streams", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["log", b"log", "streams", b"streams", "ticket", b"ticket", "waits", b"waits"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -732,6 +746,64 @@ class CountSegmentsResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CountSegmentsResponse: _TypeAlias = CountSegmentsResponse  # noqa: Y015
+
+@_typing.final
+class ReadSegmentsRequest(_message.Message):
+    """Request for ReadSegments."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TICKET_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    ticket: _builtins.str
+    """As in SummarizeLogRequest."""
+    @_builtins.property
+    def places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Three numbers for each part: its segment, its offset and its size. Up to 3 MiB in all."""
+
+    def __init__(
+        self,
+        *,
+        ticket: _builtins.str = ...,
+        places: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["places", b"places", "ticket", b"ticket"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadSegmentsRequest: _TypeAlias = ReadSegmentsRequest  # noqa: Y015
+
+@_typing.final
+class ReadSegmentsResponse(_message.Message):
+    """Response for ReadSegments."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTS_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def parts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The parts."""
+
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If the request has no places: the size of each segment."""
+
+    def __init__(
+        self,
+        *,
+        parts: _abc.Iterable[_builtins.bytes] | None = ...,
+        sizes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["parts", b"parts", "sizes", b"sizes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReadSegmentsResponse: _TypeAlias = ReadSegmentsResponse  # noqa: Y015
 
 @_typing.final
 class WriteSegmentRequest(_message.Message):

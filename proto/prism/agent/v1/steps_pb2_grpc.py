@@ -281,6 +281,11 @@ class SegmentServiceStub(object):
                 request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.WriteSegmentRequest.SerializeToString,
                 response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
                 _registered_method=True)
+        self.ReadSegments = channel.unary_unary(
+                '/prism.agent.v1.SegmentService/ReadSegments',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadSegmentsRequest.SerializeToString,
+                response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadSegmentsResponse.FromString,
+                _registered_method=True)
 
 
 class SegmentServiceServicer(object):
@@ -301,6 +306,13 @@ class SegmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReadSegments(self, request, context):
+        """Reads parts of the segments of a log, for a node that has a ticket.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_SegmentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -313,6 +325,11 @@ def add_SegmentServiceServicer_to_server(servicer, server):
                     servicer.WriteSegment,
                     request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.WriteSegmentRequest.FromString,
                     response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
+            'ReadSegments': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadSegments,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadSegmentsRequest.FromString,
+                    response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.ReadSegmentsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -370,6 +387,33 @@ class SegmentService(object):
             '/prism.agent.v1.SegmentService/WriteSegment',
             prism_dot_agent_dot_v1_dot_steps__pb2.WriteSegmentRequest.SerializeToString,
             google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadSegments(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.SegmentService/ReadSegments',
+            prism_dot_agent_dot_v1_dot_steps__pb2.ReadSegmentsRequest.SerializeToString,
+            prism_dot_agent_dot_v1_dot_steps__pb2.ReadSegmentsResponse.FromString,
             options,
             channel_credentials,
             insecure,

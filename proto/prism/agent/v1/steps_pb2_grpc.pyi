@@ -119,6 +119,8 @@ class SegmentServiceStub:
     """Returns how many segments of a log the node has, up to the first missing one."""
     WriteSegment: _grpc.UnaryUnaryMultiCallable[_steps_pb2.WriteSegmentRequest, _empty_pb2.Empty]
     """Stores a segment durably, if it has the signature of the log's writer."""
+    ReadSegments: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ReadSegmentsRequest, _steps_pb2.ReadSegmentsResponse]
+    """Reads parts of the segments of a log, for a node that has a ticket."""
 
 @_typing.type_check_only
 class SegmentServiceAsyncStub(SegmentServiceStub):
@@ -129,6 +131,8 @@ class SegmentServiceAsyncStub(SegmentServiceStub):
     """Returns how many segments of a log the node has, up to the first missing one."""
     WriteSegment: _aio.UnaryUnaryMultiCallable[_steps_pb2.WriteSegmentRequest, _empty_pb2.Empty]  # type: ignore[assignment]
     """Stores a segment durably, if it has the signature of the log's writer."""
+    ReadSegments: _aio.UnaryUnaryMultiCallable[_steps_pb2.ReadSegmentsRequest, _steps_pb2.ReadSegmentsResponse]  # type: ignore[assignment]
+    """Reads parts of the segments of a log, for a node that has a ticket."""
 
 class SegmentServiceServicer(metaclass=_abc_1.ABCMeta):
     """Served by each agent, for other agents: what an object store does for a log."""
@@ -148,5 +152,13 @@ class SegmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
         """Stores a segment durably, if it has the signature of the log's writer."""
+
+    @_abc_1.abstractmethod
+    def ReadSegments(
+        self,
+        request: _steps_pb2.ReadSegmentsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_steps_pb2.ReadSegmentsResponse, _abc.Awaitable[_steps_pb2.ReadSegmentsResponse]]:
+        """Reads parts of the segments of a log, for a node that has a ticket."""
 
 def add_SegmentServiceServicer_to_server(servicer: SegmentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
