@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from prism_client.aio.models import FileInfo as FileInfo
     from prism_client.aio.models import HistoryInfo as HistoryInfo
     from prism_client.aio.models import ImageInfo as ImageInfo
+    from prism_client.aio.models import ProtectionLag as ProtectionLag
     from prism_client.aio.models import RecordingInfo as RecordingInfo
     from prism_client.aio.models import RegionInfo as RegionInfo
     from prism_client.aio.models import SandboxInfo as SandboxInfo
@@ -93,7 +94,8 @@ _MODULES = {
     "prism_client.aio.files": "AsyncFiles",
     "prism_client.aio.models": (
         "ConnectionInfo ConnectionLog ExecInfo FileEvent FileInfo HistoryInfo ImageInfo "
-        "RecordingInfo RegionInfo SandboxInfo SecretInfo SnapshotInfo VolumeInfo WarmedImage"
+        "ProtectionLag RecordingInfo RegionInfo SandboxInfo SecretInfo SnapshotInfo VolumeInfo "
+        "WarmedImage"
     ),
     "prism_client.aio.results": (
         "DataUnavailableError ExecError ExecTimeoutError Output Result Usage"

@@ -25,7 +25,7 @@ _CLUSTER_FAULTS: Final = frozenset(
     {
         "PREEMPTED", "NODE_DRAINED", "NODE_LOST", "NODE_FORGOT", "NODE_REBOOTED", "LEASE_EXPIRED",
         "NODE_MEMORY_PRESSURE", "NODE_DISK_PRESSURE", "PROCESS_LOST", "FILES_LOST", "NOT_ASSIGNED",
-        DATA_UNAVAILABLE, IMAGE_FORGED,
+        "HISTORY_UNREACHABLE", "HISTORY_LOST", DATA_UNAVAILABLE, IMAGE_FORGED,
     }
 )  # fmt: skip
 #: A STOPPING sandbox with one of these reasons starts again by itself.
@@ -70,6 +70,8 @@ class Condition:
     @property
     def advice(self) -> str:
         """The cause and the next step, for users; empty if the state needs no explanation."""
+        if self.cause == "HISTORY_UNREACHABLE" and self.retry == REPEAT:
+            return f"{self.cause}: the sandbox comes back when its history can be read again"
         if self.cause in _CLUSTER_FAULTS and self.retry == REPEAT:
             return f"{self.cause}: the sandbox comes back by itself, so try again"
         if self.cause in _CLUSTER_FAULTS:

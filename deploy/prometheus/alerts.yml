@@ -114,3 +114,10 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Snapshots or images do not reach the object store. The log of the leader says why."
+
+      - alert: PrismHistoryProtectionLags
+        expr: max(prism_history_lag_seconds) > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Steps of histories have no second replica, and would be lost with their node. prismctl info says why."

@@ -163,3 +163,18 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Snapshots or images do not reach the object store. The log of the leader says why.
+
+  - name: Steps wait briefly for a replica, and later for ten minutes
+    interval: 1m
+    input_series:
+      - {series: 'prism_history_lag_seconds{instance="n1"}', values: '0 30 90 0x6 30+60x10 0x10'}
+      - {series: 'prism_history_lag_seconds{instance="n2"}', values: '0x30'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: PrismHistoryProtectionLags}
+      - eval_time: 14m
+        alertname: PrismHistoryProtectionLags
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: Steps of histories have no second replica, and would be lost with their node. prismctl info says why.
+      - {eval_time: 22m, alertname: PrismHistoryProtectionLags}

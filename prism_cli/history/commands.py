@@ -15,6 +15,7 @@ from prism_cli.command import command
 from prism_cli.history import views
 from prism_cli.option_kinds import time_option
 from prism_cli.sandbox import options
+from prism_cli.sandbox.protection import describe_lag, list_warnings
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal.errors import CliError, fail_if_any, print_message
 from prism_cli.terminal.output import (
@@ -98,6 +99,9 @@ def steps(
         sys.stdout.flush()
         for line in views.legend(listed_steps):
             print_message(line)
+        # `_read_steps` has already printed the history's warning.
+        if history.protection_lag.reason not in ("", history.warning):
+            print_message(f"protection {describe_lag(history.protection_lag)}")
 
 
 def _get(client: Client, name: str) -> pb.History:
@@ -183,6 +187,10 @@ def ls(settings: Settings, label: options.Selector = None) -> None:
         lambda history: history.sandbox_id,
         empty=f"no history {hint}",
     )
+    if settings.format is Format.TABLE:
+        sys.stdout.flush()
+        for line in list_warnings(histories):
+            print_message(line)
 
 
 @command("info", examples=["prismctl history info rollout-7"])

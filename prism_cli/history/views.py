@@ -8,6 +8,7 @@ from typing import Final
 
 from prism.history.v1 import history_pb2 as pb
 
+from prism_cli.sandbox.protection import describe_protection
 from prism_cli.signals import signal_name
 from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_duration
@@ -47,6 +48,7 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
     """Return the lines of `history info` as titles and texts."""
     expires = history.HasField("expire_time")
     return [
+        *([("Warning", f"the numbers may be too low: {history.warning}")] * bool(history.warning)),
         ("Sandbox", f"{history.sandbox_name} ({history.sandbox_id})"),
         ("Image", history.image or "host"),
         *titled_lines("Labels", _labels(history)),
@@ -55,7 +57,7 @@ def history_facts(history: pb.History) -> list[tuple[str, str]]:
         ("Last exit", _last_status(history) or "-"),
         ("Gaps", str(history.gaps)),
         ("Size", format_bytes(history.data_bytes)),
-        ("Replicated", "yes" if history.is_replicated else "no"),
+        ("Protection", describe_protection(history)),
         ("Created", format_time(history.create_time)),
         ("Updated", format_time(history.update_time)),
         (

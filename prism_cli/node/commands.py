@@ -23,7 +23,7 @@ from prism_cli.node.draining import (
 )
 from prism_cli.node.views import (
     COLUMNS,
-    SHORTAGE_COLUMN,
+    PROBLEM_COLUMN,
     TOP_COLUMNS,
     ask_all,
     health_facts,
@@ -69,7 +69,7 @@ def ls(settings: Settings) -> None:
     write_list(
         settings.format,
         nodes,
-        (*COLUMNS, SHORTAGE_COLUMN) if any(node.shortage for node in nodes) else COLUMNS,
+        (*COLUMNS, PROBLEM_COLUMN) if any(map(PROBLEM_COLUMN.value, nodes)) else COLUMNS,
         lambda node: str(node.name),
         empty="there are no nodes; to add one, start prism-agent (see prism-agent --help)",
         by_name=True,

@@ -8,6 +8,7 @@ import grpc
 from prism.node.v1 import node_pb2 as pb
 
 from prism_cli.node.draining import being_copied
+from prism_cli.sandbox.protection import describe_lag
 from prism_cli.sandbox.views import runtime_name
 from prism_cli.terminal.output import Column, format_age, format_time, titled_lines
 from prism_cli.terminal.quantities import format_bytes, format_cpu
@@ -63,6 +64,13 @@ def _runtimes(node: pb.Node) -> str:
     return ", ".join(runtime_name(one.name) for one in node.runtimes if one.ready) or "none ready"
 
 
+def _problems(node: pb.Node) -> str:
+    problems = [f"takes no new sandboxes: it {node.shortage}"] if node.shortage else []
+    if node.HasField("protection_lag"):
+        problems.append(f"protection lags by {format_age(node.protection_lag.since_time)}")
+    return "; ".join(problems)
+
+
 COLUMNS: Final = (
     Column("NAME", lambda node: node.name),
     Column("STATE", state_of),
@@ -75,10 +83,8 @@ COLUMNS: Final = (
     Column("SEEN", lambda node: format_age(node.last_seen_time)),
     Column("VERSION", lambda node: node.version, is_minor=True),
 )
-#: This column is shown only if a node has a shortage.
-SHORTAGE_COLUMN: Final = Column(
-    "PROBLEM", lambda node: f"takes no new sandboxes: it {node.shortage}" if node.shortage else ""
-)
+#: This column is shown only if a node has a problem.
+PROBLEM_COLUMN: Final = Column("PROBLEM", _problems)
 
 
 def info_rows(node: pb.Node) -> list[tuple[str, str]]:
@@ -115,6 +121,8 @@ def info_rows(node: pb.Node) -> list[tuple[str, str]]:
             lines.append(("", f"  can: {', '.join(one.capabilities)}"))
     if node.HasField("egress"):
         lines.append(("Networks", "ready" if node.egress.ready else f"none: {node.egress.message}"))
+    if node.HasField("protection_lag"):
+        lines.append(("Protection", describe_lag(node.protection_lag)))
     lines += titled_lines("Only copy of", node.only_copies)
     lines += titled_lines("Cannot move", node.staying)
     lines += titled_lines("Moving", [being_copied(node.moving)] if node.moving else [])

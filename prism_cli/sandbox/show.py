@@ -3,23 +3,34 @@
 from typing import Annotated, Final, Literal
 
 import typer
+from prism.history.v1 import history_pb2
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_cli.calls import call
 from prism_cli.command import command
 from prism_cli.option_kinds import node_option
 from prism_cli.sandbox.options import AllRegions, Name, Selector, Stale
+from prism_cli.sandbox.protection import describe_protection
 from prism_cli.sandbox.views import consistency, info_rows
 from prism_cli.settings import Format, Settings
 from prism_cli.terminal import quantities
-from prism_cli.terminal.output import Column, write_details, write_lines, write_one, write_table
+from prism_cli.terminal.output import (
+    Column,
+    message_to_dict,
+    write_details,
+    write_lines,
+    write_one,
+    write_table,
+)
 from prism_client.enums import state_name
 from prism_client.sync.client import Client
-from prism_contract.errors import PrismError
+from prism_contract.errors import DeadlineError, PrismError
 
 STATES: Final = [
     name.removeprefix("SANDBOX_STATE_") for name in sandbox_pb2.SandboxState.keys()[1:]
 ]
+#: A healthy node reports a history in milliseconds, and `info` must not wait for a silent node.
+_HISTORY_TIMEOUT_S: Final = 2.0
 
 
 def _complete_state(incomplete: str) -> list[str]:
@@ -94,7 +105,8 @@ def ls(
 def info(settings: Settings, name: Name, stale: Stale = False) -> None:
     """Show a sandbox with its state, node, limits and usage.
 
-    For a pending sandbox, this also shows why nodes refuse it. NAME can be a name, an id, or a
+    For a pending sandbox, this also shows why nodes refuse it. For a sandbox with a history, it
+    shows how many steps would be lost with the node, and why. NAME can be a name, an id, or a
     unique prefix of either.
     """
     with Client(settings.client_config()) as client:
@@ -103,8 +115,13 @@ def info(settings: Settings, name: Name, stale: Stale = False) -> None:
         )
         sandbox = client.call(lambda stubs: stubs.sandboxes.GetSandbox, request)
         main = _find_main(client, sandbox) if settings.format is Format.TABLE else None
-    lines = info_rows(sandbox, main)
-    write_details(settings.format, sandbox, sandbox.name, lines)
+        history = None if settings.format is Format.NAME else _find_history(client, sandbox)
+    lines = info_rows(sandbox, main, describe_protection(history) if history else "")
+    data = message_to_dict(sandbox) | {"history": None}
+    if history:
+        fields = message_to_dict(history)
+        data["history"] = {it: fields[it] for it in ("is_replicated", "protection_lag", "warning")}
+    write_details(settings.format, data, sandbox.name, lines)
 
 
 @command(
@@ -137,3 +154,17 @@ def _find_main(client: Client, sandbox: sandbox_pb2.Sandbox) -> sandbox_pb2.Exec
         return client.call(lambda stubs: stubs.sandboxes.GetExec, request)
     except PrismError:
         return None
+
+
+def _find_history(client: Client, sandbox: sandbox_pb2.Sandbox) -> history_pb2.History | None:
+    """Return the history of a sandbox, if it has begun. After an error, it has only a `warning`."""
+    if not (sandbox.spec.history.ToNanoseconds() and sandbox.generation):
+        return None
+    request = history_pb2.GetHistoryRequest(sandbox=sandbox.id)
+    try:
+        return client.call(lambda stubs: stubs.histories.GetHistory, request, _HISTORY_TIMEOUT_S)
+    except PrismError as error:
+        if error.reason != DeadlineError.reason:
+            return history_pb2.History(warning=error.message)
+        advice = f"to wait longer: prismctl history info {sandbox.name}"
+        return history_pb2.History(warning=f"no answer within {_HISTORY_TIMEOUT_S:g}s; {advice}")

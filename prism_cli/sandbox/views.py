@@ -117,12 +117,15 @@ def _describe_main(wanted: pb.StartCommand, main: pb.ExecInfo | None) -> str:
     return f"{status}: {shlex.join(main.argv)}"
 
 
-def info_rows(sandbox: pb.Sandbox, main: pb.ExecInfo | None = None) -> list[tuple[str, str]]:
+def info_rows(
+    sandbox: pb.Sandbox, main: pb.ExecInfo | None = None, protection: str = ""
+) -> list[tuple[str, str]]:
     """Return the lines of `sandbox info` as titles and texts. An empty title continues a list.
 
     Args:
         sandbox: The sandbox.
         main: The exec of the image's own command; None if it is not known.
+        protection: Whether its steps would survive the loss of its node; empty without a history.
     """
     spec = sandbox.spec
     lines = [("Name", sandbox.name), ("Id", sandbox.id), ("State", _describe_state(sandbox))]
@@ -171,6 +174,8 @@ def info_rows(sandbox: pb.Sandbox, main: pb.ExecInfo | None = None) -> list[tupl
         lines.append(("Restored", f"it has last gone back to step {sandbox.restored_step}"))
     if retention_s := spec.history.ToNanoseconds() / 1e9:
         lines.append(("History", f"kept for {format_duration(retention_s)} after it is removed"))
+    if protection:
+        lines.append(("Protection", protection))
     if spec.priority:
         names = {number: name for name, number in PRIORITIES.items()}
         lines.append(("Priority", names.get(spec.priority, str(spec.priority))))

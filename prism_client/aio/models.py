@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from google.protobuf.timestamp_pb2 import Timestamp
     from prism.history.v1 import history_pb2
     from prism.image.v1 import image_pb2
+    from prism.node.v1 import node_pb2
     from prism.recording.v1 import recording_pb2
     from prism.region.v1 import region_pb2
     from prism.secret.v1 import secret_pb2
@@ -269,6 +270,28 @@ class ConnectionLog:
 
 
 @dataclass(frozen=True)
+class ProtectionLag:
+    """The steps of a history that would be lost with their node now.
+
+    Attributes:
+        steps: The number of these steps. It is 0 if the number is unknown, or if only the image or
+            snapshot that the steps need has no second replica.
+        since_time: When the oldest of these steps ended; None if that is unknown.
+        reason: Why the steps have no second replica. Empty if the node is still sending them.
+    """
+
+    steps: int
+    since_time: datetime | None
+    reason: str
+
+    @classmethod
+    def from_proto(cls, lag: "node_pb2.ProtectionLag") -> "ProtectionLag":
+        """Return the description of a lag."""
+        since_time = to_datetime(lag.since_time) if lag.HasField("since_time") else None
+        return cls(steps=lag.steps, since_time=since_time, reason=lag.reason)
+
+
+@dataclass(frozen=True)
 class HistoryInfo:
     """The history of a sandbox, without its steps.
 
@@ -288,6 +311,8 @@ class HistoryInfo:
             snapshots.
         is_replicated: Whether the whole history is replicated, so that it survives the loss of a
             node.
+        protection_lag: Which steps are not replicated, and why; None if `is_replicated`.
+        warning: Why the numbers may be too low, such as an unreachable node. Otherwise empty.
     """
 
     sandbox_id: str
@@ -303,11 +328,13 @@ class HistoryInfo:
     gaps: int
     size_bytes: int
     is_replicated: bool
+    protection_lag: ProtectionLag | None
+    warning: str
 
     @classmethod
     def from_proto(cls, history: "history_pb2.History") -> "HistoryInfo":
         """Return the description of a history."""
-        expires = history.HasField("expire_time")
+        expires, lags = history.HasField("expire_time"), history.HasField("protection_lag")
         return cls(
             sandbox_id=history.sandbox_id,
             sandbox_name=history.sandbox_name,
@@ -322,6 +349,8 @@ class HistoryInfo:
             gaps=history.gaps,
             size_bytes=history.data_bytes,
             is_replicated=history.is_replicated,
+            protection_lag=ProtectionLag.from_proto(history.protection_lag) if lags else None,
+            warning=history.warning,
         )
 
 

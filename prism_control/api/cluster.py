@@ -18,6 +18,7 @@ from prism_contract.limits import AMOUNT_MAX
 from prism_control.api import validation
 from prism_control.api.context import wait_for_writes
 from prism_control.api.forward import Context, Forwarder, accept_missing, time_left_s
+from prism_control.api.histories.protection import cluster_warnings
 from prism_control.api.records import redundancy
 from prism_control.raft.types import Member, MemberId
 from prism_control.state.machine import Machine
@@ -86,7 +87,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.GetClusterRequest, context: Context
     ) -> cluster_pb2.Cluster:
         """Return the status of the cluster as this member sees it."""
-        status = self._view.cluster()
+        status = self._status()
         await self._warn_of_unreachable_regions(status, context)
         return status
 
@@ -101,7 +102,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         while True:
             async with watched.lock:
                 if time.monotonic() >= watched.due_s:
-                    status = self._view.cluster()
+                    status = self._status()
                     if status.leader_id not in ("", status.control_node_id):
                         await self._add_match_indexes(status, context)
                     await self._warn_of_unreachable_regions(status, context)
@@ -110,6 +111,13 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
                 sent_changes = watched.changes
                 yield watched.status
             await asyncio.sleep(watched.due_s - time.monotonic())
+
+    def _status(self) -> cluster_pb2.Cluster:
+        status = self._view.cluster()
+        if status.leader_id:  # only a leader keeps the lag up to date
+            now_ms = time.time_ns() // 1_000_000
+            status.warnings.extend(cluster_warnings(self._view.machine(), now_ms))
+        return status
 
     async def _warn_of_unreachable_regions(
         self, status: cluster_pb2.Cluster, context: Context

@@ -106,6 +106,8 @@ class LogKeeper:
                 if self._api.machine().histories.logs.rows:
                     await self._plan()
                     self._send_orders()
+                else:
+                    self._metrics.history_lag.set(0)
                 await asyncio.sleep(_PAUSE_S)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(_INTERVAL_S):
@@ -187,6 +189,8 @@ class LogKeeper:
             end_s = asyncio.get_running_loop().time() + _AVOIDED_S
             self._avoided.update(((log.id, it), end_s) for it in log.places if it in failed)
             problem = planner.obstacle(log) or next(iter(failed.values()), "its replica is slow")
+        elif len(log.holders) > 1:  # if the other holders are lost, even sent steps are not safe
+            problem = planner.obstacle(log)
         if log.writer in planner.roles.sources and not log.is_complete:
             since_ms = (log.lag_since_ms or max(1, now_ms - status.lag_ms)) * bool(problem)
             log = replace(log, problem=sanitize_agent_text(problem, 300), lag_since_ms=since_ms)

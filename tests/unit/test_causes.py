@@ -7,6 +7,7 @@ from prism_agent.sandboxes.memory_pressure import NODE_MEMORY_PRESSURE
 from prism_contract.causes import Condition
 from prism_contract.errors import WrongStateError
 from prism_contract.rpc.status import RemoteError, to_status
+from prism_control.state.history_handlers import HISTORY_LOST, HISTORY_UNREACHABLE
 from prism_control.state.model import LEASE_EXPIRED, NODE_DRAINED, PREEMPTED
 from prism_control.state.report_handlers import NODE_FORGOT
 
@@ -17,6 +18,8 @@ from prism_control.state.report_handlers import NODE_FORGOT
         ("STOPPING", PREEMPTED, "repeat"),
         ("STOPPING", NODE_DRAINED, "repeat"),
         ("PENDING", LEASE_EXPIRED, "repeat"),
+        ("SCHEDULED", HISTORY_UNREACHABLE, "repeat"),
+        ("FAILED", HISTORY_LOST, "recreate"),
         ("DELETING", NODE_DRAINED, "recreate"),
         ("STOPPED", NODE_MEMORY_PRESSURE, "recreate"),
         ("STOPPED", NODE_DISK_PRESSURE, "recreate"),

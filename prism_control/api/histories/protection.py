@@ -21,6 +21,7 @@ from prism_control.api.waiter import DEADLINE_MARGIN_S, SandboxWaiter, gone_erro
 from prism_control.encoding.rows import timestamp
 from prism_control.scheduler.logs import LogPlanner
 from prism_control.state.histories import HistoryRow, Stream
+from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.logs import LogRow
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
@@ -151,6 +152,12 @@ def _describe_single_copy(machine: Machine, history: HistoryRow) -> str:
     return ""
 
 
+def _describe_silent_holder(machine: Machine, log: LogRow) -> str:
+    nodes = filter(None, map(machine.node, log.holders))
+    silent = (it for it in nodes if it.state is not NodeState.READY)
+    return next((f"node {it.name} does not answer" for it in silent), "")
+
+
 def lag_of_history(
     machine: Machine, history: HistoryRow, summaries: Mapping[Stream, steps_pb2.StreamSummary]
 ) -> node_pb2.ProtectionLag | None:
@@ -164,7 +171,7 @@ def lag_of_history(
             reasons.append(obstacle or log.problem or "a new replica is being made")
         elif summary.unsent_steps:
             steps += summary.unsent_steps
-            reasons.append(log.problem)
+            reasons.append(log.problem or _describe_silent_holder(machine, log))
         since_ms += filter(None, [summary.unsent_ms])
         if stream is history.streams[-1] and history.is_open:
             reasons.append(summary.problem)
@@ -183,6 +190,31 @@ def lag_of_node(machine: Machine, node_id: str) -> node_pb2.ProtectionLag | None
     if (log := min(lagging, key=lambda it: it.lag_since_ms, default=None)) is None:
         return None
     return node_pb2.ProtectionLag(since_time=timestamp(log.lag_since_ms), reason=log.problem)
+
+
+def cluster_warnings(machine: Machine, now_ms: int) -> list[str]:
+    """Return a warning for the longest lag, and one for sandboxes that cannot read their history.
+
+    All projects can read the warnings, so they name no sandbox.
+    """
+    logs, warnings = machine.histories.logs, []
+    lagging = [logs.rows[it] for it in logs.lagging if machine.node(logs.rows[it].writer)]
+    if log := min(lagging, key=lambda it: (it.lag_since_ms, it.id), default=None):
+        lag_s = max(0, now_ms - log.lag_since_ms) // 1000
+        age = f"{lag_s} s" if lag_s < 60 else f"{lag_s // 60} min"
+        others = len({it.writer for it in lagging}) - 1
+        name = machine.find_node(log.writer).name + f" (and {others} more)" * bool(others)
+        warnings.append(
+            f"the protection of histories lags by {age} on node {name}, so steps would be lost "
+            f"with that node: {log.problem}"
+        )
+    awaited = filter(None, map(machine.sandbox_by_id, machine.histories.awaited))
+    if count := sum(it.reason == HISTORY_UNREACHABLE for it in awaited):
+        subject = "1 sandbox waits" if count == 1 else f"{count} sandboxes wait"
+        warnings.append(
+            f"{subject} for a history that cannot be read: see `prismctl ls --state scheduled`"
+        )
+    return warnings
 
 
 def _not_replicated(row: SandboxRow, why: str) -> WrongStateError:

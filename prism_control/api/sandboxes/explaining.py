@@ -8,6 +8,7 @@ from prism_contract.causes import DATA_UNAVAILABLE, REQUESTED
 from prism_control.api.records import holders
 from prism_control.api.waiter import condition_of
 from prism_control.scheduler.views import NodeView, Shape, queue_entry, shape_of, shape_of_stopped
+from prism_control.state.history_handlers import HISTORY_UNREACHABLE
 from prism_control.state.machine import Machine
 from prism_control.state.model import (
     NO_SUITABLE_NODE,
@@ -52,6 +53,8 @@ def explain(machine: Machine, row: SandboxRow) -> list[str]:
 
 def _explain_cause(row: SandboxRow) -> Iterator[str]:
     if row.state in _ACTIVE_STATES:
+        if row.reason == HISTORY_UNREACHABLE:
+            yield _sentence(row.message)
         if row.reason == DATA_UNAVAILABLE:
             yield _sentence(row.message)
             yield (

@@ -31,15 +31,15 @@ const REPORT_MS = 5000;
 const REPORT_MS_PER_NODE = 100;
 
 /**
- * Returns `total`, `used` and `shortage` of each node, by its id. The watch lacks these fields, because
- * any control node can serve it, and only the leader knows them.
+ * Returns `total`, `used`, `shortage` and `protectionLag` of each node, by its id. The watch does not report
+ * changes of these fields: any control node can serve it, and only the leader measures them.
  */
-function useReports(): Map<string, Pick<Node, "total" | "used" | "shortage">> {
+function useReports(): Map<string, Pick<Node, "total" | "used" | "shortage" | "protectionLag">> {
   const { data, reload } = useData(
     (signal) => getAll<{ nodes?: Node[] }>("/v1/nodes", "nodes", signal), "reports",
   );
   useInterval(reload, Math.max(REPORT_MS, REPORT_MS_PER_NODE * (data?.nodes?.length ?? 0)));
-  return new Map((data?.nodes ?? []).map(({ id, total, used, shortage }) => [id, { total, used, shortage }]));
+  return new Map((data?.nodes ?? []).map(({ id, total, used, shortage, protectionLag }) => [id, { total, used, shortage, protectionLag }]));
 }
 
 /** Returns all nodes in the order of their names. */

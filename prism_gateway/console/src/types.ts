@@ -122,6 +122,15 @@ export interface Node {
   used?: Amounts;
   /** Why the node takes no new sandboxes now. */
   shortage?: string;
+  protectionLag?: ProtectionLag;
+}
+
+/** The steps of histories that would be lost with their node now. */
+export interface ProtectionLag {
+  steps?: number;
+  sinceTime?: string;
+  /** Empty if the node is still sending the steps, which is normal. */
+  reason?: string;
 }
 
 export interface ControlNode {

@@ -1,7 +1,7 @@
 // Reads histories and their steps from the REST API.
 import { get, encodeSegment, type Query } from "../api";
 import { labelQuery } from "../labels";
-import type { ExecInfo, Labels } from "../types";
+import type { ExecInfo, Labels, ProtectionLag } from "../types";
 
 export interface History {
   sandboxId: string;
@@ -18,6 +18,9 @@ export interface History {
   gaps?: number;
   lastExitCode?: number;
   dataBytes?: number;
+  protectionLag?: ProtectionLag;
+  /** Why the numbers may be too low. */
+  warning?: string;
 }
 
 /** All strings of a step are untrusted: programs in the sandbox control them. */

@@ -8,6 +8,7 @@ import { type Route, replaceRoute, useData } from "../state";
 import { Empty, Heading, Loading, Problem, TextFilter } from "../ui";
 import { type History, numberOf, readSteps, secondsOf, type Step } from "./data";
 import { Export } from "./export";
+import { ProtectionWarning } from "./protection";
 import { FullRow, StepRow, StepTable } from "./step";
 import { elapsed, resultOf } from "./texts";
 
@@ -69,6 +70,7 @@ export function Timeline({ route }: { route: Route }) {
       <Facts history={history} />
       {error && <Problem error={error} retry={reload} />}
       {warning && <Problem error={new Error(`The last steps may be missing: ${escapeControls(warning)}`)} retry={reload} />}
+      <ProtectionWarning sandboxId={history.sandboxId} shown={error?.message ?? warning} />
       {!search && steps.length > 1 && (
         <section class="graphs">
           <Bars title="Time" steps={steps} value={secondsOf} format={elapsed} address={address} />

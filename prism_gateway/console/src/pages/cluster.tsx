@@ -3,6 +3,7 @@ import { useEffect, useRef, useState } from "preact/hooks";
 import { get, link, post } from "../api";
 import { useCluster, useNodes } from "../cluster";
 import { ago, bytes, cores, count, plural, until } from "../format";
+import { describeLag } from "../history/protection";
 import { attempt, notify } from "../notices";
 import { Regions, useRegions } from "../regions";
 import { useRole } from "../roles";
@@ -135,6 +136,7 @@ function Nodes({ nodes }: { nodes: Node[] }) {
             {node.state !== "NODE_STATE_READY" && <UnreachableNode node={node} />}
             {node.drainTime && <Drain node={node} until={node.drainTime} />}
             {node.cordoned && !node.drainTime && <p class="note">Accepts no new sandboxes.</p>}
+            {node.protectionLag && <p class="note">{describeLag(node.protectionLag)}</p>}
             {broken && <p class="note">Cannot run sandboxes: {node.runtimes?.[0].message}</p>}
           </article>
         );

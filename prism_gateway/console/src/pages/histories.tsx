@@ -4,6 +4,7 @@ import { get, link } from "../api";
 import { ago, bytes, count, dateTime, plural } from "../format";
 import { hasFailed, type History, readHistories, type Selection } from "../history/data";
 import { Export } from "../history/export";
+import { describeLag } from "../history/protection";
 import { Search } from "../history/search";
 import { Timeline } from "../history/timeline";
 import { isSelector, labelQuery, userLabels } from "../labels";
@@ -177,7 +178,7 @@ function Sandboxes({ selection }: { selection: Selection }) {
 }
 
 function Row({ history }: { history: History }) {
-  const { lastExitCode } = history;
+  const { lastExitCode, protectionLag, warning } = history;
   return (
     <tr>
       <td>
@@ -185,6 +186,9 @@ function Row({ history }: { history: History }) {
         <span class="labels">
           {!history.expireTime && <span class="label live">not deleted</span>}
           {!!history.gaps && <span class="label warn">{plural(history.gaps, "gap")}</span>}
+          {warning
+            ? <span class="label warn" title={warning}>steps may be missing</span>
+            : protectionLag?.reason && <span class="label warn" title={describeLag(protectionLag)}>protection lags</span>}
           {userLabels(history.labels).slice(0, 3).map((pair) => <span class="label" key={pair[0]}>{pair.join("=")}</span>)}
         </span>
       </td>

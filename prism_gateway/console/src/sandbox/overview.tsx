@@ -1,6 +1,7 @@
 // The overview tab of a sandbox.
 import { useState } from "preact/hooks";
 import { ago, bytes, cores, count, dateTime, PRIORITIES, shortImage, until, enumLabel } from "../format";
+import { ProtectionWarning } from "../history/protection";
 import { userLabels, publicPorts } from "../labels";
 import { useRole } from "../roles";
 import type { Sandbox } from "../types";
@@ -86,6 +87,7 @@ export function Overview({ sandbox, samples }: { sandbox: Sandbox; samples: Samp
   const mayUse = useRole("USER");
   const state = sandbox.state.replace("SANDBOX_STATE_", "");
   const isAlive = state === "READY" || state === "PAUSED";
+  const hasSteps = parseFloat(sandbox.spec?.history ?? "") > 0 && !!sandbox.generation;
   return (
     <>
       {state === "PENDING" && <Waiting sandbox={sandbox} />}
@@ -95,6 +97,7 @@ export function Overview({ sandbox, samples }: { sandbox: Sandbox; samples: Samp
           {state === "LOST" && <p class="quiet">{whyNotRunning(sandbox)}</p>}
         </div>
       )}
+      {hasSteps && <ProtectionWarning sandboxId={sandbox.id} shown={sandbox.message} />}
       {isAlive && <Usage sandbox={sandbox} samples={samples} />}
       <div class="columns">
         <Facts sandbox={sandbox} />

@@ -1,0 +1,83 @@
+"""Users see how far the protection of histories lags, and why."""
+
+import json
+import re
+from pathlib import Path
+
+from tests.integration.harness import wait_for
+from tests.integration.test_catalogue import _SHORT_LEASE, pytestmark, start  # noqa: F401
+
+#: For control nodes: a lag is reported after two seconds.
+_QUICK_REPORTS = """
+from prism_control.node import log_keeper
+log_keeper._LAG_MS_MAX, log_keeper._POLL_S = 2000, 0.5
+"""
+METRIC = "prism_history_lag_seconds"
+
+
+async def test_a_cordon_of_the_only_other_node_is_shown_until_it_ends(tmp_path: Path) -> None:
+    async with start(tmp_path, "one", "two", size=2, control_prelude=_QUICK_REPORTS) as cluster:
+        cluster.run("node cordon two")
+        sandbox = await cluster.prism.create(name="web", on_node_loss="restore")
+        await sandbox.exec("touch a")
+        lag = (await cluster.prism.histories.get("web")).protection_lag
+        assert lag is not None
+        assert (lag.steps, bool(lag.since_time), "two is cordoned" in lag.reason) == (2, True, True)
+        for line in ("sandbox info web", "history info web", "history web", "history ls"):
+            assert re.search(r"lags by 2 steps and \d+[sm]: .*two is cordoned", cluster.run(line))
+        shown = json.loads(cluster.run("sandbox info web -o json"))
+        assert shown["history"]["protection_lag"]["reason"] == lag.reason
+        wait_for("the metric", lambda: cluster.leader.metric(METRIC) > 0)
+        for line in ("info", "node info one"):
+            assert re.search(r"lags by \d+.*two is cordoned", cluster.run(line))
+        assert "protection lags by" in cluster.run("node ls")
+
+        cluster.run("node uncordon two")
+        wait_for("no warning", lambda: not cluster.control.cluster().warnings)
+        await sandbox.sync()
+        assert "all steps have a second replica" in cluster.run("sandbox info web")
+        assert (await cluster.prism.histories.get("web")).protection_lag is None
+        wait_for("the metric is 0", lambda: cluster.leader.metric(METRIC) == 0)
+
+        await cluster.agents["two"].kill()
+        await sandbox.exec("touch b")
+        for line in ("info", "sandbox info web"):
+            wait_for("a warning", lambda: cluster.control.cluster().warnings)
+            assert re.search(r"lags by .*: .*two", cluster.run(line))
+
+
+async def test_a_sandbox_says_that_its_history_is_unreachable_and_then_lost(
+    tmp_path: Path, slack: int
+) -> None:
+    lease = _SHORT_LEASE.format(seconds=4 * slack)
+    async with start(tmp_path, "one", "two", control_prelude=lease) as cluster:
+        cluster.run("node cordon two")
+        sandbox = await cluster.prism.create(name="web", on_node_loss="restore")
+        await sandbox.exec("touch a")
+        # A sandbox that is lost before the leader knows of its start does not wait for its steps.
+        wait_for("it is ready", lambda: "READY" in cluster.run("ls"))
+        await cluster.agents["one"].kill()
+        cluster.run("node uncordon two")
+        wait_for("it waits", lambda: "HISTORY_UNREACHABLE" in cluster.run("ls"))
+        assert "1 sandbox waits for a history" in cluster.run("info")
+        for line in ("sandbox info web", "sandbox explain web", "history ls"):
+            assert "on node one, which is LOST" in cluster.run(line)
+        assert "on node one" in (await cluster.prism.histories.get("web")).warning
+
+        cluster.run("node rm one --force")
+        wait_for("it fails", lambda: "HISTORY_LOST" in cluster.run("ls"))
+        assert "try again in a new sandbox" in cluster.run("sandbox explain web")
+        assert "Warning" not in cluster.run("info")
+
+
+async def test_the_loss_of_the_only_replica_is_shown_without_a_new_step(
+    tmp_path: Path, slack: int
+) -> None:
+    prelude = _QUICK_REPORTS + _SHORT_LEASE.format(seconds=4 * slack)
+    async with start(tmp_path, "one", "two", control_prelude=prelude) as cluster:
+        sandbox = await cluster.prism.create(history="1h", node_selector={"n": "one"})
+        await sandbox.sync()
+        await cluster.agents["two"].kill()
+        wait_for("a warning", lambda: "two is LOST" in cluster.run("info"))
+        await cluster.agents["two"].start()
+        wait_for("no warning", lambda: not cluster.control.cluster().warnings)
