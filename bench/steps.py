@@ -16,6 +16,7 @@ import os
 import re
 import shutil
 import socket
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -24,7 +25,7 @@ import urllib.request
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
 
 import boto3
 import psutil
@@ -36,7 +37,7 @@ from bench.compare import checkout
 from bench.faults import processor_s
 from prism_cli.bench.figures import latencies_ms
 from prism_cli.bench.report import describe, format_figure
-from prism_client import AsyncSandbox
+from prism_client import AsyncSandbox, Prism
 from prism_client.sync.event_loop import run
 from tests.integration import harness
 from tests.integration.agent.process import AgentProcess
@@ -50,6 +51,11 @@ _NODES: Final = ("first", "second")
 _INTERVAL_S: Final = 3.0
 #: Plain sandboxes come first, because histories cause work after their sandboxes are deleted.
 _MODES: Final = {"plain": {"history": 0}, "restore": {"history": "1h", "on_node_loss": "restore"}}
+#: What a sandbox does before its steps are read: nothing, or write 2,000 files with 20 MB.
+_WORK: Final = {
+    "small": "true",
+    "large": "for n in $(seq 20); do mkdir $n; base64 /dev/urandom | head -c 1MB | split -b 10kB - $n/; done",  # noqa: E501
+}
 
 
 class _Store(NamedTuple):
@@ -161,7 +167,41 @@ def _measure_commands(
     return figures
 
 
-def _measure(directory: Path, count: int, turns: int, has_store: bool) -> dict[str, Figures]:
+def _measure_reads(prism: Prism, options: dict[str, Any], work: str) -> Figures:
+    """Return the median times of a diff, a fork and a restore of small steps after some work."""
+    times_ms = defaultdict[str, list[float]](list)
+
+    @contextlib.contextmanager
+    def timed(name: str) -> Iterator[None]:
+        began_s = time.monotonic()
+        yield
+        times_ms[f"{name}_ms"].append(1e3 * (time.monotonic() - began_s))
+
+    for _ in range(3):
+        with prism.create(**options, **_MODES["restore"]) as sandbox:
+            sandbox.exec(work, check=True)
+            for number in range(12):
+                sandbox.exec(f"echo {number} >log", check=True)
+            sandbox.sync()
+            steps = [*enumerate(sandbox.history()[2:])]
+            for number, step in steps[0::3]:
+                with timed("diff" if number else "first_diff"):
+                    assert step.diff().changed == ["/workspace/log"]
+            for number, step in steps[1::3]:
+                with timed("fork" if number > 1 else "first_fork"):
+                    fork = prism.create(snapshot=step.snapshot)
+                    assert fork.exec("cat log").stdout == f"{number}\n"
+                fork.sync()
+                fork.delete()
+            for number, step in reversed(steps[2::3]):
+                with timed("restore"):
+                    sandbox.restore(step.number)
+                    assert sandbox.exec("cat log").stdout == f"{number}\n"
+                sandbox.sync()
+    return {name: statistics.median(each) for name, each in times_ms.items()}
+
+
+def _measure(directory: Path, count: int, turns: int, has_store: bool, reads: bool) -> dict[str, Figures]:
     """Start a cluster, and return the figures of each mode."""
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(_seaweed(directory / "store")) if has_store else None
@@ -195,6 +235,9 @@ def _measure(directory: Path, count: int, turns: int, has_store: bool) -> dict[s
             return found.in_object_store if store else found.reachable > 1
 
         harness.wait_for("a replica of the snapshot", is_replicated)
+        if reads:
+            options = {**common, "node_selector": {"name": _NODES[0]}}
+            return {name: _measure_reads(target.prism, options, it) for name, it in _WORK.items()}
         results = {}
         for mode, options in _MODES.items():
             # Each node gets half. The scheduler would prefer the node that made the snapshot.
@@ -250,6 +293,7 @@ def main(
     count: Annotated[int, typer.Option(min=1, help="Number of sandboxes.")] = 150,
     seconds: Annotated[float, typer.Option(min=_INTERVAL_S, help="Duration of each mode.")] = 18,
     object_store: Annotated[bool, typer.Option(help="Use SeaweedFS: `weed` in PATH.")] = False,
+    reads: Annotated[bool, typer.Option(help="Time diffs, forks and restores instead.")] = False,
     against: Annotated[str, typer.Option(help="A commit, or the path of a built checkout.")] = "",
     rounds: Annotated[int, typer.Option(min=1, help="Measurements of each side.")] = 1,
     json_file: Annotated[Path | None, typer.Option("--json", help="Gets all figures.")] = None,
@@ -258,7 +302,7 @@ def main(
     """Compare commands in plain and in restorable sandboxes, also by turns with another commit."""
     if measure_in:
         gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
-        print(json.dumps(_measure(measure_in, count, round(seconds / _INTERVAL_S), object_store)))
+        print(json.dumps(_measure(measure_in, count, round(seconds / _INTERVAL_S), object_store, reads)))
         return
     if os.geteuid():
         sys.exit("bench.steps: snapshots need root; run it with sudo")

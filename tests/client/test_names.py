@@ -44,7 +44,7 @@ OTHER_NOUN = {
     "control-node transfer-leader": "TransferLeadership",
 }
 #: Groups of commands that stand for no resource of the API.
-TOOLS = {"ssh", "cert", "invite"}
+TOOLS = {"bench", "ssh", "cert", "invite"}
 #: What the SDK does with the stream of an exec.
 STREAM_METHODS = {"lines", "wait", "communicate", "write", "close_stdin", "resize", "disconnect"}
 

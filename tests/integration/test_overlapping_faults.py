@@ -171,7 +171,7 @@ async def test_a_recovery_waits_for_its_replicas_and_says_so(
         await lab.lose(owner, *replicas)
         why = "the object store: it answers" if store else f"node {replicas[0]}, which is LOST"
         wait_for("it says why", lambda: why in lab.row(sandbox).message, timeout_s=60)
-        await asyncio.sleep(float(os.environ.get("PRISM_OUTAGE_S", "0")))
+        await asyncio.sleep(float(os.environ.get("PRISM_OUTAGE_S", "0")))  # the length of the fault
         assert lab.row(sandbox).reason == "HISTORY_UNREACHABLE"
         if store:
             store.fault = ""
