@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import inspect
@@ -16,7 +17,11 @@ from grpc import StatusCode
 from prism_contract.errors import PrismError
 from prism_contract.rpc.status import DETAILS_KEY, code_from_number, to_status
 from prism_control.api.agent_calls import encode, find_method
+from prism_daemon_base import caller
 from tests.sim.data.processes import Condition, Process, current, delay, running_loop
+
+#: A connection to a silent process breaks after this time.
+_KEEPALIVE_S = 10.0
 
 
 class _Call:
@@ -29,11 +34,12 @@ class _Call:
         decode: Callable[[bytes], Any],
         request: Any,
         timeout: float | None = None,
-        metadata: object = None,
+        metadata: Any = None,
     ) -> None:
         loop = self._loop = running_loop()
         self._method, self._decode = find_method(method), decode
         self._client, self._server = current.get(), loop.servers[address]
+        self._metadata = tuple(metadata or ())
         self._responses = deque[bytes]()
         self._news = Condition()
         self._status: tuple[StatusCode, str, Any] | None = None
@@ -54,7 +60,8 @@ class _Call:
         serve = getattr(server.services[method.containing_service.name], method.name)
         if method.client_streaming:
             request = stream(*[parse(encode(each)) async for each in request])
-        await delay()
+        await self._travel()
+        caller.metadata.set(self._metadata)
         status: tuple[Any, ...] = (StatusCode.OK,)
         try:
             answer = serve(request if method.client_streaming else parse(request), self)
@@ -65,12 +72,21 @@ class _Call:
             elif (response := await answer) is not None:
                 await self.write(response)
         except PrismError as error:
-            await delay()
+            await self._travel()
             sent = to_status(error)
             details = ((DETAILS_KEY, sent.SerializeToString()),)
             status = code_from_number(sent.code), sent.message, details
         self._task = None
         self._end(*status)
+
+    async def _travel(self) -> None:
+        """Wait for a message. It arrives late or never if one of the two ends is silent."""
+        await delay()
+        end_s = self._loop.time() + _KEEPALIVE_S
+        while self._client.is_silent or self._server.is_silent:
+            if self._loop.time() > end_s:
+                self._break()
+            await asyncio.sleep(0.25)
 
     def _break(self) -> None:
         self._end(StatusCode.UNAVAILABLE, "the connection broke")
@@ -95,7 +111,7 @@ class _Call:
     # ── for the server ──
 
     async def write(self, response: Any) -> None:
-        await delay()
+        await self._travel()
         if self._status is None:
             self._responses.append(encode(response))
             self._news.notify_all()
@@ -103,8 +119,8 @@ class _Call:
     def time_remaining(self) -> float | None:
         return None if self._timer is None else self._timer.when() - self._loop.time()
 
-    def invocation_metadata(self) -> tuple[()]:
-        return ()
+    def invocation_metadata(self) -> tuple[Any, ...]:
+        return self._metadata
 
     def auth_context(self) -> dict[str, Any]:
         return {}

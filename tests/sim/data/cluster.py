@@ -1,6 +1,7 @@
 """A simulated cluster as its clients see it: a leader, three nodes, and perhaps an object store."""
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from typing import Any
 
@@ -47,8 +48,8 @@ class SimCluster:
         self._changed = Notifier()
         #: The references that have rows, and those that have lost them.
         self._live, self.removed = set[str](), set[str]()
-        #: Called after each command, and with None when an agent has registered.
-        self.on_command: Callable[[Command | None], None] = lambda _: None
+        #: The time at which the last outage so far ends.
+        self.outages_end_s = 0.0
         self.bucket = Bucket()
         self.agents = {
             name: Agent(Node(name, self.bucket if number < nodes_with_store else None))
@@ -72,17 +73,18 @@ class SimCluster:
         self._live = live
         if back := live & self.removed:
             raise ViolationError(f"a removed object is back: {sorted(back)}")
-        self.on_command(command)
         self._changed.notify()
 
     async def wait(self, what: str, obstacle: Callable[[], object], every_s: float = 0) -> None:
         """Wait until there is no obstacle. Look after each command, or else regularly."""
-        try:
-            async with asyncio.timeout(_WAIT_S):
-                while obstacle():
+        loop = running_loop()
+        begin_s = loop.time()
+        while obstacle():
+            if loop.time() >= (end_s := max(begin_s, self.outages_end_s) + _WAIT_S):
+                raise ViolationError(f"{what}: {obstacle()}")
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout_at(end_s):
                     await (asyncio.sleep(every_s) if every_s else self._changed.wait())
-        except TimeoutError:
-            raise ViolationError(f"{what}: {obstacle()}") from None
 
     async def wait_for_sessions(self) -> None:
         agents = self.agents.values()
@@ -128,6 +130,12 @@ class SimCluster:
         )
         await call(_SANDBOXES.ForkSandbox, request)
 
+    async def restore(self, sandbox: str, snapshot: str) -> None:
+        request = sandbox_pb2.RestoreSandboxRequest(
+            sandbox=sandbox, snapshot=snapshot, request_id=generate_id("call")
+        )
+        await call(_SANDBOXES.RestoreSandbox, request)
+
     async def delete(self, sandbox: str) -> None:
         if self.machine.sandbox(sandbox) is not None:
             await delay()
@@ -142,12 +150,11 @@ class SimCluster:
             raise NodeUnreachableError("the agent does not run")
         return self.agents[row.node_name], row.id
 
-    async def wait_for_start(self, sandbox: str) -> None:
+    async def wait_for_start(self, sandbox: str, gives_up: Callable[[], bool] = bool) -> None:
         def starting() -> object:
             row = self.machine.sandbox(sandbox)
-            return (
-                row and (is_pending_or_starting(row) or is_recovering_from_history(row)) and sandbox
-            )
+            waits = row and (is_pending_or_starting(row) or is_recovering_from_history(row))
+            return waits and not gives_up() and f"{sandbox} is {row.state.name}: {row.message}"
 
         await self.wait("a start does not end", starting)
 
@@ -164,5 +171,5 @@ class SimCluster:
         return await agent.answer(reading)
 
 
-async def call(method: Any, request: object) -> Any:
-    return await call_agent(method(request, timeout=_WAIT_S), LEADER)
+async def call(method: Any, request: object, metadata: object = None) -> Any:
+    return await call_agent(method(request, timeout=_WAIT_S, metadata=metadata), LEADER)

@@ -8,15 +8,14 @@ from random import Random
 from prism_contract.errors import PrismError
 from prism_control.state import commands
 from prism_control.state.machine import Machine
-from prism_control.state.model import is_recovering_from_history
 from prism_control.state.saved_copies import DistrustCopies
 from prism_control.state.snapshot import encode_snapshot
 from tests.sim.data.clients import Clients, now_s
 from tests.sim.data.cluster import SimCluster
 from tests.sim.data.history_clients import HistoryClients
-from tests.sim.data.model import Span, ViolationError
+from tests.sim.data.model import Span
 from tests.sim.data.node import Agent, Node
-from tests.sim.data.processes import delay
+from tests.sim.data.processes import delay, running_loop
 from tests.sim.data.steps import Step
 
 #: A node counts as SUSPECT after this time without its agent.
@@ -45,16 +44,20 @@ class Faults:
         #: What a restored backup does not know: replicas by node and reference, and folders.
         self.unknown_replicas: set[tuple[str, str]] = set()
         self.unknown_folders: set[str] = set()
-        self.has_restored = False
+        self.has_restored = self.has_destroyed = False
 
     async def inject(self, step: Step) -> None:
         self._clients.counts[step.kind] += 1
         await getattr(self, step.kind)(step)
 
+    async def _stay_away(self, time_s: float) -> None:
+        self._cluster.outages_end_s = max(self._cluster.outages_end_s, now_s() + time_s)
+        await asyncio.sleep(time_s)
+
     async def store_fails(self, step: Step) -> None:
         with self._clients.fault():
             self._cluster.bucket.outages += 1
-            await asyncio.sleep(step.lasts_s)
+            await self._stay_away(step.lasts_s)
             self._cluster.bucket.outages -= 1
 
     # ── nodes ──
@@ -78,45 +81,78 @@ class Faults:
                 await asyncio.sleep(min(step.lasts_s, _SUSPECT_S))
                 if step.lasts_s > _SUSPECT_S:
                     await self._commit(commands.SuspectNode(agent.node.id, agent.incarnation, 0))
-                    await asyncio.sleep(step.lasts_s - _SUSPECT_S)
+                    await self._stay_away(step.lasts_s - _SUSPECT_S)
                 await self._start_agent(agent.node)
 
     async def lose(self, step: Step) -> None:
-        """Declare a node lost. Its agent may go on. Later it returns."""
-        cluster, faults = self._cluster, self._clients.model.faults
-        if step.version == 2:  # few losses would meet a save by chance
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(2):
-                    await cluster.wait("no save", lambda: not cluster.machine.catalogue.leases)
-        async with self._turns[name := self._histories.node_of(step)]:
-            with self._clients.fault():
-                agent, own = cluster.agents[name], faults[-1]
-                agent.is_cut_off = True
-                cluster.leader.disconnect(agent)
-                if step.version % 2:
-                    self._kill_agent(name)
-                failed = self._histories.lacking_promises()
-                await self._commit(commands.LoseNode(agent.node.id, agent.incarnation, 0))
+        """Lose the node of a sandbox with a history."""
+        await self.lose_node(step._replace(node=self._histories.node_of(step)))
 
-                def is_alone() -> bool:
-                    return sum(map(own.overlaps, faults)) == 1
+    async def lose_node(self, step: Step) -> None:
+        """Declare a node lost. Later it returns with its disk.
+
+        Its agent is killed, or is silent, or has only lost its session. Its sandboxes ignore the
+        end of their lease, so that only fencing protects their histories.
+        """
+        cluster, faults = self._cluster, self._clients.model.faults
+        async with self._turns[step.node]:
+            with self._clients.fault():
+                agent, own = cluster.agents[step.node], faults[-1]
+                agent.is_cut_off, agent.is_silent = True, step.version % 3 == 0
+                cluster.leader.disconnect(agent)
+                if step.version % 3 == 1:
+                    self._kill_agent(step.node)
+                await self._declare_lost(agent)
 
                 def recovering() -> object:
-                    rows = map(cluster.machine.sandbox, (it.name for it in self._histories.all))
-                    return is_alone() and [
-                        row.name for row in rows if row and is_recovering_from_history(row)
-                    ]
+                    return sum(map(own.overlaps, faults)) == 1 and self._histories.recovering()
 
-                await cluster.wait("a recovery needs the lost node", recovering, every_s=0.1)
-                if is_alone() and (now := self._histories.lacking_promises()) != failed:
-                    raise ViolationError(f"a recovery needs the lost node: {now}")
-                await asyncio.sleep(step.lasts_s)
+                if len(faults) == 1:
+                    await cluster.wait("a recovery needs the lost node", recovering, every_s=0.1)
+                await self._stay_away(step.lasts_s)
                 if agent.is_alive:
-                    agent.is_cut_off = False
+                    agent.is_cut_off = agent.is_silent = False
                     cluster.leader.connect(agent)
                     await cluster.wait("no session", lambda: not agent.leader)
                 else:
                     await self._start_agent(agent.node)
+
+    async def _declare_lost(self, agent: Agent) -> None:
+        self._histories.losses += 1
+        if suspect_s := running_loop().random.choice((0, 0, 0.1, 3)):
+            await self._commit(commands.SuspectNode(agent.node.id, agent.incarnation, 0))
+            await asyncio.sleep(suspect_s)
+        await self._commit(commands.LoseNode(agent.node.id, agent.incarnation, 0))
+
+    async def destroy(self, step: Step, *, has_notice: bool = False) -> None:
+        """Let a machine end with its disk. Two replicas survive that once, so it happens once."""
+        if self.has_destroyed:
+            return
+        self.has_destroyed = True
+        async with self._turns[name := self._histories.node_of(step)]:
+            with self._clients.fault():
+                node = self._cluster.agents[name].node
+                if has_notice:
+                    await self._commit(commands.DrainNode(node.id))
+                    await self._move_sandboxes(node)
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(step.lasts_s):
+                            await self._cluster.wait("no move", self._histories.recovering)
+                self._histories.give_up_unsynced()
+                await self._declare_lost(self._kill_agent(name))
+                await self._stay_away(step.lasts_s)
+                await self._commit(commands.RemoveNode(node.id, force=True))
+                await self._start_agent(Node(name, node.bucket))
+
+    async def evict(self, step: Step) -> None:
+        """Drain a spot machine. It ends before its sandboxes run elsewhere, or just then."""
+        await self.destroy(step, has_notice=True)
+
+    async def _move_sandboxes(self, node: Node) -> None:
+        rows = self._cluster.machine.sandboxes_on(node.id)
+        for row in rows:
+            self._clients.give_up(row.name)
+        await self._commit(commands.MoveSandboxes(node.id, tuple(row.id for row in rows)))
 
     async def drain(self, step: Step) -> None:
         """Drain a node. When the cluster says that nothing would be lost, destroy its disk."""
@@ -127,18 +163,12 @@ class Faults:
             names = [row.name for row in machine.sandboxes_on(node.id)]
             return names or machine.only_copies().on(machine.find_node(node.id))
 
-        async def move() -> None:
-            rows = cluster.machine.sandboxes_on(node.id)
-            for row in rows:
-                self._clients.give_up(row.name)
-            await self._commit(commands.MoveSandboxes(node.id, tuple(row.id for row in rows)))
-
         await self._commit(commands.DrainNode(node.id))
         await asyncio.sleep(step.lasts_s)
-        await move()
+        await self._move_sandboxes(node)
         async with self._turns[step.node]:
             if self._histories.losses:  # sandboxes that were LOST are back
-                await move()
+                await self._move_sandboxes(node)
             await cluster.wait("a drain does not end", left)
             with self._clients.fault():
                 self._kill_agent(step.node)

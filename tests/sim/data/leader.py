@@ -24,6 +24,7 @@ from prism_control.api.images.transfers import ImageTransferServicer
 from prism_control.api.projects.quota import StoredQuota
 from prism_control.api.sandboxes.forks import ForkHandler, check_fork
 from prism_control.api.sandboxes.requests import create_command
+from prism_control.api.sandboxes.restores import restore
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.driver.replica import Replica
@@ -85,7 +86,7 @@ class Leader(Process):
             SecretCipher(), copies_wanted=copies,
         )  # fmt: skip
         quota = StoredQuota(api)
-        table = CopyTable(api, quota, OtherRegions(api, pool))
+        table = self._copies = CopyTable(api, quota, OtherRegions(api, pool))
         transfers = ImageTransferServicer(api, table)
         self._forks = ForkHandler(api, SandboxWaiter(api), quota)
         self.services = {
@@ -108,6 +109,9 @@ class Leader(Process):
         check_fork(request)
         forward = self._api.forwarder.call
         return await forward(request, context, lambda it, _: self._forks.fork(it, context))
+
+    async def RestoreSandbox(self, request: pb.RestoreSandboxRequest, context: Any) -> Any:
+        return await restore(self._api, self._copies, request, context)
 
     # ── the log ──
 

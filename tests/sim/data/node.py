@@ -30,6 +30,7 @@ from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.mounts import MountedImages
+from prism_agent.sandboxes.pull import PullHandler
 from prism_contract.errors import (
     NodeUnreachableError,
     PrismError,
@@ -72,13 +73,16 @@ class Sandbox:
     disk: bytes = b""
     #: For its history.
     next_step: int = 0
+    start_count: int = 1
+    restored_start: int = 0
+    restore_failure: str = ""
     began_with_disk: bool = False
     is_ending: bool = False
     execs: list[Exec] = field(default_factory=list)
 
     @property
     def disk_key(self) -> str:
-        return f"{self.row.id}/{self.row.generation}"
+        return f"{self.row.id}/{self.row.generation}/{self.restored_start}"
 
     @property
     def wanted(self) -> Any:
@@ -251,12 +255,19 @@ class Agent(Process):
                     self._ends[key] = self.start(self._end(sandbox, is_deleted=is_over))
             elif sandbox.state is ObservedState.STARTING and key not in self._starts:
                 self._starts[key] = self.start(self._start(sandbox))
+            elif row.restore and row.start_count > sandbox.start_count and not must_end:
+                if key not in self._starts or self._starts[key].done():
+                    self._starts[key] = self.start(self._restore(sandbox, row))
 
     # ── sandboxes ──
 
     def _report(self, sandbox: Sandbox, state: ObservedState, *why: str) -> None:
         row = sandbox.row
-        sandbox.report = Report(row.id, row.generation, state, *why, image_digest=sandbox.image)
+        sandbox.report = Report(
+            row.id, row.generation, state, *why, image_digest=sandbox.image,
+            start_count=sandbox.start_count, restored_start=sandbox.restored_start,
+            restore_failure=sandbox.restore_failure,
+        )  # fmt: skip
         self.has_reports.set()
 
     async def _start(self, sandbox: Sandbox) -> None:
@@ -264,7 +275,11 @@ class Agent(Process):
         try:
             await fetch_mounts(self._mounted, sandbox)
             while (image := self._images.find(reference)) is None:
-                await self._images.pull(reference, lambda _: None)
+                handles = {"": SimpleNamespace(record=sandbox)}
+                puller = SimpleNamespace(
+                    _state=SimpleNamespace(handles=handles), _images=self._images
+                )
+                await PullHandler._pull_with_retries(puller, "", reference, lambda _: None)
                 await delay()
             sandbox.image, sandbox.layers = image.digest, image.layers
             sandbox.saved = tuple(each.blob for each in reversed(image.saved))
@@ -278,6 +293,22 @@ class Agent(Process):
             if sandbox.row.spec.history_ms:
                 self.recording.add(sandbox, is_new=True)
             self._report(sandbox, ObservedState.READY)
+
+    async def _restore(self, sandbox: Sandbox, row: SandboxRow) -> None:
+        """Replace the files of a sandbox. After a failure, it keeps its files."""
+        pin = row.restore.pin
+        try:
+            image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
+        except (PrismError, OSError) as error:
+            sandbox.start_count, sandbox.restore_failure = row.start_count, str(error)
+        else:
+            await self.recording.histories.find(row.id).is_idle.wait()
+            sandbox.start_count = sandbox.restored_start = row.start_count
+            sandbox.image, sandbox.layers = image.digest, image.layers
+            sandbox.saved = tuple(each.blob for each in reversed(image.saved))
+            sandbox.disk, sandbox.began_with_disk, sandbox.restore_failure = b"", False, ""
+            self.recording.add(sandbox, is_new=True)
+        self._report(sandbox, ObservedState.READY)
 
     async def _end(self, sandbox: Sandbox, *, is_deleted: bool) -> None:
         await self.recording.end(sandbox, is_deleted=is_deleted)

@@ -20,7 +20,7 @@ from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.object_store.folders import Record
 from tests.sim.data.clients import PULLED_FILE
 from tests.sim.data.disk import Blob
-from tests.sim.data.processes import block
+from tests.sim.data.processes import block, current
 from tests.sim.data.steps import PULLED
 
 
@@ -41,7 +41,7 @@ class Bucket:
 
     def _travel(self) -> None:
         block()
-        if self.outages:
+        if self.outages or current.get().is_silent:
             raise ObjectStoreError("the object store does not answer")
 
     def read(self, folder: str, key: str = "record") -> Any:

@@ -25,6 +25,8 @@ class Process:
     def __init__(self, name: str) -> None:
         self.name = name
         self.is_alive = True
+        #: Whether the network drops all that it sends, and all that is sent to it.
+        self.is_silent = False
         #: By the name of a gRPC service.
         self.services: dict[str, object] = {}
         #: As keys: what ends its connections.

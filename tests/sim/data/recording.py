@@ -59,7 +59,7 @@ class Recording:
         record = Fake(
             sandbox_id=key, generation=wanted.generation, wanted=wanted, image=sandbox.image,
             disk_key=sandbox.disk_key, layers=sandbox.saved,
-            began_with_disk=sandbox.began_with_disk, start_count=1, runtime="",
+            began_with_disk=sandbox.began_with_disk, start_count=sandbox.start_count, runtime="",
         )  # fmt: skip
         handle: Any = Fake(
             record=record, spec=parse_spec(wanted.spec), disk=DiskLock(), running=_RUNNING,
@@ -67,14 +67,20 @@ class Recording:
         )  # fmt: skip
         self._phases[key] = Fake(phase=Phase.READY)
         (self._directory(key) / DISK).write_bytes(sandbox.disk)
-        self.histories.add(handle)
+        if recorder := self.histories.find(key):  # after a restore
+            vars(recorder.handle.record).update(vars(record))
+            recorder.handle.spec = handle.spec
+        else:
+            self.histories.add(handle)
         if is_new:
             self.histories.find(key).started(has_new_disk=True)
         else:
             self.histories.find(key).adopt(sandbox.execs)
 
-    async def write(self, sandbox: Any, file: str, known_recoveries: int | None) -> int:
-        """Run a command that writes a file, and return the number of its step."""
+    async def admit(self, sandbox: Any, known_recoveries: int | None) -> None:
+        """Wait until a command may run."""
+        if sandbox.is_ending:
+            raise SandboxGoneError("the sandbox is ending")
         recorder = self.histories.find(sandbox.row.id)
         known = "" if known_recoveries is None else str(known_recoveries)
         caller.metadata.set([(KNOWN_RECOVERIES, known)])
@@ -86,6 +92,10 @@ class Recording:
             raise DeadlineError("the files of the last step are not read") from None
         if sandbox.is_ending:
             raise SandboxGoneError("the sandbox is ending")
+
+    def write(self, sandbox: Any, file: str) -> int:
+        """Run a command that writes a file, and return the number of its step."""
+        recorder = self.histories.find(sandbox.row.id)
         sandbox.execs.append(exec_ := Exec(file))
         recorder.exec_begins(exec_)
         sandbox.disk += f" {file}".encode()

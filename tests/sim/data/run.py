@@ -20,7 +20,8 @@ from tests.sim.data.channels import Channel
 from tests.sim.data.clients import PULLED_FILE, Clients
 from tests.sim.data.cluster import SimCluster
 from tests.sim.data.faults import Faults, draw_faults
-from tests.sim.data.history_clients import KINDS, HistoryClients, add_history_steps
+from tests.sim.data.history_clients import KINDS, HistoryClients
+from tests.sim.data.history_steps import add_history_steps, draw_outage_steps
 from tests.sim.data.leader import LEADER, registration
 from tests.sim.data.model import ViolationError
 from tests.sim.data.outside import Registry
@@ -32,7 +33,7 @@ from tests.sim.run import Result, Trace
 #: Short runs find as much in the same time, and are easier to read.
 _STEPS_MIN, _STEPS_MAX = 5, 16
 #: Virtual time after which a run counts as hanging.
-_RUN_S = 1000
+_RUN_S = 2000
 
 
 def has_histories(seed: int) -> bool:
@@ -44,6 +45,8 @@ def steps_of(seed: int) -> list[Step]:
     count, faults = random.randint(_STEPS_MIN, _STEPS_MAX), draw_faults(random)
     if not has_histories(seed):
         return draw_steps(random, count, faults)
+    if seed % 9 != 7:
+        return draw_outage_steps(random)
     # A restored backup takes steps back, which the model does not know.
     faults = ["drain" if each == "restore" else each for each in faults]
     return add_history_steps(random, draw_steps(random, count // 3, faults))
@@ -96,7 +99,7 @@ async def _simulate(seed: int, steps: list[Step], registry: Registry, counts: Co
     await histories.check_and_remove()
     await clients.check_sandboxes()
     # A backup can have objects whose data was deleted.
-    if not faults.has_restored and loop.random.random() < 0.5:
+    if not (faults.has_restored or faults.has_destroyed) and loop.random.random() < 0.5:
         await cluster.wait("replicas stay missing", lambda: _lacking_replicas(cluster))
         registry.is_gone = True
     await clients.check_starts()

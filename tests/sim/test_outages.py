@@ -1,0 +1,42 @@
+"""Overlapping faults that have cost sandboxes their steps on real clusters."""
+
+import pytest
+
+from tests.sim.data.run import run_data
+from tests.sim.data.steps import NODES, Step
+
+
+def calls(kinds: str) -> list[Step]:
+    """Return steps that run one after another. Faults hit the node of the sandbox."""
+    return [Step(each, 0.01, version=3, lasts_s=2, waits=True) for each in kinds.split()]
+
+
+def silent(node: str, lasts_s: float, after_s: float = 0) -> Step:
+    return Step("lose_node", after_s, node=node, lasts_s=lasts_s)
+
+
+#: Each begins with a sandbox on node one that has synced a step.
+OUTAGES = {
+    "the replica and then the owner are silent": [
+        *(silent("two", 30), silent("three", 30), *calls("write"), silent("one", 70, after_s=5))
+    ],
+    "all nodes are silent": [silent(each, 25) for each in NODES],
+    "a loss after the restore of a step": [
+        *calls("lose rewind"),
+        Step("lose", version=3, lasts_s=60),
+    ],
+    "a loss after the restore of a snapshot": calls("save write sync lose load lose"),
+    "the store fails during a recovery": [
+        Step("idle", 10),
+        *calls("write sync"),
+        Step("store_fails", lasts_s=45),
+        Step("lose", version=1, lasts_s=60),
+    ],
+    "a drained node ends early": calls("write evict"),
+}
+
+
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_a_sandbox_runs_with_its_synced_steps_when_all_is_back(outage: str, seed: int) -> None:
+    assert not run_data(seed, [*calls("record write sync"), *OUTAGES[outage]]).details
