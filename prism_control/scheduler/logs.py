@@ -114,7 +114,9 @@ class LogPlanner:
         roles, source = self.roles, self.source_of(log)
         if source is None or self._stays(STORE + log.store):
             return ""
-        if store := object_store_of(source):
+        # A writer that returns must be able to send to each place.
+        writer = self._machine.node(log.writer) if log.writer in log.holders else None
+        if (store := object_store_of(source)) and store == object_store_of(writer or source):
             return STORE + store
         staying = {it for it in log.holders if self._stays(it, failing)}
         others = (it for it in roles.receivers if it.id not in log.holders and it.id not in failing)
