@@ -290,7 +290,7 @@ class Tables:
             # The wait reason is valid only together with the scheduler's message.
             updated = replace(updated, wait_reason="")
         has_other_pins = row.saved or updated.saved or row.restore or updated.restore
-        if updated.pin or has_other_pins or updated.spec.image_mounts:
+        if row.pin or updated.pin or has_other_pins or updated.spec.image_mounts:
             updated = self._update_pins(row, updated)
         self._emit(SandboxChanged(updated, row))
         self.sandboxes[updated.id] = updated
