@@ -210,7 +210,7 @@ class LogKeeper:
                 is_source = source is not None and place == source.id
                 (orders[place].sent if is_source else orders[place].received).append(log)
             for place in log.stale if planner.may_remove_stale(log) else ():
-                orders[self._remover_of(planner, log, place)].removals.append((log, place))
+                orders[self._remover_of(log, place)].removals.append((log, place))
             for image in (it for it in log.images if not it.pin):
                 self._start((log.id, image), partial(self._pin_image, log, image), _POLL_S)
             if log.store and not (source or log.is_complete or machine.node(log.writer)):
@@ -221,12 +221,12 @@ class LogKeeper:
             else:
                 self._deliver_if_due(node, each)
 
-    def _remover_of(self, planner: LogPlanner, log: LogRow, place: str) -> str:
+    def _remover_of(self, log: LogRow, place: str) -> str:
         """Return the id of the node that removes a replica now; empty if none does."""
         if not place.startswith(STORE):
             return place
-        if log.writer in log.stale and log.writer in planner.roles.sources:
-            return ""  # it may still be writing to the store
+        if log.writer in log.stale:
+            return ""  # it may still be writing to the store, even if it is LOST
         nodes = [
             it for it in ready_nodes(self._api.machine()) if STORE + object_store_of(it) == place
         ]
