@@ -77,6 +77,10 @@ class Recoveries:
         for stream in reversed(history.streams[:-1]) if history else ():
             log = log_of(machine, stream)
             if row.recovery and not (log.store or any(map(machine.node, log.holders))):
+                if history and log.holders == (log.writer,) and stream != history.streams[0]:
+                    # No `sync` succeeds with one holder, so earlier streams have all synced steps.
+                    ends.append((stream.id, -1))
+                    continue
                 text = f"it cannot be restored: {unreachable(machine, log).message}"
                 return DelayHistory(row.id, row.generation, text, is_final=True)
             try:
