@@ -1,4 +1,4 @@
-"""Overlapping faults that have cost sandboxes their steps on real clusters."""
+"""Overlapping faults that have once cost sandboxes their steps, or have left data behind."""
 
 import pytest
 
@@ -33,10 +33,19 @@ OUTAGES = {
         Step("lose", version=1, lasts_s=60),
     ],
     "a drained node ends early": calls("write evict"),
+    "two recoveries": calls("lose write sync lose"),
+    "a node ends whose log has no replica yet": [
+        *(silent("two", 20), silent("one", 20, after_s=8)),
+        *(Step("look", 4, waits=True), Step("destroy", node="three")),
+    ],
+    "a lost node goes on writing": [
+        Step("record", node="two", waits=True),
+        Step("lose", version=2, lasts_s=10),
+    ],
 }
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("outage", OUTAGES)
 def test_a_sandbox_runs_with_its_synced_steps_when_all_is_back(outage: str, seed: int) -> None:
     assert not run_data(seed, [*calls("record write sync"), *OUTAGES[outage]]).details

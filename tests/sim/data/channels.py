@@ -82,6 +82,9 @@ class _Call:
     async def _travel(self) -> None:
         """Wait for a message. It arrives late or never if one of the two ends is silent."""
         await delay()
+        for each in (self._client, self._server):
+            if each.stalls_until_s > self._loop.time():
+                await asyncio.sleep(each.stalls_until_s - self._loop.time())
         end_s = self._loop.time() + _KEEPALIVE_S
         while self._client.is_silent or self._server.is_silent:
             if self._loop.time() > end_s:
@@ -211,7 +214,26 @@ class Channel:
 
 
 class Channels:
-    """Replaces the pools of channels."""
+    """Replaces the pools of channels for tasks."""
 
     def get(self, address: str, *_: object) -> Channel:
         return Channel(address)
+
+    async def close(self) -> None:
+        pass
+
+
+class _BlockingChannel(Channel):
+    def unary_unary(self, *arguments: Any, **keywords: Any) -> Any:
+        begin = self.unary_stream(*arguments, **keywords)
+        return lambda request, **options: next(iter(begin(request, **options)))
+
+
+class BlockingChannels:
+    """Replaces the pools of channels for threads."""
+
+    def get(self, address: str, *_: object) -> Channel:
+        return _BlockingChannel(address)
+
+    def close(self) -> None:
+        pass

@@ -130,11 +130,11 @@ class SimCluster:
         )
         await call(_SANDBOXES.ForkSandbox, request)
 
-    async def restore(self, sandbox: str, snapshot: str) -> None:
+    async def restore(self, sandbox: str, snapshot: str) -> sandbox_pb2.Sandbox:
         request = sandbox_pb2.RestoreSandboxRequest(
             sandbox=sandbox, snapshot=snapshot, request_id=generate_id("call")
         )
-        await call(_SANDBOXES.RestoreSandbox, request)
+        return await call(_SANDBOXES.RestoreSandbox, request)
 
     async def delete(self, sandbox: str) -> None:
         if self.machine.sandbox(sandbox) is not None:

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import contextlib
+import stat
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any
 
-import msgspec
-from prism_agent.data.snapshots.packs import Files, Pack, PackedStep
+from blake3 import blake3
 
 from prism_agent.data.chunks.blob import blake3_digest
 from prism_agent.data.images.manifests import digest_of
 from prism_agent.data.images.records import Layer
-from prism_agent.data.snapshots.saving import Saved
-from tests.sim.data.processes import block
+from prism_agent.data.snapshots.saving import Level, Saved
+from prism_agent.data.snapshots.tree import UPPERS, Directory, File, Piece, Tree
+from tests.sim.data.processes import block, running_loop
+from tests.sim.plane.loop import EPOCH_S
+
+
+class _Content(bytes):
+    """The data of a file, with the time of its last write."""
+
+    def __init__(self, data: bytes) -> None:
+        self.time_s = EPOCH_S + running_loop().time()
 
 
 @dataclass(order=True)
@@ -26,6 +36,15 @@ class MemoryPath:
 
     def __truediv__(self, name: str) -> MemoryPath:
         return MemoryPath(f"{self.path}/{name}", self.files)
+
+    def __fspath__(self) -> str:
+        return self.path
+
+    __str__ = __fspath__
+
+    @property
+    def parent(self) -> MemoryPath:
+        return MemoryPath(self.path.rpartition("/")[0], self.files)
 
     @property
     def name(self) -> str:
@@ -58,16 +77,18 @@ class MemoryPath:
 
     def stat(self) -> SimpleNamespace:
         size, order = len(self.read_bytes()), list(self.files).index(self.path)
-        return SimpleNamespace(st_size=size, st_mtime=order, st_mtime_ns=order)
+        return SimpleNamespace(
+            st_size=size, st_mtime=getattr(self.files[self.path], "time_s", 0), st_mtime_ns=order
+        )
 
     def read_bytes(self) -> bytes:
         if not self.exists():
             raise FileNotFoundError(self.path)
-        return self.files[self.path]
+        return bytes(self.files[self.path])
 
     def write_bytes(self, data: bytes, durable: bool = False) -> None:
         self.unlink()
-        self.files[self.path] = data
+        self.files[self.path] = _Content(data)
 
     def unlink(self, **_: object) -> None:
         self.files.pop(self.path, None)
@@ -200,7 +221,7 @@ class FilesBlob(Blob):
 class Saver:
     """Replaces `Saver`. All that a sandbox has written is one layer, on top of those it had."""
 
-    memory_bytes, levels = 1, ()
+    reader, levels = SimpleNamespace(memory_bytes=1), ()
 
     def __init__(self, chunks: Chunks, key: str, base: list[Any]) -> None:
         self._chunks = chunks
@@ -217,41 +238,58 @@ class Saver:
         return Saved(tuple((each, 1) for each in self.blobs), len(data), len(data), earlier, False)
 
 
-#: The content of a pack: steps, and the data of their layers by id.
-_PACK = msgspec.msgpack.Decoder(tuple[list[PackedStep], dict[str, bytes]])
+def _names(tree: Tree) -> set[bytes]:
+    return {name for directory in tree.values() for name in directory.files}
 
 
-def _read_pack(chunks: Chunks, blob_id: str, *, is_whole: bool = True) -> Any:
-    blob = chunks.open(blob_id)
-    return _PACK.decode(blob.path.read_bytes() if is_whole else blob.index.data)
+def _add_files(lower: Tree, text: bytes) -> Tree:
+    """Return a tree with one more file for each word. Each file contains its name."""
+    files = {
+        it: File(
+            stat.S_IFREG, size=len(it), pieces=(Piece(0, len(it), blake3(it).digest(), len(it)),)
+        )
+        for it in sorted({*_names(lower), *text.split()})
+    }
+    return {UPPERS[0]: Directory(File(stat.S_IFDIR | 0o755), b"", files)}
 
 
-class Packer:
-    """Replaces `Packer`. A new pack takes in the last one if there are two."""
+class DiskReader:
+    """Replaces `DiskReader`."""
 
-    def __init__(self, chunks: Chunks, packs: Sequence[Pack]) -> None:
-        self._chunks, self.packs = chunks, tuple(packs)
+    memory_bytes = 1
 
-    def add(self, steps: Sequence[PackedStep], hold: Callable[[str], None]) -> None:
-        chunks, draft = self._chunks, Draft()
-        earlier, layers = _read_pack(chunks, self.packs[1].blob) if self.packs[1:] else ([], {})
-        for blob_id in (it for each in steps if each.files for it in each.files.blobs):
-            layers[blob_id] = chunks.open(blob_id).path.read_bytes()
-        draft.data = msgspec.msgpack.encode(([*earlier, *steps], layers))
+    def __init__(self, key: str, lower: Tree) -> None:
+        self._lower, self._text = lower, None
+
+    def is_unchanged(self, source: Any) -> bool:
+        return source.path.read_bytes() == self._text
+
+    @contextlib.contextmanager
+    def reading(self, source: Any, _: object, add: Callable[[bytes], bytes]) -> Iterator[Tree]:
         block()
-        hold(blob_id := blake3_digest(draft.data))
-        chunks.keep(draft, blob_id)
-        self.packs = (*self.packs[:1], Pack(blob_id, len(draft.data)))
+        text = source.path.read_bytes()
+        for each in text.split():
+            add(each)
+        yield _add_files(self._lower, text)
+        self._text = text
 
 
-def read_steps(chunks: Chunks, packs: Sequence[str], first: int) -> Iterator[PackedStep]:
-    for blob_id in packs:
-        steps, _ = _read_pack(chunks, blob_id, is_whole=False)
-        yield from (each for each in steps if each.number >= first)
+def read_level(chunks: Chunks, blob_id: str, lower: Tree) -> Level:
+    text = chunks.open(blob_id).path.read_bytes()
+    sizes = {blake3(each).hexdigest(): len(each) for each in text.split()}
+    return Level(blob_id, _add_files(lower, text), sizes, len(sizes), len(text))
 
 
-def unpack(chunks: Chunks, packs: Sequence[str], files: Files, hold: Callable[[str], None]) -> None:
-    layers = {key: it for each in packs for key, it in _read_pack(chunks, each)[1].items()}
-    for blob_id in files.blobs:
-        hold(blob_id)
-        chunks.add_chunk(chunks.add_index(blob_id, layers[blob_id]), 0, layers[blob_id])
+def save_tree(
+    chunks: Chunks, tree: Tree, _: object, base: list[Level], read: Any, hold: Any
+) -> list[Level]:
+    """Store the files of a step as one layer on top of its base snapshot."""
+    lower, draft = base[-1].tree if base else {}, Draft()
+    digests = [blake3(each).digest() for each in sorted(_names(tree) - _names(lower))]
+    if not digests:
+        return base
+    draft.data = b" " + b" ".join(read(digests))
+    block()
+    hold(blob_id := blake3_digest(draft.data))
+    chunks.keep(draft, blob_id)
+    return [*base, read_level(chunks, blob_id, lower)]

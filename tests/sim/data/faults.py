@@ -20,6 +20,7 @@ from tests.sim.data.steps import Step
 
 #: A node counts as SUSPECT after this time without its agent.
 _SUSPECT_S = 0.5
+_STALL_S = 8.0
 
 
 def draw_faults(random: Random) -> list[str]:
@@ -84,6 +85,23 @@ class Faults:
                     await self._stay_away(step.lasts_s - _SUSPECT_S)
                 await self._start_agent(agent.node)
 
+    async def stall(self, step: Step) -> None:
+        """Delay the calls from and to a node, for less time than their timeouts."""
+        agent = self._cluster.agents[self._histories.node_of(step)]
+        with self._clients.fault():
+            agent.stalls_until_s = max(agent.stalls_until_s, now_s() + min(step.lasts_s, _STALL_S))
+            await asyncio.sleep(agent.stalls_until_s - now_s())
+
+    async def reboot(self, step: Step) -> None:
+        """Crash a machine. It is back before it is declared lost."""
+        async with self._turns[name := self._histories.node_of(step)]:
+            with self._clients.fault():
+                self._histories.losses += 1
+                node = self._kill_agent(name).node
+                node.reboot()
+                await asyncio.sleep(min(step.lasts_s, _SUSPECT_S))
+                await self._start_agent(node)
+
     async def lose(self, step: Step) -> None:
         """Lose the node of a sandbox with a history."""
         await self.lose_node(step._replace(node=self._histories.node_of(step)))
@@ -91,8 +109,8 @@ class Faults:
     async def lose_node(self, step: Step) -> None:
         """Declare a node lost. Later it returns with its disk.
 
-        Its agent is killed, or is silent, or has only lost its session. Its sandboxes ignore the
-        end of their lease, so that only fencing protects their histories.
+        Its agent is killed, or is silent, or has only lost its session. Only a new agent process
+        notices the end of the lease. Until then, only fencing protects the histories.
         """
         cluster, faults = self._cluster, self._clients.model.faults
         async with self._turns[step.node]:
@@ -123,6 +141,8 @@ class Faults:
             await self._commit(commands.SuspectNode(agent.node.id, agent.incarnation, 0))
             await asyncio.sleep(suspect_s)
         await self._commit(commands.LoseNode(agent.node.id, agent.incarnation, 0))
+        for each in agent.node.sandboxes.values():
+            each.has_lease = False
 
     async def destroy(self, step: Step, *, has_notice: bool = False) -> None:
         """Let a machine end with its disk. Two replicas survive that once, so it happens once."""

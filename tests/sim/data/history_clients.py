@@ -11,6 +11,7 @@ from prism.history.v1 import history_pb2 as pb
 from prism.history.v1 import history_pb2_grpc
 from prism.sandbox.v1.sandbox_pb2 import ON_NODE_LOSS_RESTORE
 
+from prism_agent.data.chunks.fetcher import DataUnavailableError
 from prism_contract.causes import KNOWN_RECOVERIES
 from prism_contract.errors import PrismError, SandboxRestoredError
 from prism_contract.image_names import SNAPSHOT, step_name
@@ -71,6 +72,8 @@ class HistoryClients:
     def give_up_unsynced(self) -> None:
         """Expect nothing more of the sandboxes that may need the only replica of something."""
         self._saved.clear()
+        for each in self.all:
+            each.disk_destroyed()
         self._ended.update(each for each in self.all if not each.synced)
 
     async def perform(self, step: Step) -> None:
@@ -139,12 +142,20 @@ class HistoryClients:
     async def look(self, history: History, step: Step) -> None:
         """Read all files."""
         await self._run(history)
-        history.saw(await self._cluster.read(history.name))
+        row = self._row(history)
+        try:
+            history.saw(await self._cluster.read(history.name))
+        except DataUnavailableError as error:
+            # No fault excuses this after a recovery.
+            if row.recovery and row.recovery.pin and self._row(history) == row:
+                raise ViolationError(f"a sandbox cannot read its files: {error}") from None
+            raise
 
     async def write(self, history: History, step: Step) -> None:
         await self._run(history, f"w{next(self._numbers)}")
 
     async def burst(self, history: History, step: Step) -> None:
+        """Run several commands within one group commit."""
         for _ in range(_BURST):
             await self.write(history, step)
             await asyncio.sleep(0.03)
@@ -183,12 +194,13 @@ class HistoryClients:
 
     async def _restore(self, history: History, snapshot: str, files: Files) -> None:
         try:
-            await self._cluster.restore(history.name, snapshot)
+            sandbox = await self._cluster.restore(history.name, snapshot)
         except PrismError:
-            history.restored(files, is_certain=False)
+            recovery = (row := self._row(history)) and row.recovery
+            history.restored(files, recovery.count if recovery else 0, is_certain=False)
             await asyncio.sleep(self._cluster.late_s)
             raise
-        history.restored(files, is_certain=True)
+        history.restored(files, sandbox.recoveries, is_certain=True)
 
     async def show(self, history: History, step: Step) -> None:
         """List the steps, and start a sandbox from one of them."""

@@ -5,6 +5,7 @@ The model knows only the answers to calls, and nothing about how steps are store
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import NoReturn
 
 from prism.history.v1 import history_pb2
@@ -38,6 +39,8 @@ class History:
         #: The result of a restore, until the client lists the files; and whether it has succeeded.
         self._restore: State | None = None
         self._is_restored = False
+        #: The number of recoveries of the sandbox when that restore has ended.
+        self._restored_after = 0
 
     def _fail(self, invariant: str, text: object) -> NoReturn:
         raise ViolationError(f"{invariant}: {self.name} {text}")
@@ -62,7 +65,7 @@ class History:
         """Record the files that a call without an error has listed."""
         self.states = self.states or [State(files, 0)]
         restore, self._restore = self._restore, None
-        if restore and (self._is_restored or files == restore.files):
+        if restore and (self._is_restored or files == restore.files != self.states[-1].files):
             self.states.append(restore)
         if files != (expected := self.states[-1].files):
             self._fail("wrong files", f"has {sorted(files)}, and not {sorted(expected)}")
@@ -75,7 +78,9 @@ class History:
         self.recoveries, self.states = count, self.states or [State(files, 0)]
         before, step = self.states[-1], min(missed)
         possible, self.states = self._at(step), self._until(step)
-        if self._restore and possible[-1].step != missed[-1]:
+        # A restore does not get the error, so the error can describe the time before the restore.
+        is_outdated = self._restore and self._restored_after == count
+        if self._restore and (is_outdated or possible[-1].step != missed[-1]):
             possible.append(self._restore)
             self.states.append(self._restore)
         self._restore = None
@@ -86,7 +91,7 @@ class History:
         self._check_synced(f"is back at step {step}")
         if keeps_all and before not in self.states:
             self._fail("a drain loses files", f"is back at step {step}")
-        if self.states[-1].step != missed[-1]:
+        if self.states[-1].step != missed[-1] and not is_outdated:
             self.states.append(State(files, missed[-1]))
 
     def wrote(self, step: int, file: str) -> None:
@@ -95,9 +100,15 @@ class History:
             self._fail("a step number repeats", f"{file} has {step}")
         self.states.append(State(self.states[-1].files | {file}, step, file))
 
-    def restored(self, files: Files, *, is_certain: bool) -> None:
+    def restored(self, files: Files, recoveries: int, *, is_certain: bool) -> None:
         """Record a restore. After an error, it is not certain."""
         self._restore, self._is_restored = State(files), is_certain
+        self._restored_after = recoveries
+
+    def disk_destroyed(self) -> None:
+        """Record that the steps after the last sync may be missing from the history."""
+        for state in takewhile(lambda each: each not in self.synced, reversed(self.states)):
+            state.command = ""
 
     def acknowledged(self, state: State) -> None:
         """Record a successful sync that began in a state."""

@@ -23,6 +23,9 @@ _OUTAGE_PHRASES: Final = (
     *("write. evict outage look.", "write. sync. write. evict. look.", "write. sync. destroy"),
     *("lose_node write. idle write. sync. lose", "lose_node. write. sync outage", "show outage"),
     *("write. sync lose look.", "write. sync. store_fails lose", "new_leader", "restart_agent"),
+    *("write. sync. write. reboot", "write. sync reboot outage", "election"),
+    *("sync. late_sync look.", "late_sync", "write. sync. stall write. sync outage"),
+    *("sync. store_fails write. sync. lose", "sync. lose_node lose_node write. sync. lose"),
 )
 #: The longest outage. It is longer than each timeout and each series of retries in the real code.
 _OUTAGE_S: Final = 70.0
@@ -44,6 +47,10 @@ def _draw(random: Random, phrases: tuple[str, ...], *lasts_s: float) -> Iterator
         if word == "outage":
             parts = [step("store_fails", NODES[0]), *(step("lose_node", it) for it in NODES)]
             yield from random.sample(parts, random.randint(1, len(parts)))
+        elif word == "late_sync":  # it reaches a lost node after the recovery
+            yield Step("stall", version=2, lasts_s=time_s(3))
+            yield from (Step("write", waits=True), Step("sync"))
+            yield Step("lose", time_s(0.1), version=2, lasts_s=time_s(10))
         else:
             yield step(word, random.choice(NODES))
 

@@ -5,7 +5,6 @@ A queue stands for Raft, and a few lines for the scheduler and the sessions of t
 """
 
 import asyncio
-import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -28,6 +27,8 @@ from prism_control.api.sandboxes.restores import restore
 from prism_control.api.snapshots.service import SnapshotServicer
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.driver.replica import Replica
+from prism_control.encoding.logs import set_stream
+from prism_control.encoding.rows import assignment_proto
 from prism_control.encoding.secret_cipher import SecretCipher
 from prism_control.metrics import LeaderMetrics
 from prism_control.node.catalogue_keeper import CatalogueKeeper
@@ -81,9 +82,9 @@ class Leader(Process):
         replica.machine, replica.listener = machine, self._observe
         pool: Any = Channels()
         api = self._api = ApiContext(
-            lambda: machine, replica.changed, replica.sandbox_changed, self.submit, None,
-            self._read_barrier, Forwarder(self, pool), pool, lambda _: 0, lambda *_: None,
-            SecretCipher(), copies_wanted=copies,
+            lambda: machine, replica.changed, replica.sandbox_changed, self.submit,
+            self._submit_all, self._read_barrier, Forwarder(self, pool), pool, lambda _: 0,
+            lambda *_: None, SecretCipher(), copies_wanted=copies,
         )  # fmt: skip
         quota = StoredQuota(api)
         table = self._copies = CopyTable(api, quota, OtherRegions(api, pool))
@@ -92,7 +93,7 @@ class Leader(Process):
         self.services = {
             "ImageService": ImageServicer(api, quota, table),
             "SnapshotService": SnapshotServicer(api, quota, table.regions),
-            "HistoryService": HistoryServicer(api, table),
+            "HistoryService": HistoryServicer(api),
             "ImageTransferService": transfers,
             "ChunkService": transfers,
             "SandboxService": self,
@@ -123,6 +124,9 @@ class Leader(Process):
         self._proposed.append((command, result := loop.create_future()))
         loop.call_later(loop.delay_s(), self._commit_next, context=self.context)
         return result
+
+    async def _submit_all(self, sized: Iterable[tuple[Command, int]]) -> list[Any]:
+        return await asyncio.gather(*(self.submit(*each) for each in sized))
 
     def _commit_next(self) -> None:
         if self._proposed:
@@ -205,7 +209,15 @@ class Leader(Process):
         labels += [(OBJECT_STORE_LABEL, node.bucket.name)] if node.bucket else []
         await delay()
         await self.submit(
-            registration(node.id, node.name, agent.incarnation, labels, reports, inventory)
+            registration(
+                node.id,
+                node.name,
+                agent.incarnation,
+                labels,
+                reports,
+                inventory,
+                agent.logs.public_key,
+            )
         )
         agent.leader, who = LEADER, (node.id, agent.incarnation)
         changed.set()
@@ -228,24 +240,21 @@ class Leader(Process):
         def report_images(images: Any) -> None:
             self.submit(commands.SetNodeImages(*who, *images))
 
-        def assignments() -> list[tuple[SandboxRow, int]]:
+        def assignments() -> list[tuple[SandboxRow, Any]]:
             rows = self.machine.sandboxes_on(node.id)
-            return [(row, self.machine.catalogue.next_step(row.id)) for row in rows]
+            return [
+                (it, self._assignment(it))
+                for it in rows
+                if it.id not in self.machine.histories.awaited
+            ]
 
         await asyncio.gather(
-            self._take_heartbeats(agent),
             forward(changed, assignments, agent.assign),
             forward(agent.has_reports, agent.reports, report),
             forward(agent.has_images, agent.images, report_images),
         )
 
-    async def _take_heartbeats(self, agent: Agent) -> None:
-        """Only those that name histories are simulated."""
-        while True:
-            agent.has_due.clear()
-            if is_due := any(due := agent.recording.histories.due()):
-                await delay()
-                self._api.memory.record_histories(agent.node.id, *due)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(1 if is_due else None):
-                    await agent.has_due.wait()
+    def _assignment(self, row: SandboxRow) -> Any:
+        sent = assignment_proto(row, with_spec=True)
+        set_stream(sent, self.machine, row)
+        return sent

@@ -1,25 +1,35 @@
 """Known bugs of saved data. Most are races that an earlier design had."""
 
 import asyncio
+import dataclasses
+from types import SimpleNamespace
 from typing import Any
 
 from msgspec.structs import replace
+from prism.agent.v1 import steps_pb2
 
+from prism_agent.api import steps
 from prism_agent.data.images.store import ImageStore
-from prism_agent.sandboxes.history.histories import Histories
+from prism_agent.sandboxes.pull import PullHandler
+from prism_contract.errors import PrismError
 from prism_control.api.copies.table import CopyTable
-from prism_control.api.histories import service
+from prism_control.api.histories import protection
+from prism_control.node import recoveries
 from prism_control.node.collector import Collector
-from prism_control.state import histories
+from prism_control.scheduler.logs import LogPlanner
 from prism_control.state.catalogue import Catalogue, Status
+from prism_control.state.machine import Machine
 from prism_control.state.objects import SavedRow
 from prism_control.state.only_copies import OnlyCopies
+from prism_control.state.snapshot import encode_snapshot
 from prism_control.state.tables import Tables
 from tests.sim.data.run import run_data
 from tests.sim.mutant import Mutant, collect
 
 DATA_MUTANTS: list[Mutant] = []
 known_bug = collect(DATA_MUTANTS, run_data)
+#: Uses only the seeds that have histories.
+history_bug = collect(DATA_MUTANTS, lambda number: run_data(3 * number + 1))
 
 
 @known_bug("data: a create does not pin", 100, Tables, "create_sandbox")
@@ -90,25 +100,58 @@ def _needs_all(original: Any, self: CopyTable, machine: Any, node_id: str, **mor
     return everything | original(self, machine, node_id, **more)
 
 
-@known_bug("data: a sync does not wait for a second replica", 20, service, "_is_replicated")
+@history_bug("data: a sync does not wait for a second replica", 300, protection, "_has_segments")
 def _always_safe(original: Any, *_: object) -> bool:
     return True
 
 
-@known_bug("data: a sandbox may go on from an abandoned step", 300, histories, "roll_back")
-def _any_branch(original: Any, tables: Tables, row: Any, cause: str, why: str) -> Any:
-    earlier = row.recovery and replace(row.recovery, next_step=0)
-    return original(tables, replace(row, recovery=earlier), cause, why)
+@history_bug(
+    "data: a sync does not check the generation", 300, vars(protection)["_Sync"], "advance"
+)
+async def _no_fence(original: Any, self: Any) -> str | None:
+    """Decide by the state from before the call to the node."""
+    fields = vars(self)
+    api = fields["_api"]
+    await self._wait_for_sandbox()
+    before = Machine.from_snapshot(encode_snapshot(api.machine().snapshot_view()))
+    before.histories.logs = api.machine().histories.logs
+    fields["_api"] = dataclasses.replace(api, machine=lambda: before)
+    try:
+        return await original(self)
+    finally:
+        fields["_api"] = api
 
 
-@known_bug("data: a lost node adds steps", 300, histories, "_check")
-def _any_node(original: Any, tables: Tables, lease: str, sandbox: Any, version: Any) -> str:
-    refusal = original(tables, lease, sandbox, version)
-    return "" if "not on this node" in refusal else refusal
+@history_bug("data: a replica is promoted before it has caught up", 300, LogPlanner, "plan")
+def _early_holder(original: Any, self: LogPlanner, log: Any, progress: Any, *more: Any) -> Any:
+    return original(self, log, progress._replace(caught_up=log.joining), *more)
 
 
-@known_bug("data: each step is committed at once", 100, Histories, "mark_unsaved")
-def _always_urgent(original: Any, self: Histories, recorder: Any) -> None:
-    original(self, recorder)
-    self._urgent[recorder.handle.record.sandbox_id] = None
-    self.on_due()
+@history_bug("data: a recovery reads a replica that is not in sync", 300, recoveries, "log_of")
+def _any_replica(original: Any, *arguments: Any) -> Any:
+    log = original(*arguments)
+    return replace(log, holders=(*log.places, *log.stale))
+
+
+@history_bug("data: a sandbox starts before all files are loaded", 900, PullHandler, "__init__")
+def _lazy_start(original: Any, self: PullHandler, state: Any, parts: Any) -> None:
+    parts.images = SimpleNamespace(pull=parts.images.pull, complete=lambda *_: asyncio.sleep(0))
+    original(self, state, parts)
+
+
+@history_bug("data: a recovery gives up while the store is away", 100, recoveries, "DelayHistory")
+def _gives_up(original: Any, key: str, generation: int, why: str, is_final: bool = False) -> Any:
+    return original(key, generation, why, is_final or "object store does not answer" in why)
+
+
+@history_bug("data: a recovery skips a log that is away", 20, recoveries.Recoveries, "_read")
+async def _unreachable_is_empty(original: Any, *arguments: Any) -> Any:
+    try:
+        return await original(*arguments)
+    except PrismError:
+        return steps_pb2.StreamSummary()
+
+
+@history_bug("data: the late steps of a lost node count", 300, steps, "_entries")
+def _no_end(original: Any, log: Any, stream: Any) -> Any:
+    return log.entries(stream.id)

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
+from blake3 import blake3
 from prism.image.v1 import image_pb2
 
 from prism_agent.api.commits import Committer
@@ -15,20 +17,24 @@ from prism_agent.api.copies import ImageTransferService
 from prism_agent.api.images import ImageService
 from prism_agent.api.object_store import ObjectStoreService
 from prism_agent.api.snapshots import SnapshotService
-from prism_agent.api.steps import StepService
+from prism_agent.api.step_files import StepOpener
+from prism_agent.api.steps import SegmentService, StepService
 from prism_agent.cluster.assignments import to_wanted
 from prism_agent.data.images.image import Image, OwnedName
 from prism_agent.data.images.settings import ImageSettings
 from prism_agent.data.images.source import NodeImages, names_to_report
 from prism_agent.data.images.store import ImageStore
+from prism_agent.data.logs.replica import UNSYNCED
+from prism_agent.data.logs.store import LogStore
 from prism_agent.data.replicas.cluster_images import ClusterImages
 from prism_agent.data.replicas.inventory import build_inventory
 from prism_agent.data.snapshots.fetch import SnapshotFetcher
 from prism_agent.data.snapshots.layers import SnapshotLayers
-from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import SourceDisk
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
+from prism_agent.reconciler.model import Phase, WantedSandbox
+from prism_agent.sandboxes.handle import parse_spec
 from prism_agent.sandboxes.mounts import MountedImages
 from prism_agent.sandboxes.pull import PullHandler
 from prism_contract.errors import (
@@ -38,7 +44,6 @@ from prism_contract.errors import (
     WrongStateError,
 )
 from prism_contract.names import generate_id
-from prism_control.encoding.rows import assignment_proto
 from prism_control.state.commands import Report
 from prism_control.state.model import (
     DesiredState,
@@ -55,6 +60,8 @@ from tests.sim.data.outside import Bucket, config_of
 from tests.sim.data.processes import Process, delay, running_loop
 from tests.sim.data.recording import Exec, Recording
 
+#: The only file that a node keeps when it has no data.
+LOG_KEY = "/steps/key"
 _STARTED = (ObservedState.READY, ObservedState.STOPPED)
 
 
@@ -66,29 +73,31 @@ class Sandbox:
     """
 
     row: SandboxRow
+    wanted: WantedSandbox
     report: Report | None = None
     image: str = ""
     layers: tuple[Any, ...] = ()
     saved: tuple[str, ...] = ()
     disk: bytes = b""
     #: For its history.
-    next_step: int = 0
     start_count: int = 1
     restored_start: int = 0
     restore_failure: str = ""
     began_with_disk: bool = False
     is_ending: bool = False
+    has_lease: bool = True
     execs: list[Exec] = field(default_factory=list)
+    #: What a recorder reads of the reconciler's state.
+    reason: str = ""
+    phase, successor = Phase.READY, None
 
     @property
     def disk_key(self) -> str:
         return f"{self.row.id}/{self.row.generation}/{self.restored_start}"
 
     @property
-    def wanted(self) -> Any:
-        sent = assignment_proto(self.row, with_spec=True)
-        sent.next_step = self.next_step
-        return to_wanted(sent)
+    def generation(self) -> int:
+        return self.row.generation
 
     @property
     def state(self) -> ObservedState:
@@ -105,13 +114,23 @@ class Node:
     files: dict[str, Any] = field(default_factory=dict)
     sandboxes: dict[str, Sandbox] = field(default_factory=dict)
 
+    def reboot(self) -> None:
+        """End all sandboxes, and tear the segments that were not synced."""
+        for path in [MemoryPath(it, self.files) for it in self.files if it.endswith(UNSYNCED)]:
+            data = path.read_bytes()
+            path.write_bytes(data[: running_loop().random.randint(0, len(data))])
+        for each in self.sandboxes.values():
+            if each.state is ObservedState.READY:
+                each.reason, each.is_ending = "NODE_REBOOTED", True
+                each.report = msgspec.structs.replace(
+                    each.report, state=ObservedState.FAILED, reason=each.reason
+                )
+
 
 class _Layers(SnapshotLayers):
-    def describe(self, blobs: Any) -> Saved:
-        return Saved(tuple((each, 1) for each in blobs), 0, 0, (), False)
-
-    def changed_paths(self, *_: object) -> Iterator[bytes]:
-        return iter(())
+    def read(self, blobs: Any, piece: Any) -> bytes:
+        words = b" ".join(self.chunks.open(each).path.read_bytes() for each in blobs).split()
+        return next(each for each in words if blake3(each).digest() == piece.chunk)
 
 
 class _Committer(Committer):
@@ -144,7 +163,7 @@ class Agent(Process):
         self.serves, self.has_reports, self.has_images = (asyncio.Event() for _ in range(3))
         self._starts: dict[str, asyncio.Task[None]] = {}
         self._ends: dict[str, asyncio.Task[None]] = {}
-        self._assigned: list[tuple[SandboxRow, int]] = []
+        self._assigned: list[tuple[SandboxRow, Any]] = []
         self._disks: dict[str, asyncio.Lock] = {}
         root: Any = MemoryPath("", node.files)
         self.store = ImageStore(root / "images", ImageSettings(), self._images_in_use)
@@ -157,11 +176,13 @@ class Agent(Process):
             self.snapshots, others.locate, others.through_leader
         )
         self._images = ImagesAndSnapshots(others, self.snapshots, fetcher.fetch, self.store)
-        self.recording, self.has_due = Recording(root, layers, self._images), asyncio.Event()
-        self.recording.histories.on_due = self.has_due.set
+        if LOG_KEY not in node.files:
+            node.files[LOG_KEY] = blake3(node.id.encode()).digest()
+        self.logs = LogStore(root / "steps", node.bucket)
         running_loop().servers[node.name] = self
         self._mounted = MountedImages(self._images)
         self._mounted.wait_for_pin = others.wait_for_pin
+        self.recording = Recording(root, node.sandboxes, layers, self.logs, self._images)
         self.start(self._run())
 
     async def _run(self) -> None:
@@ -175,22 +196,25 @@ class Agent(Process):
                 for it in node.sandboxes.values()
                 if it.saved or it.state is ObservedState.READY
             }
-            | histories.blobs_in_use()
         )
         async with self.store as store:
             transfers = ImageTransferService(store, snapshots, node.bucket, node.name)
             committer = _Committer(store, snapshots, self, None)
             committer.read_layer = self._read_layer
+            opener = StepOpener(histories, snapshots, self._images)
             self.services = {
                 "ImageService": _ImageService(store, me, committer, self._images),
                 "SnapshotService": SnapshotService(snapshots, self, self._images, me),
-                "StepService": StepService(histories, snapshots, self._images),
+                "StepService": StepService(histories, opener, snapshots, self._images),
+                "SegmentService": SegmentService(self.logs),
                 "ObjectStoreService": ObjectStoreService(node.bucket, store, snapshots),
                 "ImageTransferService": transfers,
                 "ChunkService": transfers,
             }
             for each in node.sandboxes.values():
                 if each.row.spec.history_ms and each.state in _STARTED:
+                    if not each.has_lease:
+                        each.reason, each.is_ending = "LEASE_EXPIRED", True
                     self.recording.add(each, is_new=False)
             self.serves.set()
             self.start(histories.run())
@@ -225,17 +249,19 @@ class Agent(Process):
     def reports(self) -> tuple[Report, ...]:
         return tuple(each.report for each in self.node.sandboxes.values() if each.report)
 
-    def assign(self, rows: list[tuple[SandboxRow, int]]) -> None:
-        """Take all sandboxes that the leader has here, with their next steps. End the others."""
+    def assign(self, rows: list[tuple[SandboxRow, Any]]) -> None:
+        """Take all sandboxes that the leader has here, with their messages. End the others."""
         sandboxes, assigned, self._assigned = self.node.sandboxes, {}, rows
-        for row, next_step in rows:
-            known = sandboxes.setdefault(row.id, Sandbox(row))
+        for row, sent in rows:
+            known = sandboxes.setdefault(row.id, Sandbox(row, to_wanted(sent)))
             if known.row.generation != row.generation and known.state is ObservedState.DELETED:
-                known = sandboxes[row.id] = Sandbox(row)
+                known = sandboxes[row.id] = Sandbox(row, to_wanted(sent))
             if known.row.generation == row.generation:
-                assigned[row.id], known.next_step = row, next_step
+                assigned[row.id], known.wanted = row, to_wanted(sent)
         for key, sandbox in list(sandboxes.items()):
             row = assigned.get(key)
+            if row is None:
+                sandbox.reason = "NOT_ASSIGNED"
             is_over = row is None or row.desired is DesiredState.DELETED
             must_end = is_over or row.state is SandboxState.STOPPING_TO_RESCHEDULE
             if key in self._starts and (
@@ -255,8 +281,9 @@ class Agent(Process):
                     self._ends[key] = self.start(self._end(sandbox, is_deleted=is_over))
             elif sandbox.state is ObservedState.STARTING and key not in self._starts:
                 self._starts[key] = self.start(self._start(sandbox))
-            elif row.restore and row.start_count > sandbox.start_count and not must_end:
-                if key not in self._starts or self._starts[key].done():
+            elif row.restore and not must_end:
+                is_busy = key in self._starts and not self._starts[key].done()
+                if row.start_count > sandbox.start_count and not is_busy:
                     self._starts[key] = self.start(self._restore(sandbox, row))
 
     # ── sandboxes ──
@@ -273,13 +300,12 @@ class Agent(Process):
     async def _start(self, sandbox: Sandbox) -> None:
         reference = image_to_start_from(sandbox.row)
         try:
+            if sandbox.wanted.is_recovering and (failure := await self._pull_step(sandbox)):
+                self._report(sandbox, ObservedState.FAILED, *failure)
+                return
             await fetch_mounts(self._mounted, sandbox)
             while (image := self._images.find(reference)) is None:
-                handles = {"": SimpleNamespace(record=sandbox)}
-                puller = SimpleNamespace(
-                    _state=SimpleNamespace(handles=handles), _images=self._images
-                )
-                await PullHandler._pull_with_retries(puller, "", reference, lambda _: None)
+                await self._images.pull(reference, lambda _: None)
                 await delay()
             sandbox.image, sandbox.layers = image.digest, image.layers
             sandbox.saved = tuple(each.blob for each in reversed(image.saved))
@@ -294,11 +320,28 @@ class Agent(Process):
                 self.recording.add(sandbox, is_new=True)
             self._report(sandbox, ObservedState.READY)
 
+    async def _pull_step(self, sandbox: Sandbox) -> tuple[str, ...]:
+        """Run the real pull of a recovery. Return the reason and the message of its failure."""
+        key, failure, fake = sandbox.row.id, list[str](), SimpleNamespace
+        reconciler = fake(
+            pull_failed=lambda _, *why: why, pulled=lambda _: (), pull_progressed=lambda *_: ()
+        )
+        async with asyncio.TaskGroup() as group:
+            state: Any = fake(
+                handles={key: fake(record=sandbox, spec=parse_spec(sandbox.wanted.spec))},
+                batch=fake(group=group), journal=fake(directory=lambda _: MemoryPath("", {})),
+                reconciler=reconciler, perform=failure.extend,
+            )  # fmt: skip
+            mounted = fake(pull=lambda *_: fetch_mounts(self._mounted, sandbox))
+            PullHandler(state, fake(images=self._images, mounted=mounted)).pull(key)
+        return tuple(failure)
+
     async def _restore(self, sandbox: Sandbox, row: SandboxRow) -> None:
         """Replace the files of a sandbox. After a failure, it keeps its files."""
         pin = row.restore.pin
         try:
             image = self._images.find(pin) or await self._images.pull(pin, lambda _: None)
+            await self.snapshots.layers.complete([each.blob for each in image.saved], "")
         except (PrismError, OSError) as error:
             sandbox.start_count, sandbox.restore_failure = row.start_count, str(error)
         else:

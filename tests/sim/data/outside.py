@@ -44,11 +44,26 @@ class Bucket:
         if self.outages or current.get().is_silent:
             raise ObjectStoreError("the object store does not answer")
 
-    def read(self, folder: str, key: str = "record") -> Any:
+    def find(self, folder: str, key: str = "record") -> Any:
         self._travel()
         if (found := self.folders.get(folder, {}).get(key)) is None:
             raise ObjectStoreError("the object store does not have it")
-        return self.read(found, key) if isinstance(found, str) else found
+        return self.find(found, key) if isinstance(found, str) else found
+
+    def read(self, path: str, size: int, offset: int) -> bytes:
+        return self.find(*path.split("/"))[offset : offset + size]
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        self._travel()
+        sizes = {key: len(data) for key, data in self.folders.get(folder, {}).items()}
+        self._travel()
+        return sizes
+
+    def write(self, path: str, data: bytes) -> None:
+        folder, key = path.split("/")
+        self._travel()
+        self.folders.setdefault(folder, {})[key] = data
+        self._travel()
 
     def write_folder(
         self,
@@ -86,7 +101,7 @@ class FolderSource:
 
     def read_index(self, blob_id: str) -> tuple[bytes, Sequence[int]]:
         try:
-            return self._bucket.read(self._folder, blob_id), ()
+            return self._bucket.find(self._folder, blob_id), ()
         except ObjectStoreError as error:
             raise SourceError(error.message) from None
 

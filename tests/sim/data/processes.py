@@ -27,6 +27,8 @@ class Process:
         self.is_alive = True
         #: Whether the network drops all that it sends, and all that is sent to it.
         self.is_silent = False
+        #: Its messages wait until this time.
+        self.stalls_until_s = 0.0
         #: By the name of a gRPC service.
         self.services: dict[str, object] = {}
         #: As keys: what ends its connections.
@@ -165,11 +167,13 @@ def block(future: asyncio.Future[Any] | None = None) -> None:
     thread.parent.switch()
 
 
-class Threads:
+class Threads(contextlib.AbstractContextManager["Threads"]):
     """Replaces `ThreadPoolExecutor`."""
 
     def __init__(self, *_: object) -> None:
         pass
+
+    __exit__, map = __init__, map
 
     def submit(self, work: Callable[..., Any], *arguments: Any) -> Any:
         return _start_thread(concurrent.futures.Future(), work, arguments)
@@ -194,3 +198,18 @@ class Condition(contextlib.nullcontext[None]):
     def notify_all(self) -> None:
         if self._changed is not None and not self._changed.done():
             self._changed.set_result(None)
+
+
+class Lock(Condition):
+    """Replaces a `threading.Lock` whose holder can block."""
+
+    _is_held = False
+
+    def __enter__(self) -> None:
+        while self._is_held:
+            self.wait()
+        self._is_held = True
+
+    def __exit__(self, *_: object) -> None:
+        self._is_held = False
+        self.notify_all()

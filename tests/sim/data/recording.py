@@ -7,7 +7,6 @@ from typing import Any
 from prism.sandbox.v1 import sandbox_pb2
 
 from prism_agent.data.disks.disk import DISK
-from prism_agent.reconciler.model import Phase
 from prism_agent.runtime.guest import Usage
 from prism_agent.sandboxes.handle import DiskLock, parse_spec
 from prism_agent.sandboxes.history.histories import Histories
@@ -43,29 +42,29 @@ class Exec:
 class Recording:
     """Does for histories what `SandboxManager` and its handlers do. Methods take a `Sandbox`."""
 
-    def __init__(self, root: MemoryPath, layers: Any, images: Any) -> None:
+    def __init__(
+        self, root: MemoryPath, sandboxes: dict[str, Any], layers: Any, logs: Any, images: Any
+    ) -> None:
         self._directory = lambda key: root / "sandboxes" / key
-        self._phases: dict[str, Any] = {}
         state: Any = Fake(
             journal=Fake(directory=self._directory),
-            reconciler=Fake(sandboxes=self._phases),
+            reconciler=Fake(sandboxes=sandboxes),
             runtimes={},
         )
-        self.histories = Histories(state, layers, images, SecretStore())
+        self.histories = Histories(state, layers, logs, images, SecretStore())
 
     def add(self, sandbox: Any, *, is_new: bool) -> None:
         """Record a sandbox that has just started, or that an earlier agent process has started."""
         key, wanted = sandbox.row.id, sandbox.wanted
         record = Fake(
             sandbox_id=key, generation=wanted.generation, wanted=wanted, image=sandbox.image,
-            disk_key=sandbox.disk_key, layers=sandbox.saved,
+            disk_key=sandbox.disk_key, layers=sandbox.saved, next_step=0, boot_id=not is_new,
             began_with_disk=sandbox.began_with_disk, start_count=sandbox.start_count, runtime="",
         )  # fmt: skip
         handle: Any = Fake(
             record=record, spec=parse_spec(wanted.spec), disk=DiskLock(), running=_RUNNING,
             has_processes=False, footprint=None, execs=Fake(listed=lambda **_: ()),
         )  # fmt: skip
-        self._phases[key] = Fake(phase=Phase.READY)
         (self._directory(key) / DISK).write_bytes(sandbox.disk)
         if recorder := self.histories.find(key):  # after a restore
             vars(recorder.handle.record).update(vars(record))
@@ -104,12 +103,12 @@ class Recording:
         return exec_.record.step
 
     async def end(self, sandbox: Any, *, is_deleted: bool) -> None:
-        """Record the last step, and wait until the catalogue has it."""
+        """Record the last step."""
         key = sandbox.row.id
         if (recorder := self.histories.find(key)) is not None:
             recorder.handle.running = None
-            await recorder.ended("ended", is_deleted=is_deleted)
-            await self.histories.flush(recorder)
+            await recorder.ended("ended")
             if is_deleted:
                 self.histories.remove(key)
-                self._directory(key).remove_tree()
+        if is_deleted:
+            self._directory(key).remove_tree()

@@ -11,7 +11,7 @@ from types import SimpleNamespace as Fake
 from typing import Any
 
 from prism_agent.data.chunks.fetcher import Fetcher
-from tests.sim.data import channels, disk, outside, processes
+from tests.sim.data import channels, disk, outside, processes, system_calls
 from tests.sim.plane.loop import VirtualSecrets, VirtualTime
 
 _DISK = Fake(f_blocks=1 << 30, f_bavail=1 << 30, f_frsize=4096, f_files=0)
@@ -51,7 +51,10 @@ def _replacements(
         "prism_contract.names": {"os": Fake(urandom=random.randbytes)},
         "prism_contract.image_names": {"secrets": VirtualSecrets(random)},
         "prism_control.api.leader_memory": {"secrets": VirtualSecrets(random)},
-        "prism_control.api.histories.steps": {"_STEP_SNAPSHOT_TTL_MS": 5000},
+        "prism_control.api.histories.steps": {
+            "_STEP_SNAPSHOT_TTL_MS": 5000,
+            "secrets": VirtualSecrets(random),
+        },
         "prism_control.node.replicator": {
             "uuid": Fake(uuid4=lambda: Fake(hex=random.randbytes(16).hex()))
         },
@@ -60,11 +63,21 @@ def _replacements(
             "os": Fake(statvfs=lambda _: _DISK, utime=_do_nothing, geteuid=lambda: 0),
             "datetime": Fake(now=lambda zone: datetime.fromtimestamp(time.time(), zone)),
         },
+        "prism_agent.data.logs.": {
+            "ChannelPool": lambda _: channels.Channels(),
+            "threading": Fake(Lock=processes.Lock),
+            "write_all": system_calls.write_all,
+        },
+        "prism_agent.data.logs.log": {"os": system_calls},
+        "prism_agent.data.logs.replica": {"os": system_calls},
+        "prism_agent.sandboxes.history.recorder": {
+            "logger": Fake(exception=lambda *_, **__: loop.fail(sys.exception()))
+        },
         "prism_agent.": {
             "ThreadPoolExecutor": processes.Threads,
             # The network.
             "open_channel": channels.Channel,
-            "Channels": channels.Channels,
+            "Channels": channels.BlockingChannels,
             "Fetcher": _Fetcher,
             "zstandard": Fake(
                 compress=lambda data, _: data, ZstdCompressor=lambda _: Fake(compress=bytes)
@@ -73,7 +86,7 @@ def _replacements(
             "RegistryReader": lambda *_: registry,
             "RegistrySource": lambda *_: registry,
             "StoreSource": outside.FolderSource,
-            "read_record": outside.Bucket.read,
+            "read_record": outside.Bucket.find,
             "write_folder": outside.Bucket.write_folder,
             "remove_folder": outside.Bucket.remove_folder,
             # Files.
@@ -89,10 +102,9 @@ def _replacements(
             "index_layer": disk.index_layer,
             "LayerFiles": disk.Mounts,
             "Saver": disk.Saver,
-            "Packer": disk.Packer,
-            "read_steps": disk.read_steps,
-            "unpack": disk.unpack,
-            "read_level": lambda _chunks, blob_id, _lower: Fake(blob=blob_id, tree={}),
+            "DiskReader": disk.DiskReader,
+            "read_level": disk.read_level,
+            "save_tree": disk.save_tree,
             "check_kernel_directories": _do_nothing,
             "configure": lambda config, *_: json.loads(config),
             # The clones of disks for forks.

@@ -24,6 +24,7 @@ from tests.sim.data.history_clients import KINDS, HistoryClients
 from tests.sim.data.history_steps import add_history_steps, draw_outage_steps
 from tests.sim.data.leader import LEADER, registration
 from tests.sim.data.model import ViolationError
+from tests.sim.data.node import LOG_KEY
 from tests.sim.data.outside import Registry
 from tests.sim.data.processes import Process, ProcessLoop, current, running_loop
 from tests.sim.data.replacements import replaced
@@ -141,10 +142,20 @@ async def _check_space(cluster: SimCluster, faults: Faults) -> None:
     catalogue, agents = cluster.machine.catalogue, cluster.agents.values()
 
     def objects() -> list[str]:
-        return [*catalogue.rows, *catalogue.leases, *catalogue.reported_as(Status.TOMBSTONE)]
+        return [
+            *cluster.machine.histories.logs.rows,
+            *catalogue.rows,
+            *catalogue.leases,
+            *catalogue.reported_as(Status.TOMBSTONE),
+        ]
 
     def data() -> list[str]:
-        files = [it.name + path for it in agents for path, data in it.node.files.items() if data]
+        files = [
+            it.name + path
+            for it in agents
+            for path, data in it.node.files.items()
+            if data and path != LOG_KEY
+        ]
         return [*files, *sorted(cluster.bucket.folders.keys() - faults.unknown_folders)]
 
     await cluster.wait("objects stay without references", objects)
