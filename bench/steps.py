@@ -201,7 +201,9 @@ def _measure_reads(prism: Prism, options: dict[str, Any], work: str) -> Figures:
     return {name: statistics.median(each) for name, each in times_ms.items()}
 
 
-def _measure(directory: Path, count: int, turns: int, has_store: bool, reads: bool) -> dict[str, Figures]:
+def _measure(
+    directory: Path, count: int, turns: int, has_store: bool, reads: bool
+) -> dict[str, Figures]:
     """Start a cluster, and return the figures of each mode."""
     with contextlib.ExitStack() as stack:
         store = stack.enter_context(_seaweed(directory / "store")) if has_store else None
@@ -302,7 +304,11 @@ def main(
     """Compare commands in plain and in restorable sandboxes, also by turns with another commit."""
     if measure_in:
         gc.set_threshold(100_000)  # as in prismctl; pauses would count as latency of the cluster
-        print(json.dumps(_measure(measure_in, count, round(seconds / _INTERVAL_S), object_store, reads)))
+        print(
+            json.dumps(
+                _measure(measure_in, count, round(seconds / _INTERVAL_S), object_store, reads)
+            )
+        )
         return
     if os.geteuid():
         sys.exit("bench.steps: snapshots need root; run it with sudo")

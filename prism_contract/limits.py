@@ -11,8 +11,13 @@ GIB: Final = 1024 * MIB
 MESSAGE_BYTES_MAX: Final = 4 * MIB
 #: Maximum size of a single request. Decoding 1 MiB can block the server's event loop for 0.1 s.
 REQUEST_BYTES_MAX: Final = 1 * MIB
-#: Methods whose requests may reach `MESSAGE_BYTES_MAX`, because they contain many items.
-LARGE_REQUESTS: Final = frozenset({"/prism.sandbox.v1.SandboxService/BatchCreateSandboxes"})
+#: Methods whose requests may reach `MESSAGE_BYTES_MAX`, because they contain many items, or data.
+LARGE_REQUESTS: Final = frozenset(
+    {
+        "/prism.sandbox.v1.SandboxService/BatchCreateSandboxes",
+        "/prism.agent.v1.SegmentService/WriteSegment",
+    }
+)
 #: Size of one chunk of stdin, output, a file or a snapshot. Large enough for a small overhead per
 #: chunk, and small enough that one stream does not delay the others.
 CHUNK_BYTES_MAX: Final = 1 * MIB

@@ -89,6 +89,14 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         response.status.CopyFrom(self._logs.status(recorder.stream.log))
         return response
 
+    async def CheckRecovery(
+        self, request: steps_pb2.CheckRecoveryRequest, context: _Context
+    ) -> empty_pb2.Empty:
+        """Report a recovery for a call that does not reach this node itself."""
+        if (recorder := self._histories.find(request.sandbox_id)) is not None:
+            recorder.raise_if_recovered()
+        return empty_pb2.Empty()
+
     async def SummarizeLog(
         self, request: steps_pb2.SummarizeLogRequest, context: _Context
     ) -> steps_pb2.SummarizeLogResponse:

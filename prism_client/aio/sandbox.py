@@ -674,7 +674,8 @@ class AsyncSandbox(HintsMixin):
             NoCapacityError: The sandbox is stopped, and its node cannot start it now.
         """
         name = self._snapshot_name(snapshot)
-        self._sandbox = await restore_sandbox(self._connection, self.id, name)
+        with send_known_recoveries(self._known_recoveries()):
+            self._sandbox = await restore_sandbox(self._connection, self.id, name)
 
     def _snapshot_name(self, snapshot: str | int | SnapshotInfo | None) -> str:
         """Return the name of a snapshot, or of the step of this sandbox with a number."""

@@ -33,12 +33,14 @@ class Stream(Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         last_step: Set when the sandbox has gone on elsewhere. Later steps in the log do not count.
+        pulled: The digest of its image, if its node has pulled that from a registry.
     """
 
     id: str
     log_id: str
     generation: int
     last_step: int | None = None
+    pulled: str = ""
 
     def may_have(self, step: int) -> bool:
         """Return whether a step of this stream would count."""
@@ -54,7 +56,6 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
         base: The snapshot whose data the logs do not repeat; empty if there is none.
         pins: The images and the mounts that its steps need.
         image: The one of these that is the latest image of the sandbox.
-        pulled: The digest of its image, if a node has pulled that from a registry.
         origin: While the sandbox can be restored: its first `Spec.image` and `Spec.image_object`.
         expire_ms: When it is removed; 0 while the sandbox exists.
     """
@@ -69,7 +70,6 @@ class HistoryRow(Struct, frozen=True, array_like=True, gc=False):
     base: str = ""
     pins: tuple[str, ...] = ()
     image: str = ""
-    pulled: str = ""
     origin: tuple[str, str] = ("", "")
     expire_ms: int = 0
 
@@ -199,9 +199,10 @@ class HistoryTable:
         history = self.rows.get(row.id)
         if history is None or not history.is_open or row.spec.image_object:
             return
-        if history.pulled != digest:
-            self.put(replace(history, pulled=digest), now_ms)
-        log = self.logs.rows[history.streams[-1].log_id]
+        *earlier, stream = history.streams
+        if not stream.pulled:
+            self.put(replace(history, streams=(*earlier, replace(stream, pulled=digest))), now_ms)
+        log = self.logs.rows[stream.log_id]
         if len(log.images) < log.streams and all(it.digest != digest for it in log.images):
             self.logs.put(replace(log, images=(*log.images, PulledImage(digest, row.spec.image))))
 

@@ -275,6 +275,7 @@ async def test_each_call_reports_a_recovery_of_which_another_client_has_got_the_
         "upload": lambda it, _: it.files.upload(local, "a"),
         "download": lambda it, _: it.files.download("a", local),
         "sync": lambda it, _: it.sync(),
+        "restore": lambda it, _: it.restore(0),
         "snapshot": lambda it, _: it.snapshot(),
         "fork": lambda it, _: it.fork(),
         "commit": lambda it, _: it.commit("never"),

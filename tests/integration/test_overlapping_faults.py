@@ -307,3 +307,18 @@ async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, s
             path.write_bytes(data)
         assert await recovered(sandbox) == (1, "honest")
         assert not any(replica.data_dir.glob("snapshots/*"))
+
+
+async def test_a_step_with_many_segments_comes_to_a_node_without_a_replica(
+    tmp_path: Path, store: ObjectStore | None, slack: int
+) -> None:
+    async with start(tmp_path, store, 5 * slack, nodes=3) as lab:
+        sandbox, owner = await lab.episode(1)
+        fill = "head -c 30M /dev/urandom | split -b 20K; head -c 9M /dev/urandom > big"
+        expected = (await sandbox.exec(f"{fill}; cat * | sha1sum")).stdout
+        await sandbox.sync(timeout=30 * slack)
+        for name in lab.holders():
+            lab.control.call("CordonNode", node=name)
+        await lab.lose(owner)
+        assert await recovered(sandbox) == (2, "1")
+        assert (await sandbox.exec("cat * | sha1sum")).stdout == expected

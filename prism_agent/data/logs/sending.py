@@ -88,7 +88,7 @@ async def _answer(call: Awaitable[_Result | None]) -> _Result:
             return answer
     except grpc.aio.AioRpcError as error:
         # Tenants see the message, and those of gRPC itself have addresses.
-        if error.code() is grpc.StatusCode.FAILED_PRECONDITION:
+        if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
             raise WrongStateError(str(error.details())[:200]) from None
     raise WrongStateError("it does not answer")
 

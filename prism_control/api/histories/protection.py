@@ -14,7 +14,7 @@ from prism_contract.errors import (
     SandboxGoneError,
     WrongStateError,
 )
-from prism_control.api.agent_calls import call_agent, call_options
+from prism_control.api.agent_calls import AGENT_TIMEOUT_S, call_agent, call_options
 from prism_control.api.context import ApiContext, wait_for_writes
 from prism_control.api.histories.readers import READ_TIMEOUT_S, log_of, steps_of, summarize
 from prism_control.api.waiter import DEADLINE_MARGIN_S, SandboxWaiter, gone_error
@@ -63,6 +63,14 @@ async def sync(api: ApiContext, sandbox: SandboxRow, end_s: float) -> int:
         text = f"the last steps of sandbox {sandbox.name} have no second replica yet: {why}"
         raise DeadlineError(text) from None
     return attempt.last_step
+
+
+async def raise_if_recovered(api: ApiContext, row: SandboxRow) -> None:
+    """Raise the error of a recovery if a command would get it now, or that of a silent node."""
+    if row.recovery is not None and (node := api.machine().node(row.node_id)) is not None:
+        request = steps_pb2.CheckRecoveryRequest(sandbox_id=row.id)
+        call = steps_of(api, node).CheckRecovery(request, **call_options(AGENT_TIMEOUT_S))
+        await call_agent(call, node.name)
 
 
 class _Sync:
@@ -142,7 +150,7 @@ def _describe_single_copy(machine: Machine, history: HistoryRow) -> str:
     """Describe an object that steps need, and that has no second replica; or return ""."""
     catalogue, pins = machine.catalogue, [history.base, *history.pins]
     for stream in history.streams:
-        for image in (it for it in log_of(machine, stream).images if it.digest == history.pulled):
+        for image in (it for it in log_of(machine, stream).images if it.digest == stream.pulled):
             if not image.pin and stream is history.streams[-1]:
                 return "its image has no second replica yet"
             pins.append(image.pin)

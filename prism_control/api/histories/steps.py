@@ -31,7 +31,7 @@ from prism_control.api.histories.readers import (
 from prism_control.encoding.logs import log_proto, peer_proto
 from prism_control.encoding.rows import assignment_proto, timestamp
 from prism_control.state.histories import HistoryRow, Stream
-from prism_control.state.logs import LogRow
+from prism_control.state.logs import LogRow, PulledImage
 from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow, new_sandbox
 from prism_control.state.nodes import NodeRow, NodeState
@@ -64,21 +64,28 @@ class Step(NamedTuple):
         """The name of its snapshot, with snapshot:// and the owner."""
         return add_owner(self.history.owner, SNAPSHOT + step_name(self.history.id, self.number))
 
+    @property
+    def pulled(self) -> list[PulledImage]:
+        """The image of a registry that its stream has used, if any."""
+        return [it for it in self.log.images if it.digest == self.stream.pulled]
+
     def needs(self, machine: Machine) -> list[SavedRow]:
         """Return the objects that a node may have to fetch to read the step's files."""
-        pins = self.history.base, *self.history.pins, *(it.pin for it in self.log.images)
+        pins = self.history.base, *self.history.pins, *(it.pin for it in self.pulled)
         return [*filter(None, map(machine.catalogue.rows.get, pins))]
 
     def for_node(self, machine: Machine, node: NodeRow) -> steps_pb2.StepFiles:
         """Return what a node needs to read the step's files."""
+        spec = _spec_of(self.history)
+        spec = sandbox_pb2.SandboxSpec(mounts=spec.mounts, volumes=spec.volumes)
         files = steps_pb2.StepFiles(
             log=log_proto(self.log, node.id), stream=self.stream.id, name=self.name,
-            base=self.history.base, spec=_spec_of(self.history).SerializeToString(),
+            base=self.history.base, spec=spec.SerializeToString(),
         )  # fmt: skip
         for row in self.needs(machine):
             if not row.is_snapshot:
                 files.images.add(digest=row.id, reference=row.reference)
-        for pulled in self.log.images:
+        for pulled in self.pulled:
             files.images.add(digest=pulled.digest, reference=pulled.name)
         return files
 

@@ -17,6 +17,7 @@ from prism_contract.errors import DeadlineError, NodeUnreachableError, PrismErro
 from prism_control.api.agent_calls import call_agent, call_options, pass_on
 from prism_control.api.context import ApiContext
 from prism_control.api.forward import Context
+from prism_control.api.histories.protection import raise_if_recovered
 from prism_control.api.waiter import DEADLINE_MARGIN_S, SandboxWaiter, recovery_error
 from prism_control.state.model import SandboxRow, is_placed, is_recovering_from_history
 from prism_control.state.nodes import NodeRow
@@ -158,13 +159,10 @@ class RestorableCall:
             return
         if int(caller.known_recoveries() or 0) >= row.recovery.count:
             return  # this control node was behind, and the client has got the error from another
-        if (node := self._api.machine().node(row.node_id)) is not None:
-            # The new agent fails the first call after a recovery. Make that call here, so that the
-            # client does not get the error twice.
-            agent = agent_pb2_grpc.AgentServiceStub(self._api.channel_to(node))
-            request = sandbox_pb2.StatFileRequest(sandbox=row.id, path="/")
-            with contextlib.suppress(grpc.RpcError):
-                await agent.StatFile(request, **call_options(_PROBE_TIMEOUT_S))
+        # The new agent fails the first call after a recovery. Make that call here, so that the
+        # client does not get the error twice.
+        with contextlib.suppress(PrismError):
+            await raise_if_recovered(self._api, row)
         raise recovery_error(row)
 
     def _unreachable(self) -> NodeUnreachableError:

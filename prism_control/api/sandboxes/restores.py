@@ -19,13 +19,14 @@ from prism_control.api.context import (
 from prism_control.api.copies.sources import not_found
 from prism_control.api.copies.table import CopyTable
 from prism_control.api.forward import Context, time_left_s
+from prism_control.api.histories.protection import raise_if_recovered
 from prism_control.api.histories.steps import save_step
 from prism_control.api.sandboxes.requests import COMMAND_BYTES, row_of
 from prism_control.api.waiter import SandboxWaiter
 from prism_control.encoding.rows import sandbox_proto
 from prism_control.state.commands import RestoreSandbox
 from prism_control.state.machine import Machine
-from prism_control.state.model import SandboxRow
+from prism_control.state.model import SandboxRow, is_recovering_from_history
 
 
 def check_restore(request: pb.RestoreSandboxRequest) -> None:
@@ -49,14 +50,19 @@ async def restore(
     pin = ""
     if not machine.is_answered(request.request_id, project):
         row = find_exact_sandbox(machine, request.sandbox)
+        row = await _check_recovery(api, row, deadline_s)
         name = add_owner(image_owner(machine), SNAPSHOT + request.snapshot)
         await save_step(api, name, copies.pulling)
         pin = _find_snapshot(api.machine(), request.snapshot, row)
         await waiter.wait_if_starting(row, time_left_s(context))
+        if (api.machine().sandbox_by_id(row.id) or row).generation != row.generation:
+            await _check_recovery(api, row, deadline_s)
     fingerprint = validation.fingerprint(request)
     command = RestoreSandbox(request.request_id, fingerprint, request.sandbox, pin, project)
     asked = row_of(await api.submit(command, 2 * COMMAND_BYTES), command, api.machine())
     row = await waiter.wait_restored(asked, deadline_s)
+    if row.generation != asked.generation:
+        await _check_recovery(api, row, deadline_s)
     failed = row.failed_restore
     if failed is not None and failed.revision != asked.revision:
         # The failure belongs to another restore.
@@ -68,7 +74,19 @@ async def restore(
             reason="RESTORE_FAILED",
             metadata={"sandbox": row.name},
         )
-    return sandbox_proto(await waiter.wait_ready(row.id, deadline_s))
+    row = await waiter.wait_ready(row.id, deadline_s)
+    if row.generation != asked.generation:
+        await _check_recovery(api, row, deadline_s)
+    return sandbox_proto(row)
+
+
+async def _check_recovery(api: ApiContext, row: SandboxRow, deadline_s: float) -> SandboxRow:
+    """Wait for a recovery, and report it. After the restore, its error would name other files."""
+    row = api.machine().sandbox_by_id(row.id) or row
+    if is_recovering_from_history(row):
+        row = await SandboxWaiter(api).wait_ready(row.id, deadline_s)
+    await raise_if_recovered(api, row)
+    return row
 
 
 def _find_snapshot(machine: Machine, name: str, row: SandboxRow) -> str:

@@ -393,6 +393,28 @@ class SyncStreamResponse(_message.Message):
 Global___SyncStreamResponse: _TypeAlias = SyncStreamResponse  # noqa: Y015
 
 @_typing.final
+class CheckRecoveryRequest(_message.Message):
+    """Request for CheckRecovery."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SANDBOX_ID_FIELD_NUMBER: _builtins.int
+    sandbox_id: _builtins.str
+    """Id of the sandbox."""
+    def __init__(
+        self,
+        *,
+        sandbox_id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sandbox_id", b"sandbox_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckRecoveryRequest: _TypeAlias = CheckRecoveryRequest  # noqa: Y015
+
+@_typing.final
 class StreamRange(_message.Message):
     """The steps that one sandbox has written to a log."""
 
@@ -618,7 +640,7 @@ class StepFiles(_message.Message):
     base: _builtins.str
     """Reference of the snapshot whose data the log does not repeat. Empty if there is none."""
     spec: _builtins.bytes
-    """The encoded prism.sandbox.v1.SandboxSpec of the sandbox."""
+    """An encoded prism.sandbox.v1.SandboxSpec with the mounts and the volumes of the sandbox."""
     @_builtins.property
     def log(self) -> Global___Log:
         """The log."""

@@ -29,6 +29,11 @@ class StepServiceStub(object):
                 request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamRequest.SerializeToString,
                 response_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamResponse.FromString,
                 _registered_method=True)
+        self.CheckRecovery = channel.unary_unary(
+                '/prism.agent.v1.StepService/CheckRecovery',
+                request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.CheckRecoveryRequest.SerializeToString,
+                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
+                _registered_method=True)
         self.SummarizeLog = channel.unary_unary(
                 '/prism.agent.v1.StepService/SummarizeLog',
                 request_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SummarizeLogRequest.SerializeToString,
@@ -59,6 +64,13 @@ class StepServiceServicer(object):
 
     def SyncStream(self, request, context):
         """Sends the steps of a sandbox to the replicas of its log now, and waits up to a second for them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CheckRecovery(self, request, context):
+        """Fails with SANDBOX_RESTORED if a command would.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -97,6 +109,11 @@ def add_StepServiceServicer_to_server(servicer, server):
                     servicer.SyncStream,
                     request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamRequest.FromString,
                     response_serializer=prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamResponse.SerializeToString,
+            ),
+            'CheckRecovery': grpc.unary_unary_rpc_method_handler(
+                    servicer.CheckRecovery,
+                    request_deserializer=prism_dot_agent_dot_v1_dot_steps__pb2.CheckRecoveryRequest.FromString,
+                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
             ),
             'SummarizeLog': grpc.unary_unary_rpc_method_handler(
                     servicer.SummarizeLog,
@@ -169,6 +186,33 @@ class StepService(object):
             '/prism.agent.v1.StepService/SyncStream',
             prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamRequest.SerializeToString,
             prism_dot_agent_dot_v1_dot_steps__pb2.SyncStreamResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CheckRecovery(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.agent.v1.StepService/CheckRecovery',
+            prism_dot_agent_dot_v1_dot_steps__pb2.CheckRecoveryRequest.SerializeToString,
+            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
             options,
             channel_credentials,
             insecure,

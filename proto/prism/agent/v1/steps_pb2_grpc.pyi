@@ -40,6 +40,8 @@ class StepServiceStub:
     """Tells the agent which logs to accept, send and remove, and returns how far it has sent them."""
     SyncStream: _grpc.UnaryUnaryMultiCallable[_steps_pb2.SyncStreamRequest, _steps_pb2.SyncStreamResponse]
     """Sends the steps of a sandbox to the replicas of its log now, and waits up to a second for them."""
+    CheckRecovery: _grpc.UnaryUnaryMultiCallable[_steps_pb2.CheckRecoveryRequest, _empty_pb2.Empty]
+    """Fails with SANDBOX_RESTORED if a command would."""
     SummarizeLog: _grpc.UnaryUnaryMultiCallable[_steps_pb2.SummarizeLogRequest, _steps_pb2.SummarizeLogResponse]
     """Measures a log, and counts the steps of some of its streams."""
     ReadSteps: _grpc.UnaryUnaryMultiCallable[_steps_pb2.ReadStepsRequest, _history_pb2.ListStepsResponse]
@@ -56,6 +58,8 @@ class StepServiceAsyncStub(StepServiceStub):
     """Tells the agent which logs to accept, send and remove, and returns how far it has sent them."""
     SyncStream: _aio.UnaryUnaryMultiCallable[_steps_pb2.SyncStreamRequest, _steps_pb2.SyncStreamResponse]  # type: ignore[assignment]
     """Sends the steps of a sandbox to the replicas of its log now, and waits up to a second for them."""
+    CheckRecovery: _aio.UnaryUnaryMultiCallable[_steps_pb2.CheckRecoveryRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    """Fails with SANDBOX_RESTORED if a command would."""
     SummarizeLog: _aio.UnaryUnaryMultiCallable[_steps_pb2.SummarizeLogRequest, _steps_pb2.SummarizeLogResponse]  # type: ignore[assignment]
     """Measures a log, and counts the steps of some of its streams."""
     ReadSteps: _aio.UnaryUnaryMultiCallable[_steps_pb2.ReadStepsRequest, _history_pb2.ListStepsResponse]  # type: ignore[assignment]
@@ -81,6 +85,14 @@ class StepServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_steps_pb2.SyncStreamResponse, _abc.Awaitable[_steps_pb2.SyncStreamResponse]]:
         """Sends the steps of a sandbox to the replicas of its log now, and waits up to a second for them."""
+
+    @_abc_1.abstractmethod
+    def CheckRecovery(
+        self,
+        request: _steps_pb2.CheckRecoveryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+        """Fails with SANDBOX_RESTORED if a command would."""
 
     @_abc_1.abstractmethod
     def SummarizeLog(
