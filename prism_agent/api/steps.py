@@ -28,6 +28,7 @@ from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
 from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.histories import Histories
+from prism_agent.storage.journal import boot_id
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
 from prism_contract.limits import AMOUNT_MAX, MIB
@@ -169,6 +170,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
                 data_bytes=saved.data_bytes, layers=saved.layers, needs_disk=saved.needs_disk,
                 hole_bytes=saved.hole_bytes, sandbox_id="", sandbox_name="",
                 create_time_s=time.time(), spec=request.step.spec,
+                boot_id=boot_id(),  # as for a fork, the start does not wait for the disk
             )  # fmt: skip
             loop = asyncio.get_running_loop()
             try:

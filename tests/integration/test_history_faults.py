@@ -21,7 +21,7 @@ from prism_agent.sandboxes.history.recorder import Recorder
 async def store(self, *arguments, store=Recorder._store):
     while (self._directory.parents[1] / "slow").exists():
         await asyncio.sleep(0.02)
-    await store(self, *arguments)
+    return await store(self, *arguments)
 Recorder._store = store
 """
 

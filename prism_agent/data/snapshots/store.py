@@ -249,7 +249,6 @@ class SnapshotStore:
                 boot_id=snapshot.boot_id if snapshot.kind == SNAPSHOT_KIND_FORK else "",
             )
             await join_thread(asyncio.get_running_loop().run_in_executor(None, self.put, snapshot))
-            self._is_unsynced |= bool(snapshot.boot_id)
         return snapshot
 
     def _last_of_machine(self, sandbox_id: str) -> tuple[str, ...]:
@@ -261,6 +260,8 @@ class SnapshotStore:
         """Add a snapshot that consists only of pinned layers. Blocking. Raises like `add`."""
         with self.add(snapshot) as draft:
             self.complete(snapshot, draft)
+        if snapshot.boot_id:
+            self._is_unsynced = True
 
     def _save_disk(
         self, snapshot: Snapshot, source: SourceDisk, check_quota: Callable[[int], None]
@@ -352,8 +353,8 @@ class SnapshotStore:
 
     async def _sync_forks(self) -> None:
         """Let the layers of forks survive a reboot, here and as the source of other nodes."""
-        unsynced = [each for each in self.all() if each.boot_id and not each.has_disk]
         self._is_unsynced = False
+        unsynced = [each for each in self.all() if each.boot_id and not each.has_disk]
         await self.layers.sync()
         for each in unsynced:
             await self._rewrite(each, boot_id="")

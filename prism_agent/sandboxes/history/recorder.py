@@ -10,12 +10,10 @@ import logging
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
 from typing import Final, Protocol
 
-import msgspec
 from prism.history.v1 import history_pb2 as pb
 from prism.sandbox.v1 import sandbox_pb2
 
@@ -24,7 +22,7 @@ from prism_agent.data.images.image import Image
 from prism_agent.data.images.source import ImageSource
 from prism_agent.data.logs import segment
 from prism_agent.data.logs.log import LogWriter
-from prism_agent.data.logs.steps import Checkpoint, StepRecord
+from prism_agent.data.logs.steps import Checkpoint
 from prism_agent.data.logs.store import LogStore
 from prism_agent.data.logs.tracker import Changes, FileTracker
 from prism_agent.data.snapshots.layers import SnapshotLayers
@@ -35,6 +33,7 @@ from prism_agent.sandboxes.execs.start_command import MAIN_ID
 from prism_agent.sandboxes.handle import SandboxHandle
 from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.activity import RunningCalls
+from prism_agent.sandboxes.history.appender import QUOTA_IS_FULL, PendingStep, StepAppender
 from prism_agent.sandboxes.history.head import (
     Head,
     last_file_call,
@@ -46,7 +45,7 @@ from prism_agent.sandboxes.state import AgentState
 from prism_agent.secret_store import SecretStore
 from prism_contract.causes import restored
 from prism_contract.errors import NotFoundError, PrismError, SandboxGoneError, WrongStateError
-from prism_contract.image_names import SNAPSHOT, split_owner, step_name, without_owner
+from prism_contract.image_names import SNAPSHOT, split_owner, without_owner
 from prism_daemon_base import caller
 from prism_daemon_base.cancellation import join_thread
 from prism_daemon_base.notifier import Notifier
@@ -56,15 +55,12 @@ logger = logging.getLogger(__name__)
 #: The longest time that a command waits for the files of the previous step to be read. After this
 #: time, the two steps overlap.
 _FILES_WAIT_S: Final = 10.0
-#: At most this many steps wait in memory while the node's disk is full. The oldest are dropped.
-_UNSTORED_STEPS_MAX: Final = 1000
 #: Polling interval for a sandbox whose processes are ending.
 _POLL_INTERVAL_S: Final = 0.01
 #: How long a drain or a preemption waits until the last step has its replica.
 _LEAVE_WAIT_S: Final = 5.0
 #: The reasons of a sandbox whose programs were cut off, and which the leader restores.
 _CUT_OFF: Final = frozenset({LEASE_EXPIRED, "NODE_REBOOTED", "PROCESS_LOST"})
-_QUOTA_IS_FULL: Final = "the quota of the project for snapshots is full"
 
 
 class RecorderHost(Protocol):
@@ -84,21 +80,6 @@ class RecorderHost(Protocol):
         """Start a task that runs `Recorder.work`."""
 
 
-@dataclass(slots=True)
-class _PendingStep:
-    """A step that is not stored yet.
-
-    Attributes:
-        disk_key: The `Record.disk_key` of the disk with the step's files.
-        layers: The step's files as layers, if they are known without reading the disk.
-    """
-
-    step: pb.Step
-    disk_key: str
-    exec_: Exec | None = None
-    layers: tuple[str, ...] | None = None
-
-
 class Recorder:
     """The history of one sandbox on this node. All methods run on the event loop."""
 
@@ -112,8 +93,9 @@ class Recorder:
         self.tracker: FileTracker | None = None
         self._log: LogWriter | None = None
         self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
-        #: The number of the last step that has files, or -1; and whether the last one is an end.
-        self._files_number, self._has_ended = -1, True
+        self._appender = StepAppender(handle.record.sandbox_id, self._show_paths)
+        #: Whether the last step is an end.
+        self._has_ended = True
         if handle.record.boot_id:
             self._continue_stream()
         #: The number of the last step that was processed, and a notifier for its changes.
@@ -121,10 +103,8 @@ class Recorder:
         #: A `Record.disk_key`, and what lies below that disk.
         self._checkpoint = "", Checkpoint("", "", (), ())
         self._running = RunningCalls()
-        self._redactor = texts.Redactor()
-        #: Steps whose files are not read yet, and steps that could not be stored.
-        self._unread: list[_PendingStep] = []
-        self._unstored: list[pb.Step] = []
+        #: Steps whose files are not read yet.
+        self._unread: list[PendingStep] = []
         #: `_is_read` is set while no command has to wait, and `is_idle` while there is no work.
         self._is_read, self.is_idle = asyncio.Event(), asyncio.Event()
         self._is_read.set()
@@ -142,7 +122,8 @@ class Recorder:
         for entry in entries:
             self.next_number, self._has_ended = entry.number + 1, bool(entry.flags & segment.END)
             self.gap = "" if entry.flags & segment.HAS_FILES else "its files were not recorded"
-            self._files_number = self._files_number if self.gap else entry.number
+            if not self.gap:
+                self._appender.files_number = entry.number
 
     def _open_log(self) -> LogWriter:
         self._log = self._log or self._node.logs.attach(self.stream.log)
@@ -174,7 +155,7 @@ class Recorder:
     @property
     def problem(self) -> str:
         """Why steps are missing from the log; empty if none are."""
-        return self.gap if self._unstored else ""
+        return self.gap if self._appender.unstored else ""
 
     @property
     def is_abandoned(self) -> bool:
@@ -231,7 +212,7 @@ class Recorder:
 
     def exec_begins(self, exec_: Exec) -> None:
         """Note the start of an exec."""
-        self._redactor.learn(self._node.secrets.values(self.handle.spec))
+        self._appender.redactor.learn(self._node.secrets.values(self.handle.spec))
         if not (exec_.record.helper or _is_in_background(exec_)):
             self._begin(exec_)
 
@@ -361,7 +342,7 @@ class Recorder:
             return 0
         self._has_ended = step.kind == pb.STEP_KIND_END
         step.number, self.next_number = self.next_number, self.next_number + 1
-        self._unread.append(_PendingStep(step, self.handle.record.disk_key, exec_, layers))
+        self._unread.append(PendingStep(step, self.handle.record.disk_key, exec_, layers))
         if layers is None:
             self._is_read.clear()
         if self.is_idle.is_set():
@@ -375,8 +356,10 @@ class Recorder:
         """Store all steps that have ended. A failure here never affects the sandbox."""
         try:
             while self._unread:
-                ended, changes, gap = await self._read()
-                await self._store(ended, changes, gap)
+                ended = await self._store()
+                del self._unread[: len(ended)]
+                if all(each.layers is not None for each in self._unread):
+                    self._is_read.set()
                 self._processed_number = ended[-1].step.number
                 self._progress.notify()
         except Exception:  # the history must never end the agent
@@ -390,32 +373,50 @@ class Recorder:
             self.is_idle.set()
             self._progress.notify()
 
-    async def _read(self) -> tuple[list[_PendingStep], Changes, str]:
-        """Dequeue the next steps that share their files. Return them, the changes and the gap."""
-        node, project = self._node, self.handle.record.wanted.project
-        first, count, changes, gap = self._unread[0], 1, Changes(), ""
+    async def _store(self) -> list[PendingStep]:
+        """Append the next steps that share their files, and return them."""
+        node, spec, appender = self._node, self.handle.spec, self._appender
+        with contextlib.suppress(PrismError):
+            await node.secrets.wait(spec)
+        appender.redactor.learn(values := node.secrets.values(spec))
+        appender.can_redact = len(values) >= sum(not use.hosts for use in spec.secrets)
+        ended, log = self._unread[:1], None
         try:
+            log = self._open_log()
             self._check_quota(1)
-            async with self._disk(first) as source:
-                count = max(1, self._count_steps_sharing_files(first))
-                tracker = self.tracker or FileTracker(node.layers, self._open_log(), self.stream.id)
-                self.tracker, is_new = tracker, first.layers is not None
-                read = partial(
-                    tracker.read, source, self._below(source), self._check_quota, is_new=is_new
-                )
-                changes = await node.layers.run_save(project, read, source.stop)
+            async with self._disk(ended[0]) as source:
+                ended = self._unread[: max(1, self._count_steps_sharing_files(ended[0]))]
+                self.gap = await self._store_with_files(log, ended, source)
         except SandboxGoneError:  # a stop interrupted the read; retry after the processes end
-            return await self._read()
-        except PrismError as error:
-            gap = error.message
-        except OSError as error:
-            gap = f"its files cannot be saved: {error.strerror or error}"
-        dequeued, self._unread = self._unread[:count], self._unread[count:]
-        if all(each.layers is not None for each in self._unread):
-            self._is_read.set()
+            return await self._store()
+        except (PrismError, OSError) as error:
+            self.gap = _describe_gap(error)
+            if log is None:
+                appender.keep(ended, self.gap)
+                return ended
+            append = partial(appender.append, log, self.stream.id, ended, Changes(), self.gap)
+            self.gap = await join_thread(asyncio.get_running_loop().run_in_executor(None, append))
+        if appender.unstored:  # the next changes would build on a step that the log lacks
+            self.tracker = None
+        node.logs.commit_soon(log)
+        return ended
+
+    async def _store_with_files(
+        self, log: LogWriter, ended: list[PendingStep], source: SourceDisk
+    ) -> str:
+        node, project, stream = self._node, self.handle.record.wanted.project, self.stream.id
+        tracker = self.tracker = self.tracker or FileTracker(node.layers, log, stream)
+        below, is_new = self._below(source), ended[0].layers is not None
+
+        # One function does both, because handing work to a thread costs as much as a small step.
+        def store() -> str:
+            changes = tracker.read(source, below, self._check_quota, is_new=is_new)
+            return self._appender.append(log, stream, ended, changes, "")
+
+        gap = await node.layers.run_save(project, store, source.stop)
         if project in node.quota_left:
-            node.quota_left[project] -= changes.added_bytes
-        return dequeued, changes, gap
+            node.quota_left[project] -= ended[0].step.added_bytes
+        return gap
 
     def _image(self) -> Image:
         owner, name = split_owner(self.handle.spec.image)
@@ -431,7 +432,7 @@ class Recorder:
             self._checkpoint = source.key, below
         return self._checkpoint[1]
 
-    def _count_steps_sharing_files(self, first: _PendingStep) -> int:
+    def _count_steps_sharing_files(self, first: PendingStep) -> int:
         """Return how many of the next steps share the files that are read now."""
         others = (
             number
@@ -443,10 +444,10 @@ class Recorder:
     def _check_quota(self, size_bytes: int) -> None:
         room_bytes = self._node.quota_left.get(self.handle.record.wanted.project, size_bytes)
         if size_bytes > room_bytes and not self.stream.is_leaving:
-            raise SnapshotQuotaError(_QUOTA_IS_FULL)
+            raise SnapshotQuotaError(QUOTA_IS_FULL)
 
     @contextlib.asynccontextmanager
-    async def _disk(self, step: _PendingStep) -> AsyncIterator[SourceDisk]:
+    async def _disk(self, step: PendingStep) -> AsyncIterator[SourceDisk]:
         """Hold the disk at a time when the sandbox runs, or has no processes.
 
         Raises:
@@ -477,82 +478,15 @@ class Recorder:
                     return
             await asyncio.sleep(_POLL_INTERVAL_S)
 
-    async def _store(self, ended: list[_PendingStep], changes: Changes, gap: str) -> None:
-        """Append steps to the log. The first one gets the changes."""
-        node, spec = self._node, self.handle.spec
-        with contextlib.suppress(PrismError):
-            await node.secrets.wait(spec)
-        self._redactor.learn(values := node.secrets.values(spec))
-        # A restarted agent that lacks the value of a secret cannot redact it, so it stores no
-        # texts.
-        cannot_redact = len(values) < sum(not use.hosts for use in spec.secrets)
-        waiting, stream = [*ended], self.stream.id
-
-        def store(log: LogWriter) -> None:
-            while self._unstored:
-                _append(log, stream, self._unstored[0], StepRecord())
-                del self._unstored[0]
-            for each in ended:
-                step, own = each.step, changes if each is ended[0] else Changes()
-                if each.exec_ is not None and not cannot_redact:
-                    step.output = texts.last_output(each.exec_, self._redactor)
-                if not gap:
-                    self._describe_files(step, own)
-                self._finish_texts(step, gap, cannot_redact=cannot_redact)
-                _append(log, stream, step, own.record)
-                self._files_number = self._files_number if gap else step.number
-                del waiting[0]
-
-        try:
-            loop, log = asyncio.get_running_loop(), self._open_log()
-            try:
-                await join_thread(loop.run_in_executor(None, store, log))
-            finally:
-                node.logs.commit_soon(log)
-        except (OSError, PrismError) as error:
-            gap = f"it could not be stored: {getattr(error, 'strerror', None) or error}"
-            for step in (each.step for each in waiting):
-                step.snapshot = step.previous_snapshot = ""
-                self._finish_texts(step, gap, cannot_redact=cannot_redact)
-                texts.shorten(step)
-                self._unstored.append(step)
-            self._unstored, self.tracker = self._unstored[-_UNSTORED_STEPS_MAX:], None
-        self.gap = gap
-
-    def _finish_texts(self, step: pb.Step, gap: str, *, cannot_redact: bool) -> None:
-        step.gap = gap
-        if cannot_redact:
-            del step.argv[:], step.changed_paths[:]
-        self._redactor.step(step)
-        if gap == _QUOTA_IS_FULL:
-            texts.shorten(step)
-
-    def _describe_files(self, step: pb.Step, changes: Changes) -> None:
-        """Set the snapshot names and the changed paths of a step that has files."""
-        sandbox_id = self.handle.record.sandbox_id
-        step.snapshot, step.added_bytes = step_name(sandbox_id, step.number), changes.added_bytes
-        if self._files_number >= 0:
-            step.previous_snapshot = step_name(sandbox_id, self._files_number)
-        if changes.paths:
-            mounts = [it.path for it in self.handle.spec.mounts if not it.file]
-            directories = self._checkpoint[1].host_directories
-            paths = sorted(texts.shown_paths(changes.paths, directories, mounts))
-            step.changed_paths[:], step.changed_count = paths[: texts.PATHS_MAX], len(paths)
+    def _show_paths(self, paths: Sequence[bytes]) -> list[str]:
+        mounts = [it.path for it in self.handle.spec.mounts if not it.file]
+        return sorted(texts.shown_paths(paths, self._checkpoint[1].host_directories, mounts))
 
 
-def _append(log: LogWriter, stream: str, step: pb.Step, record: StepRecord) -> None:
-    flags = (
-        segment.COMMAND * (step.kind == pb.STEP_KIND_COMMAND)
-        | segment.END * (step.kind == pb.STEP_KIND_END)
-        | segment.HAS_EXIT_CODE * step.HasField("exit")
-        | segment.HAS_FILES * (not step.gap)
-        | segment.HAS_CHANGES * bool(record.delta or record.delta_chunks)
-        | segment.CHECKPOINT * (record.checkpoint is not None)
-    )
-    now_ms = time.time_ns() // 1_000_000
-    entry = segment.Entry(step.number, flags, step.exit.exit_code, now_ms, step.added_bytes)
-    record = msgspec.structs.replace(record, message=step.SerializeToString())
-    log.append_step(stream, entry, msgspec.msgpack.encode(record))
+def _describe_gap(error: PrismError | OSError) -> str:
+    if isinstance(error, PrismError):
+        return error.message
+    return f"its files cannot be saved: {error.strerror or error}"
 
 
 def _is_in_background(exec_: Exec) -> bool:

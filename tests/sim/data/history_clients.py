@@ -122,7 +122,8 @@ class HistoryClients:
         sandbox = agent.running(key)
 
         async def run() -> None:
-            known = history.recoveries if self._open_syncs[history] else None
+            may_have_missed = self._open_syncs[history] or history.has_failed_restore
+            known = history.recoveries if may_have_missed else None
             try:
                 await agent.recording.admit(sandbox, known)
             except SandboxRestoredError as error:
@@ -194,13 +195,12 @@ class HistoryClients:
 
     async def _restore(self, history: History, snapshot: str, files: Files) -> None:
         try:
-            sandbox = await self._cluster.restore(history.name, snapshot)
+            await self._cluster.restore(history.name, snapshot, history.recoveries)
         except PrismError:
-            recovery = (row := self._row(history)) and row.recovery
-            history.restored(files, recovery.count if recovery else 0, is_certain=False)
+            history.restored(files, is_certain=False)
             await asyncio.sleep(self._cluster.late_s)
             raise
-        history.restored(files, sandbox.recoveries, is_certain=True)
+        history.restored(files, is_certain=True)
 
     async def show(self, history: History, step: Step) -> None:
         """List the steps, and start a sandbox from one of them."""

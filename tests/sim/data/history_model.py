@@ -39,8 +39,11 @@ class History:
         #: The result of a restore, until the client lists the files; and whether it has succeeded.
         self._restore: State | None = None
         self._is_restored = False
-        #: The number of recoveries of the sandbox when that restore has ended.
-        self._restored_after = 0
+
+    @property
+    def has_failed_restore(self) -> bool:
+        """Whether the last call was a restore that may have got the error of a recovery."""
+        return self._restore is not None and not self._is_restored
 
     def _fail(self, invariant: str, text: object) -> NoReturn:
         raise ViolationError(f"{invariant}: {self.name} {text}")
@@ -78,9 +81,7 @@ class History:
         self.recoveries, self.states = count, self.states or [State(files, 0)]
         before, step = self.states[-1], min(missed)
         possible, self.states = self._at(step), self._until(step)
-        # A restore does not get the error, so the error can describe the time before the restore.
-        is_outdated = self._restore and self._restored_after == count
-        if self._restore and (is_outdated or possible[-1].step != missed[-1]):
+        if self._restore and possible[-1].step != missed[-1]:
             possible.append(self._restore)
             self.states.append(self._restore)
         self._restore = None
@@ -91,7 +92,7 @@ class History:
         self._check_synced(f"is back at step {step}")
         if keeps_all and before not in self.states:
             self._fail("a drain loses files", f"is back at step {step}")
-        if self.states[-1].step != missed[-1] and not is_outdated:
+        if self.states[-1].step != missed[-1]:
             self.states.append(State(files, missed[-1]))
 
     def wrote(self, step: int, file: str) -> None:
@@ -100,10 +101,9 @@ class History:
             self._fail("a step number repeats", f"{file} has {step}")
         self.states.append(State(self.states[-1].files | {file}, step, file))
 
-    def restored(self, files: Files, recoveries: int, *, is_certain: bool) -> None:
+    def restored(self, files: Files, *, is_certain: bool) -> None:
         """Record a restore. After an error, it is not certain."""
         self._restore, self._is_restored = State(files), is_certain
-        self._restored_after = recoveries
 
     def disk_destroyed(self) -> None:
         """Record that the steps after the last sync may be missing from the history."""
