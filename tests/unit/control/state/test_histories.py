@@ -120,3 +120,14 @@ def test_a_history_without_room_is_refused_at_the_create(
 ) -> None:
     monkeypatch.setattr(histories, "OWNER_HISTORIES_BYTES_MAX", 1000)
     assert state.run_one(create("sb-2", history_ms=1)).kind is RefusalKind.QUOTA_EXCEEDED
+
+
+def test_a_second_recovery_releases_the_snapshot_of_the_first(state: Driver) -> None:
+    (stream,) = state.machine.histories.rows["sb-1"].streams
+    step = state.save("snapshot://sb-1-step-5", kind=Kind.STEP, sandbox_id="sb-1", stream=stream.id)
+    state.run(c.LoseNode("n1", "i1", 0))
+    state.place("sb-1", "n2")
+    state.run(ResumeHistory("sb-1", 2, ((stream.id, 5),), 5, step.reference))
+    state.run(c.LoseNode("n2", "i1", 0))
+    state.remove(step)
+    assert not state.machine.catalogue.rows
