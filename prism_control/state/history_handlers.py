@@ -62,8 +62,10 @@ def resume(tables: Tables, command: ResumeHistory) -> Applied | Refused:
     history, ends = tables.histories.rows[row.id], dict(command.ends)
     ended = (replace(it, last_step=ends.get(it.id, it.last_step)) for it in history.streams)
     streams = tuple(it for it in ended if it.last_step != -1)
-    tables.histories.put(replace(history, streams=streams), tables.now_ms)
     next_step = max((it.last_step + 1 for it in streams if it.last_step is not None), default=0)
+    if snapshot is not None and command.step >= next_step:
+        return Refused(RefusalKind.WRONG_STATE, "a node has named a step after the last one")
+    tables.histories.put(replace(history, streams=streams), tables.now_ms)
     _remove_step_names(tables, history.owner, {row.id: next_step})
     changes: dict[str, object] = {}
     if row.recovery is not None:

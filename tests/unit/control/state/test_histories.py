@@ -131,3 +131,12 @@ def test_a_second_recovery_releases_the_snapshot_of_the_first(state: Driver) -> 
     state.run(c.LoseNode("n2", "i1", 0))
     state.remove(step)
     assert not state.machine.catalogue.rows
+
+
+def test_a_recovery_cannot_start_from_a_step_after_the_end_of_its_stream(state: Driver) -> None:
+    (stream,) = state.machine.histories.rows["sb-1"].streams
+    step = state.save("snapshot://sb-1-step-5", kind=Kind.STEP, sandbox_id="sb-1", stream=stream.id)
+    state.run(c.LoseNode("n1", "i1", 0))
+    state.place("sb-1", "n2")
+    resume = ResumeHistory("sb-1", 2, ((stream.id, -1),), 5, step.reference)
+    assert state.run_one(resume).kind is RefusalKind.WRONG_STATE
