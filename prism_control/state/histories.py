@@ -8,7 +8,7 @@ See `state.commands` before you change a command, and `state.model` before you c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -122,6 +122,8 @@ class HistoryTable:
         # Derived.
         #: The ids of the sandboxes that are placed, and for which `awaits_history` is set.
         self.awaited: set[str] = set()
+        #: By the id of a LOST sandbox: the id of its node.
+        self._lost: dict[str, str] = {}
         #: By the id of a log: how many streams it has that histories need, and that are open.
         self._streams, self._open_streams = Counter[str](), Counter[str]()
         self._by_owner: dict[str, dict[str, HistoryRow]] = {}
@@ -163,7 +165,7 @@ class HistoryTable:
         images = map(self._catalogue.image_of, (row.pin, row.restore.pin if row.restore else ""))
         pins = tuple(filter(None, dict.fromkeys((*new.pins, *images, *mounted_by(spec)))))
         # The node of a LOST sandbox can return with it.
-        is_open = bool(new.streams) and (is_placed(row) or row.state is SandboxState.LOST)
+        is_open = is_placed(row) or (new.is_open and row.state is SandboxState.LOST)
         new = replace(new, spec=spec, pins=pins, is_open=is_open)
         if row.pin:
             new = replace(new, image=self._catalogue.image_of(row.pin))
@@ -174,9 +176,19 @@ class HistoryTable:
         self.index(row)
 
     def index(self, row: SandboxRow) -> None:
-        """Update `awaited` for a sandbox."""
+        """Update the derived indexes for a sandbox."""
         is_awaited = row.awaits_history and row.state is SandboxState.SCHEDULED
         (self.awaited.add if is_awaited else self.awaited.discard)(row.id)
+        if row.state is SandboxState.LOST:
+            self._lost[row.id] = row.node_id
+        else:
+            self._lost.pop(row.id, None)
+
+    def close_lost(self, node_id: str, reported: Collection[str], now_ms: int) -> None:
+        """Close the streams of the LOST sandboxes without which a node has returned."""
+        for key in sorted(key for key, node in self._lost.items() if node == node_id):
+            if key not in reported and self.rows[key].is_open:
+                self.put(replace(self.rows[key], is_open=False), now_ms)
 
     def _is_writing(self, row: SandboxRow, history: HistoryRow) -> bool:
         return any(

@@ -106,6 +106,7 @@ def apply_registration(tables: Tables, node: NodeRow, reports: Sequence[Report])
     for row in tables.placed_on(node.id):
         if (row.id, row.generation) not in reported:
             _handle_missing(tables, row)
+    tables.histories.close_lost(node.id, {key for key, _ in reported}, tables.now_ms)
 
 
 def _report(tables: Tables, node_id: str, report: Report) -> None:

@@ -575,7 +575,7 @@ class Tables:
         for row in view.sandboxes:
             self.intern(row.spec)
             self._add(row, self.project_indexes[row.project])
-            if row.awaits_history:
+            if row.id in self.histories.rows:
                 self.histories.index(row)
         deleted = [row for row in self.sandboxes.values() if row.state is SandboxState.DELETED]
         deleted.sort(key=attrgetter("revision"))

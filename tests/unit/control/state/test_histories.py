@@ -140,3 +140,15 @@ def test_a_recovery_cannot_start_from_a_step_after_the_end_of_its_stream(state: 
     state.place("sb-1", "n2")
     resume = ResumeHistory("sb-1", 2, ((stream.id, -1),), 5, step.reference)
     assert state.run_one(resume).kind is RefusalKind.WRONG_STATE
+
+
+def test_a_lost_sandbox_does_not_keep_a_node_that_has_returned_without_it(state: Driver) -> None:
+    delete(state, "sb-1")
+    state.create_in_state(SandboxState.LOST, "sb-2", history_ms=1000)
+    assert not plan(state, (), 100).is_complete
+    state.machine = restored(state.machine)
+    state.run(register("n1"), c.DrainNode("n1", 0))
+    for _ in range(2):
+        plan(state, ["n3"], 100)
+    assert state.machine.only_copies().on(state.machine.find_node("n1")) == []
+    assert LogPlanner(state.machine).count_moving("n1") == 0
