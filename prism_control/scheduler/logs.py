@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from prism_control.scheduler.replicas import NodeRoles
 from prism_control.state.logs import OPEN_MS, STORE, LogRow, rank_for
 from prism_control.state.machine import Machine
+from prism_control.state.model import keeps_files_in_drain
 from prism_control.state.nodes import NodeRow, NodeState, object_store_of
 
 #: A log always gets a second replica, whatever `prismd --copies` is.
@@ -153,10 +154,17 @@ class LogPlanner:
 
     def count_moving(self, node_id: str) -> int:
         """Count the logs of a node that are on their way to a place that stays."""
+        histories = self._machine.histories
+        # A stopped sandbox keeps its log open, and may be unable to move. Moves are counted apart.
+        is_at_rest = all(map(keeps_files_in_drain, self._machine.sandboxes_on(node_id)))
+
+        def will_complete(log: LogRow) -> bool:
+            return not (log.is_complete or (is_at_rest and histories.is_written(log.id)))
+
         return sum(
             bool(log.joining or self.next_place(log))
-            or (not log.is_complete and any(map(self._stays, set(log.holders) - {node_id})))
-            for log in self._machine.histories.logs.held_by(node_id)
+            or (will_complete(log) and any(map(self._stays, set(log.holders) - {node_id})))
+            for log in histories.logs.held_by(node_id)
             if log.writer == node_id or not self._stays(log.writer) or log.is_complete
         )
 

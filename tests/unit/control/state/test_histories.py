@@ -152,3 +152,13 @@ def test_a_lost_sandbox_does_not_keep_a_node_that_has_returned_without_it(state:
         plan(state, ["n3"], 100)
     assert state.machine.only_copies().on(state.machine.find_node("n1")) == []
     assert LogPlanner(state.machine).count_moving("n1") == 0
+
+
+def test_a_drain_does_not_wait_for_the_log_of_a_stopped_sandbox_that_stays(state: Driver) -> None:
+    state.report(ObservedState.STOPPED, "sb-1")
+    state.run(c.DrainNode("n1", 0))
+    for _ in range(2):
+        plan(state, ["n3"], 100)
+    assert LogPlanner(state.machine).count_moving("n1") == 0
+    delete(state, "sb-1")
+    assert LogPlanner(state.machine).count_moving("n1") == 1
