@@ -10,7 +10,7 @@ from typing import Final
 
 from prism.agent.v1 import steps_pb2
 
-from prism_contract.errors import PrismError
+from prism_contract.errors import PrismError, WrongStateError
 from prism_control.api.context import ApiContext, commit
 from prism_control.api.histories.readers import (
     ask_readers,
@@ -21,7 +21,9 @@ from prism_control.api.histories.readers import (
 from prism_control.api.histories.steps import Pulling, Step, make_snapshot
 from prism_control.state.histories import DelayHistory, ResumeHistory, Stream
 from prism_control.state.logs import LogRow
+from prism_control.state.machine import Machine
 from prism_control.state.model import SandboxRow
+from prism_control.state.nodes import NodeState
 from prism_daemon_base.fairness import SharedSlots
 
 #: Recoveries that read at the same time. One project gets half of them.
@@ -100,6 +102,9 @@ class Recoveries:
                 )
                 pin = (await make_snapshot(self._api, step, self._pulling, node)).reference
                 return ResumeHistory(row.id, row.generation, tuple(ends), step.number, pin)
+        if row.recovery and not _has_first_files(self._api.machine(), row):
+            text = "it cannot be restored: no step was replicated, and no node has its first files"
+            return DelayHistory(row.id, row.generation, text, is_final=True)
         return ResumeHistory(row.id, row.generation, tuple(ends))
 
     async def _read(self, log: LogRow, stream: Stream) -> steps_pb2.StreamSummary:
@@ -111,3 +116,23 @@ class Recoveries:
         if not set(log.holders) <= set(log_of(api.machine(), stream).holders):
             return await self._read(log_of(api.machine(), stream), stream)
         return answer.streams[0]
+
+
+def _has_first_files(machine: Machine, row: SandboxRow) -> bool:
+    """Return False if a sandbox has started from a snapshot of which no replica is left.
+
+    Raises:
+        WrongStateError: The replicas cannot be reached now.
+    """
+    catalogue = machine.catalogue
+    first = catalogue.rows.get(row.spec.image_object)
+    if first is None or not first.is_snapshot or first.origin or catalogue.store_of(first):
+        return True
+    holders = catalogue.holders(first)
+    if first.reference in catalogue.awaited or catalogue.unlisted(first.node_id):
+        holders.append(first.node_id)
+    nodes = [*filter(None, map(machine.node, holders))]
+    if nodes and all(it.state is not NodeState.READY for it in nodes):
+        where = f"on node {nodes[0].name}, which is {nodes[0].state.name}"
+        raise WrongStateError(f"no step was replicated, and its first files are {where}")
+    return bool(nodes)

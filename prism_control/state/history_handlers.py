@@ -49,7 +49,9 @@ def leave_node(tables: Tables, row: SandboxRow, cause: str, why: str) -> dict[st
     if row.restore is not None:
         changes |= {"restore": None, "failed_restore": FailedRestore(row.restore.revision, why)}
     recovery = replace(row.recovery or Recovery(), cause=cause, message=why)
-    changes["recovery"] = recovery if history.streams else _recovered(recovery, 0, "")
+    # Without a step, the leader must still check that a node has the first files.
+    awaits = changes["awaits_history"] = bool(history.streams or history.origin[1])
+    changes["recovery"] = recovery if awaits else _recovered(recovery, 0, "")
     return changes | _starting_from(tables, row, *history.origin)
 
 

@@ -322,3 +322,22 @@ async def test_a_step_with_many_segments_comes_to_a_node_without_a_replica(
         await lab.lose(owner)
         assert await recovered(sandbox) == (2, "1")
         assert (await sandbox.exec("cat * | sha1sum")).stdout == expected
+
+@pytest.mark.parametrize("returns", [True, False], ids=["returns", "removed"])
+async def test_a_fork_without_a_replicated_step_waits_for_its_node_and_says_so(
+    tmp_path: Path, slack: int, returns: bool
+) -> None:
+    async with start(tmp_path, None, 4 * slack) as lab:
+        sandbox, owner = await lab.episode(2)
+        lab.switch(owner, "mute").touch()
+        (fork,) = await sandbox.fork(1)
+        await fork.exec("echo 3 >> a")
+        assert (len(await fork.history()), (await fork.info()).node) == (2, owner)
+        await lab.lose(owner)
+        wait_for("it says why", lambda: f"node {owner}, which is LOST" in lab.row(fork).message)
+        if returns:
+            await lab.agents[owner].start()
+            assert await recovered(fork) == (1, "123")
+        else:
+            lab.control.call("DeleteNode", node=owner, force=True)
+            wait_for("it fails", lambda: lab.row(fork).reason == "HISTORY_LOST")
