@@ -155,6 +155,11 @@ def shape_of_waiting(row: SandboxRow) -> Shape:
         )
     elif row.state is not SandboxState.PENDING:
         shape = shape._replace(memory_format="")
+    elif row.recovery is not None and row.recovery.needs_root:
+        shape = shape._replace(node_selector=(*shape.node_selector, (SNAPSHOTS_LABEL, "")))
+    elif row.recovery is not None and shape.image.startswith(SNAPSHOT):
+        # Its files come from its log, so a node without root need not have its first snapshot.
+        shape = shape._replace(image="", image_name="")
     if row.state is SandboxState.PENDING:
         return shape
     shape = shape._replace(disk_bytes=0, image="", image_name="", volumes=())
@@ -431,7 +436,10 @@ class NodeView:
             return "cannot mount images: it has only the image host"
         if shape.image and not self.pulls_images and not self.has_image(shape.image):
             return f"has no image {without_owner(shape.image_name)[:200]}, and cannot pull images"
-        if shape.image and not (self.can_fetch_image(shape.image) or self.has_image(shape.image)):
+        needs_root = (SNAPSHOTS_LABEL, "") in shape.node_selector
+        if (needs_root and SNAPSHOTS_LABEL not in self.labels) or (
+            shape.image and not (self.can_fetch_image(shape.image) or self.has_image(shape.image))
+        ):
             return "cannot get snapshots: prism-agent does not run as root there"
         if dict(shape.node_selector).get(NODE_LABEL, self.row.id) != self.row.id:
             return "is not the node on which the sandbox must run"

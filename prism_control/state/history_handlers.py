@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from prism_contract.image_names import parse_step_name
+from prism_contract.image_names import SNAPSHOT, parse_step_name
 from prism_control.state.histories import DelayHistory, RemoveHistories, ResumeHistory
 from prism_control.state.logs import ChangeLog, PinLogImage
 from prism_control.state.model import (
@@ -20,6 +20,7 @@ from prism_control.state.model import (
     SandboxRow,
     SandboxState,
 )
+from prism_control.state.nodes import SNAPSHOTS_LABEL
 from prism_control.state.objects import Kind, SavedRow
 from prism_control.state.results import Applied, RefusalKind, Refused
 from prism_control.state.specs import OnNodeLoss
@@ -49,6 +50,10 @@ def leave_node(tables: Tables, row: SandboxRow, cause: str, why: str) -> dict[st
     if row.restore is not None:
         changes |= {"restore": None, "failed_restore": FailedRestore(row.restore.revision, why)}
     recovery = replace(row.recovery or Recovery(), cause=cause, message=why)
+    node = tables.nodes.get(row.node_id)
+    has_files = row.ready_ms or (not history.streams and history.origin[0].startswith(SNAPSHOT))
+    if has_files and node is not None and (SNAPSHOTS_LABEL, "") in node.labels:
+        recovery = replace(recovery, needs_root=True)
     # Without a step, the leader must still check that a node has the first files.
     awaits = changes["awaits_history"] = bool(history.streams or history.origin[1])
     changes["recovery"] = recovery if awaits else _recovered(recovery, 0, "")

@@ -194,6 +194,7 @@ class Recovery(Struct, frozen=True, array_like=True, gc=False):
         count: The number of recoveries whose step is chosen.
         earlier_steps: The `step` of the most recent earlier recoveries, the oldest first. If the
             list was shortened, its first item is the lowest step of the omitted recoveries.
+        needs_root: It was on a node with root, whose files other nodes cannot always use.
     """
 
     step: int = 0
@@ -202,6 +203,7 @@ class Recovery(Struct, frozen=True, array_like=True, gc=False):
     pin: str = ""
     count: int = 0
     earlier_steps: tuple[int, ...] = ()
+    needs_root: bool = False
 
 
 class SandboxRow(Struct, frozen=True, array_like=True, gc=False):

@@ -18,6 +18,8 @@ from prism.node.v1 import node_pb2
 from prism_client import AsyncPrism, AsyncSandbox, PrismError, SandboxRestoredError
 from tests.image_builder import busybox_image
 from tests.integration import harness
+from tests.integration.agent import unprivileged
+from tests.integration.agent.conftest import running
 from tests.integration.agent.steps import kill_all
 from tests.integration.harness import until, wait_for
 from tests.integration.test_catalogue import (  # noqa: F401
@@ -341,3 +343,40 @@ async def test_a_fork_without_a_replicated_step_waits_for_its_node_and_says_so(
         else:
             lab.control.call("DeleteNode", node=owner, force=True)
             wait_for("it fails", lambda: lab.row(fork).reason == "HISTORY_LOST")
+
+
+@contextlib.asynccontextmanager
+async def without_root(lab: Lab, name: str) -> AsyncIterator[None]:
+    if reason := unprivileged.why_no_rootless_agent():
+        pytest.skip(reason)
+    with unprivileged.home() as home:
+        agent = unprivileged.rootless_agent(home, lab.control.api, f"--name={name}")
+        async with running(agent) as lab.agents[name]:
+            lab.control.wait_for_nodes(len(lab.agents))
+            yield
+
+
+async def test_a_fork_is_restored_on_nodes_without_root(tmp_path: Path, slack: int) -> None:
+    async with (
+        start(tmp_path, None, 4 * slack, nodes=0) as lab,
+        without_root(lab, "one"),
+        without_root(lab, "two"),
+    ):
+        sandbox, owner = await lab.episode(2)
+        (fork,) = await sandbox.fork(1)
+        await fork.sync()
+        await lab.lose(owner)
+        assert await recovered(fork) == (0, "12")
+
+
+async def test_files_from_a_node_with_root_are_restored_only_on_such_a_node(
+    tmp_path: Path, slack: int
+) -> None:
+    async with start(tmp_path, None, 4 * slack) as lab:
+        sandbox, owner = await lab.episode(2)
+        async with without_root(lab, "three"):
+            lab.control.call("CordonNode", node=lab.other(owner))
+            await lab.lose(owner)
+            wait_for("it waits", lambda: "does not run as root" in str(lab.row(sandbox)))
+            lab.run(f"node uncordon {lab.other(owner)}")
+            assert await recovered(sandbox) == (2, "12")
