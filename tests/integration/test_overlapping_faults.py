@@ -291,6 +291,8 @@ async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, s
     async with start(tmp_path, None, 4 * slack, nodes=3) as lab:
         sandbox, owner = await lab.episode(0)
         await sandbox.files.write("a", "honest")
+        # Random data is not compressed, so a segment has these bytes as they are.
+        await sandbox.files.write("b", b"honest" + os.urandom(100_000))
         await sandbox.sync()
         (name,) = {*lab.holders()} - {owner}
         lab.control.call("CordonNode", node=name)
@@ -307,7 +309,7 @@ async def test_a_replica_cannot_change_the_files_of_a_recovery(tmp_path: Path, s
         segments[first] = segments[first][:5] + b"\0\0\0\0" + segments[first][9:]
         for path, data in sorted(segments.items()):
             path.write_bytes(data)
-        assert await recovered(sandbox) == (1, "honest")
+        assert await recovered(sandbox) == (2, "honest")
         assert not any(replica.data_dir.glob("snapshots/*"))
 
 
