@@ -11,6 +11,7 @@ from prism_agent.data.logs import steps
 from prism_agent.data.logs.log import LogReader
 from prism_agent.data.logs.segment import HAS_FILES, Entry, damaged
 from prism_agent.data.logs.steps import Checkpoint, StepFiles
+from prism_agent.data.logs.store import in_thread
 from prism_agent.data.snapshots.saving import Saved
 from prism_agent.data.snapshots.snapshot import SnapshotUnusableError, key_of, plain_name
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
@@ -59,11 +60,15 @@ class StepOpener:
 
     async def open(self, wanted: steps_pb2.StepFiles, hold: Callable[[str], None]) -> OpenStep:
         """Return the files after a step. `hold` pins the layers that they need."""
-        log, run = self._histories.logs.open(wanted.log), self._layers.run
+        log = self._histories.logs.open(wanted.log)
         needed = await self._find(log, wanted)
         cached = (self._cached.get((log.id, it)) for it in reversed(needed))
         earlier = next((it[0] for it in cached if it), None)
-        below = earlier.checkpoint if earlier else await run(steps.read_checkpoint, log, needed[0])
+        below = (
+            earlier.checkpoint
+            if earlier
+            else await in_thread(log, steps.read_checkpoint, log, needed[0])
+        )
         await self._get_base(wanted, below, hold)
         image = await self._get_image(wanted, below)
         if earlier is not None and len(earlier.steps) == len(needed):
@@ -74,7 +79,7 @@ class StepOpener:
             files = steps.replay(log, start, needed)
             return files, memory_bytes_of(files.tree)
 
-        files, _ = self._cached[log.id, needed[-1]] = await run(replay)
+        files, _ = self._cached[log.id, needed[-1]] = await in_thread(log, replay)
         while len(self._cached) > _CACHED_MAX or self._cached_bytes() > _CACHED_BYTES_MAX:
             del self._cached[next(iter(self._cached))]
         return OpenStep(log, files, image)
@@ -96,10 +101,10 @@ class StepOpener:
                 raise SnapshotUnusableError(text, reason="STEP_HAS_GAP")
             return steps.steps_to_replay(entries, number)
 
-        if not (needed := await self._layers.run(find)):
+        if not (needed := await in_thread(log, find)):
             problem = await self._histories.wait_until_stored(wanted.stream)
-            await self._layers.run(log.refresh, wanted.log.version)
-            if not (needed := await self._layers.run(find)):
+            await in_thread(log, log.refresh, wanted.log.version, wanted.log.size_bytes_min)
+            if not (needed := await in_thread(log, find)):
                 raise no_step(sandbox_id, number, problem)
         return needed
 

@@ -20,7 +20,7 @@ from prism_agent.data.logs.replica import READ_PLACES_MAX
 from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.sending import STORE_THREADS
 from prism_agent.data.logs.steps import read_records
-from prism_agent.data.logs.store import LogStore
+from prism_agent.data.logs.store import LogStore, in_thread
 from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import Snapshot, explain
@@ -107,7 +107,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         sent_segments = self._logs.sent_segments(request.log.id)
 
         def summarize(log: LogReader) -> steps_pb2.SummarizeLogResponse:
-            log.refresh(request.log.version)
+            log.refresh(request.log.version, request.log.size_bytes_min)
             response = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes)
             for stream in request.streams:
                 summary = _summarize(entries := _entries(log, stream))
@@ -121,7 +121,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         with _explained():
             if request.ticket:
                 self._logs.allow_reads(request.log, request.ticket)
-            return await self._store.layers.run(summarize, self._logs.open(request.log))
+            log = self._logs.open(request.log)
+            return await in_thread(log, summarize, log)
 
     async def ReadSteps(
         self, request: steps_pb2.ReadStepsRequest, context: _Context
@@ -130,7 +131,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         page, warning = request.page, await self._histories.wait_until_stored(request.stream.id)
 
         def read(log: LogReader) -> history_pb2.ListStepsResponse:
-            log.refresh(request.log.version)
+            log.refresh(request.log.version, request.log.size_bytes_min)
             entries = [it for it in _entries(log, request.stream) if it.number >= page.first_step]
             response, size = history_pb2.ListStepsResponse(warning=warning), 0
             for entry, record in zip(entries, read_records(log, entries), strict=True):
@@ -150,7 +151,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             return response
 
         with _explained():
-            return await self._store.layers.run(read, self._logs.open(request.log))
+            log = self._logs.open(request.log)
+            return await in_thread(log, read, log)
 
     async def SaveStep(
         self, request: steps_pb2.SaveStepRequest, context: _Context

@@ -91,6 +91,7 @@ class PullHandler:
                 reporter.cancel()
         if reason and is_recovering and pin:
             reason = DATA_UNAVAILABLE
+            state.perform(state.reconciler.pull_progressed(sandbox_id, f"{message}; trying again"))
             await asyncio.sleep(_RECOVERY_RETRY_S)
         handle.has_all_data = is_recovering and not reason
         self._tasks.pop(sandbox_id, None)

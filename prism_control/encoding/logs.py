@@ -32,7 +32,13 @@ def set_stream(assignment: agent_pb2.Assignment, machine: Machine, row: SandboxR
 def log_proto(log: LogRow, node_id: str) -> steps_pb2.Log:
     """Return the replica of a log that a node reads: its own one, or that in the object store."""
     store = "" if node_id in log.holders else log.store
-    return steps_pb2.Log(id=log.id, key=log.key, store=store, version=log.is_complete * log.streams)
+    return steps_pb2.Log(
+        id=log.id,
+        key=log.key,
+        store=store,
+        version=log.is_complete * log.streams,
+        size_bytes_min=log.size_bytes,
+    )
 
 
 def peer_proto(node: NodeRow) -> image_pb2.Neighbour:

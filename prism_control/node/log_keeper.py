@@ -183,6 +183,11 @@ class LogKeeper:
         log = replace(log, stale=tuple(it for it in log.stale if it not in news.removed))
         if (status := news.status) is None or status.epoch != log.epoch:
             return log, Progress()
+        if status.size_bytes < log.size_bytes:  # this replica must not replace a good one
+            return log, Progress()
+        others = [it for it in log.places if it != log.writer]
+        if others and all(it in status.targets and status.targets[it].segments for it in others):
+            log = replace(log, size_bytes=max(1, log.size_bytes))
         failed = {key: it.problem for key, it in sorted(status.targets.items()) if it.problem}
         problem = ""
         if status.lag_ms > _LAG_MS_MAX:
@@ -242,6 +247,7 @@ class LogKeeper:
         is_awaited = any(it.joining for it in orders.sent) or not all(
             machine.histories.is_written(it.id) for it in written
         )
+        is_awaited |= any(len(it.holders) > 1 and not it.size_bytes for it in written)
         is_old = any(epochs) and now_s >= until_s
         if summary != delivered or is_old or is_awaited or orders.removals:
             self._start(node.id, partial(self._deliver, node, orders, room, summary), 0)

@@ -90,7 +90,9 @@ class Recoveries:
             except PrismError:
                 if row.recovery:
                     raise
-                last_step = stream.last_step or row.next_step + _SKIPPED_STEPS - 1
+                last_step = stream.last_step
+                if last_step is None:
+                    last_step = row.next_step + _SKIPPED_STEPS - 1
                 summary = steps_pb2.StreamSummary(steps=1, last_step=last_step)
             ends.append((stream.id, summary.last_step if summary.steps else -1))
             if summary.steps and not row.recovery:

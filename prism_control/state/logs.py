@@ -46,7 +46,8 @@ class LogRow(Struct, frozen=True, array_like=True, gc=False):
         stale: The places of replicas that were replaced, or that no history needs.
         streams: How many streams were opened in it.
         is_complete: No sandbox writes to it, and all holders have all of it.
-        size_bytes: Its size when it was last complete.
+        size_bytes: No holder has less: the size when the log was last complete, or else 1 as soon
+            as all replicas have a segment. So a replica that has vanished does not look empty.
         problem: Why its replicas lag, as its writer reports it; empty if they keep up.
         lag_since_ms: With a problem: the time of the oldest step that a replica lacks.
     """

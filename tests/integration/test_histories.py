@@ -108,6 +108,7 @@ async def test_the_raft_log_is_the_same_for_ten_steps_and_for_a_thousand(tmp_pat
         options = {"history": "1h", "node_selector": {"n": "one"}}
         other = await cluster.prism.create(**options)  # it keeps the log open, as in a real run
         await other.sync()
+        wait_for("its first segment is known", lambda: "ChangeLog" in path.read_text())
         for count in (10, 1000):
             path.write_text("")
             async with cluster.prism.create(**options, name="episode") as sandbox:

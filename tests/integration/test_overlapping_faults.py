@@ -6,6 +6,7 @@ Most tests run twice: with steps that go to another node, and to an object store
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
@@ -327,6 +328,7 @@ async def test_a_step_with_many_segments_comes_to_a_node_without_a_replica(
         assert await recovered(sandbox) == (2, "1")
         assert (await sandbox.exec("cat * | sha1sum")).stdout == expected
 
+
 @pytest.mark.parametrize("returns", [True, False], ids=["returns", "removed"])
 async def test_a_fork_without_a_replicated_step_waits_for_its_node_and_says_so(
     tmp_path: Path, slack: int, returns: bool
@@ -382,3 +384,19 @@ async def test_files_from_a_node_with_root_are_restored_only_on_such_a_node(
             wait_for("it waits", lambda: "does not run as root" in str(lab.row(sandbox)))
             lab.run(f"node uncordon {lab.other(owner)}")
             assert await recovered(sandbox) == (2, "12")
+
+
+async def test_a_replica_that_has_vanished_is_not_an_empty_log(
+    tmp_path: Path, store: ObjectStore | None, slack: int
+) -> None:
+    async with start(tmp_path, store, 4 * slack) as lab:
+        sandbox, owner = await lab.episode(2)
+        await asyncio.sleep(2 * slack)  # the time between the sync and the two faults
+        await lab.agents[owner].kill()
+        for path in lab.switch(lab.other(owner), "steps").glob("log-*"):
+            shutil.rmtree(path)
+        for key in store.objects() if store else ():
+            store.bucket().remove(key)
+        wait_for("it says why", lambda: "has lost segments" in lab.row(sandbox).message)
+        await lab.agents[owner].start()
+        assert await recovered(sandbox) == (2, "12")

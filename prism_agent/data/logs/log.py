@@ -47,8 +47,14 @@ class LogReader:
         """Size of the log."""
         return sum(self.sizes)
 
-    def refresh(self, version: int = 0) -> None:
-        """Read the index of new segments, unless the log is complete with the same `version`."""
+    def refresh(self, version: int = 0, size_bytes_min: int = 0) -> None:
+        """Read the index of new segments. The arguments are as in prism.agent.v1.Log."""
+        self._refresh_index(version)
+        if self.size_bytes < size_bytes_min:
+            self._version = 0
+            raise damaged("a replica has lost segments")
+
+    def _refresh_index(self, version: int) -> None:
         with self._lock:
             if not version or version != self._version:
                 if len(sizes := self.replica.sizes()) != len(self.sizes):
@@ -147,7 +153,7 @@ class LogWriter(LogReader):
             else:  # it follows a torn write
                 path.unlink()
 
-    def refresh(self, version: int = 0) -> None:
+    def _refresh_index(self, version: int) -> None:
         """Do nothing, because the writer's index is always up to date."""
 
     @property

@@ -88,6 +88,8 @@ class LocalReplica:
     def write(self, number: int, data: bytes) -> None:
         """Store a segment durably."""
         with self._lock:
+            if number >= WRITES_MAX and not (self.directory / "0").exists():
+                raise damaged("a replica has lost segments")  # the sender begins again
             self.create()
             check_reserve(self.directory)
             write_atomically(self.directory / str(number), data, durable=True)

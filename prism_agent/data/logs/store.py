@@ -10,10 +10,11 @@ import logging
 import re
 import time
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from prism.agent.v1 import steps_pb2
@@ -45,6 +46,9 @@ _COMMIT_INTERVAL_S, _URGENT_INTERVAL_S = 1.0, 0.02
 _TICKET_S: Final = 600.0
 #: Number of logs without an order whose indexes stay in memory.
 _CACHED_MAX: Final = 16
+#: Separate threads, so that a store or a node that hangs delays no read from this node's disk.
+_LOCAL_READERS, _REMOTE_READERS = (ThreadPoolExecutor(8, "log-reader") for _ in range(2))
+_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True)
@@ -320,6 +324,12 @@ class LogStore:
         if found is None or found.order is None or found.order.epoch < epoch:
             raise WrongStateError("the leader has not told it of the log yet")
         return found
+
+
+async def in_thread(log: LogReader, work: Callable[..., _Result], *arguments: object) -> _Result:
+    """Run a function that reads a log. Cancelling does not stop it."""
+    threads = _LOCAL_READERS if isinstance(log.replica, LocalReplica) else _REMOTE_READERS
+    return await asyncio.get_running_loop().run_in_executor(threads, work, *arguments)
 
 
 def _is_sent_or_failing(found: _OpenLog) -> bool:
