@@ -49,7 +49,7 @@ async def steps(lab: Lab, size: Size) -> Figures:
         figures["sync_ms"] = 1000 * await time_s(recorded.sync())
 
         agents = [psutil.Process(node.agent.pid) for node in nodes]
-        await asyncio.sleep(_THINK_S * min(count, 3))  # the old versions are removed
+        await asyncio.sleep(_THINK_S * min(count, 3))  # the last segment is sent
         figures["idle_cpu_percent"] = await _cpu_percent(agents, min(count, _IDLE_S))
         await recorded.delete()
         figures["cpu_without_it_percent"] = await _cpu_percent(agents, min(count, _IDLE_S))
