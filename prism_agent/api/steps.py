@@ -68,8 +68,13 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         """Carry out the orders of the leader."""
         self._histories.set_quota_left(request.room_bytes)
         self._logs.set_orders(request.orders)
+        logs = {it.log.id: self._logs.status(it.log.id) for it in request.orders}
+        for each in self._histories.unprotected():
+            if (status := logs.get(each.stream.log)) is not None:
+                gap_ms = int(1000 * (time.monotonic() - each.gap_since_s))
+                status.gap_ms = max(status.gap_ms, gap_ms)
         return steps_pb2.UpdateLogsResponse(
-            logs={it.log.id: self._logs.status(it.log.id) for it in request.orders},
+            logs=logs,
             removed=[at for at, it in enumerate(request.removals) if self._logs.remove(it)],
         )
 
@@ -104,6 +109,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
         """Measure a log, and count the steps of some streams."""
         waited = request.streams if request.waits else ()
         problems = {it.id: await self._histories.wait_until_stored(it.id) for it in waited}
+        gaps = {it.stream.id: it.gap for it in self._histories.unprotected()}
         sent_segments = self._logs.sent_segments(request.log.id)
 
         def summarize(log: LogReader) -> steps_pb2.SummarizeLogResponse:
@@ -111,7 +117,7 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
             response = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes)
             for stream in request.streams:
                 summary = _summarize(entries := _entries(log, stream))
-                summary.problem = problems.get(stream.id, "")
+                summary.problem, summary.gap = problems.get(stream.id, ""), gaps.get(stream.id, "")
                 is_sending = isinstance(log, LogWriter) and not request.log.version
                 if is_sending and (unsent := [it for it in entries if it.segment >= sent_segments]):
                     summary.unsent_steps, summary.unsent_ms = len(unsent), unsent[0].time_ms

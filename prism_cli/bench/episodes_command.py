@@ -101,7 +101,7 @@ def episodes(
     scripts = (make_script(seed, number, time_scale) for number in numbers)
     machine = describe()
     machine["episodes"] = (
-        f"{concurrency} at a time, time scale {time_scale:g}, seed {seed}, image {image}, "
+        f"up to {concurrency} at a time, time scale {time_scale:g}, seed {seed}, image {image}, "
         f"history {history:g} s, on node loss {on_node_loss}"
     )
     if json_file is not None:

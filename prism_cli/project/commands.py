@@ -188,7 +188,10 @@ def info(settings: Settings, name: _Name) -> None:
 
 @command("rm", examples=["prismctl project rm evals"])
 def rm(settings: Settings, name: _Name) -> None:
-    """Delete a project and its tokens. It must have no sandboxes, volumes or snapshots."""
+    """Delete a project with its tokens and histories.
+
+    It must have no sandboxes, volumes or snapshots.
+    """
     request = project_pb2.DeleteProjectRequest(name=name)
     call(settings, lambda stubs: stubs.projects.DeleteProject, request)
     write_removed(settings.format, [name])

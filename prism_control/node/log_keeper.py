@@ -196,8 +196,11 @@ class LogKeeper:
             problem = planner.obstacle(log) or next(iter(failed.values()), "its replica is slow")
         elif len(log.holders) > 1:  # if the other holders are lost, even sent steps are not safe
             problem = planner.obstacle(log)
+        if not problem and status.gap_ms > _LAG_MS_MAX:
+            problem = "steps of a restorable sandbox have no files: its quota or disk may be full"
         if log.writer in planner.roles.sources and not log.is_complete:
-            since_ms = (log.lag_since_ms or max(1, now_ms - status.lag_ms)) * bool(problem)
+            lag_ms = max(status.lag_ms, status.gap_ms)
+            since_ms = (log.lag_since_ms or max(1, now_ms - lag_ms)) * bool(problem)
             log = replace(log, problem=sanitize_agent_text(problem, 300), lag_since_ms=since_ms)
         is_complete = status.is_complete and news.is_final and news.log.streams == log.streams
         caught_up = [key for key, it in status.targets.items() if it.has_caught_up]

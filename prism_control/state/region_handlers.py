@@ -109,7 +109,10 @@ def _release_projects(tables: Tables, command: RegionAccess) -> None:
             continue
         owner = tables.image_owner(row.name)
         tables.drop_project(row.name)
-        if all(each.is_cache or not each.is_named for each in tables.catalogue.of_owner(owner)):
+        has_objects = any(
+            it.is_named and not it.is_cache for it in tables.catalogue.of_owner(owner)
+        )
+        if not (has_objects or tables.histories.of_owner(owner)):
             remove_owner(tables, owner)
         else:
             tables.put_project(replace(row, region=""))

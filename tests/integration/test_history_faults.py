@@ -209,6 +209,12 @@ async def test_with_a_full_quota_sync_fails_but_a_drain_loses_no_files(tmp_path:
         expected = (await sandbox.exec("head -c 8M /dev/urandom > big; sha1sum big")).stdout
         with pytest.raises(WrongStateError, match="quota"):
             await sandbox.sync()
+        assert "no files: the quota" in cluster.run(f"sandbox info {sandbox.id}")
+        wait_for(
+            "a warning",
+            lambda: "have no files" in str(cluster.control.cluster().warnings),
+            timeout_s=60,
+        )
         await drain(cluster, sandbox, 1)
         with pytest.raises(SandboxRestoredError):
             await sandbox.exec("true")

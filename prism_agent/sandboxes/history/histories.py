@@ -66,6 +66,10 @@ class Histories:
         """Return the recorder of a sandbox; None if it has no history."""
         return self._recorders.get(sandbox_id)
 
+    def unprotected(self) -> list[Recorder]:
+        """Return the recorders of the restorable sandboxes whose last step has no files."""
+        return [it for it in self._recorders.values() if it.gap and it.is_restorable]
+
     async def run(self) -> None:
         """Run the tasks of the recorders and of the logs, until cancelled."""
         async with asyncio.TaskGroup() as self._group:

@@ -90,6 +90,8 @@ class Recorder:
         self._head = read_head(self._directory)
         #: Why the last step has no files to restore, or was not stored. Empty if all is well.
         self.gap = ""
+        #: With a gap: the monotonic time of the first step without files.
+        self.gap_since_s = time.monotonic()
         self.tracker: FileTracker | None = None
         self._log: LogWriter | None = None
         self.next_number = max(handle.record.wanted.next_step, handle.record.next_step)
@@ -158,9 +160,14 @@ class Recorder:
         return self.gap if self._appender.unstored else ""
 
     @property
+    def is_restorable(self) -> bool:
+        """Whether the sandbox would be restored from its history if this node were lost."""
+        return self.handle.spec.on_node_loss == sandbox_pb2.ON_NODE_LOSS_RESTORE
+
+    @property
     def is_abandoned(self) -> bool:
         """Whether the sandbox goes on elsewhere, without the files of a cut-off command."""
-        if self.handle.spec.on_node_loss != sandbox_pb2.ON_NODE_LOSS_RESTORE:
+        if not self.is_restorable:
             return False
         sandbox = self._node.state.reconciler.sandboxes.get(self.handle.record.sandbox_id)
         reason = (sandbox or self.handle.record).reason
@@ -356,6 +363,8 @@ class Recorder:
         """Store all steps that have ended. A failure here never affects the sandbox."""
         try:
             while self._unread:
+                if not self.gap:
+                    self.gap_since_s = time.monotonic()
                 ended = await self._store()
                 del self._unread[: len(ended)]
                 if all(each.layers is not None for each in self._unread):

@@ -183,8 +183,7 @@ def lag_of_history(
         since_ms += filter(None, [summary.unsent_ms])
         if stream is history.streams[-1] and history.is_open:
             reasons.append(summary.problem)
-            if history.origin[0] and summary.steps and summary.files_step != summary.last_step:
-                reasons.append("its last step has no files: see `prismctl history`")
+            reasons.append(summary.gap and f"its last step has no files: {summary.gap[:300]}")
     reason = next(filter(None, reversed(reasons)), "")
     since = timestamp(min(since_ms, default=0))
     lag = node_pb2.ProtectionLag(steps=steps, since_time=since, reason=reason)

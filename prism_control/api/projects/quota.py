@@ -106,7 +106,8 @@ class StoredAmounts:
         if row.kind is Kind.PAUSED:
             return
         if row.kind is Kind.STEP:
-            self.history_bytes += self._new_bytes(row)
+            # While it has its name, the log of its history has the same data.
+            self.history_bytes += self._new_bytes(row) * (not row.is_named)
         elif row.is_snapshot and row.is_named:
             self.snapshots[row.name.removeprefix(SNAPSHOT)] = self._new_bytes(row)
         elif row.is_snapshot:

@@ -192,6 +192,7 @@ class LogStatus(_message.Message):
     IS_COMPLETE_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     LAG_MS_FIELD_NUMBER: _builtins.int
+    GAP_MS_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """The epoch of the order."""
     is_complete: _builtins.bool
@@ -200,6 +201,8 @@ class LogStatus(_message.Message):
     """Size of the log, in bytes."""
     lag_ms: _builtins.int
     """Age of the oldest step that a target lacks, in milliseconds."""
+    gap_ms: _builtins.int
+    """The longest time for which the steps of a restorable sandbox have had no files."""
     @_builtins.property
     def targets(self) -> _containers.MessageMap[_builtins.str, Global___TargetStatus]:
         """By `LogTarget.place`."""
@@ -212,10 +215,11 @@ class LogStatus(_message.Message):
         is_complete: _builtins.bool = ...,
         size_bytes: _builtins.int = ...,
         lag_ms: _builtins.int = ...,
+        gap_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "is_complete", b"is_complete", "lag_ms", b"lag_ms", "size_bytes", b"size_bytes", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "gap_ms", b"gap_ms", "is_complete", b"is_complete", "lag_ms", b"lag_ms", "size_bytes", b"size_bytes", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -503,6 +507,7 @@ class StreamSummary(_message.Message):
     UNSENT_STEPS_FIELD_NUMBER: _builtins.int
     UNSENT_MS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    GAP_FIELD_NUMBER: _builtins.int
     steps: _builtins.int
     """Number of steps. If it is 0, the other numbers mean nothing."""
     first_step: _builtins.int
@@ -529,6 +534,8 @@ class StreamSummary(_message.Message):
     """Time of the first of these steps."""
     problem: _builtins.str
     """Why the latest steps are not in the log. Empty if they are."""
+    gap: _builtins.str
+    """On the writer, for a restorable sandbox: why its last step has no files."""
     def __init__(
         self,
         *,
@@ -545,10 +552,11 @@ class StreamSummary(_message.Message):
         unsent_steps: _builtins.int = ...,
         unsent_ms: _builtins.int = ...,
         problem: _builtins.str = ...,
+        gap: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "files_step", b"files_step", "last_exit_code", b"last_exit_code"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "commands", b"commands", "failed_commands", b"failed_commands", "files_step", b"files_step", "first_step", b"first_step", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "problem", b"problem", "size_bytes", b"size_bytes", "steps", b"steps", "steps_with_files", b"steps_with_files", "unsent_ms", b"unsent_ms", "unsent_steps", b"unsent_steps", "update_ms", b"update_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "commands", b"commands", "failed_commands", b"failed_commands", "files_step", b"files_step", "first_step", b"first_step", "gap", b"gap", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "problem", b"problem", "size_bytes", b"size_bytes", "steps", b"steps", "steps_with_files", b"steps_with_files", "unsent_ms", b"unsent_ms", "unsent_steps", b"unsent_steps", "update_ms", b"update_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__files_step: _TypeAlias = _typing.Literal["files_step"]  # noqa: Y015
     _WhichOneofArgType__files_step: _TypeAlias = _typing.Literal["_files_step", b"_files_step"]  # noqa: Y015

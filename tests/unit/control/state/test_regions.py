@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from prism_control.state.commands import CreateGang, Member, UpdateSandbox
+from prism_control.state.commands import CreateGang, DeleteSandbox, Member, UpdateSandbox
 from prism_control.state.model import SandboxState
 from prism_control.state.projects import (
     NO_QUOTA,
@@ -233,3 +233,10 @@ def test_a_project_is_changed_only_in_its_own_region():
     *_, refused = driver.run(PutRegions((WEST,)), ACCESS, UpdateProject("search", NO_QUOTA, 1))
     assert isinstance(refused, Refused)
     assert driver.machine.project("search").quota == SEARCH.quota
+
+
+def test_a_removed_project_stays_for_its_histories():
+    driver = Driver()
+    driver.run(PutRegions((WEST,)), ACCESS, create(project="search", history_ms=1000))
+    driver.run(DeleteSandbox("", b"", "s1", project="search"), replace(ACCESS, projects=()))
+    assert driver.machine.histories.rows["s1"].expire_ms
