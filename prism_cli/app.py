@@ -191,7 +191,7 @@ _BENCH: Final = CommandGroup(
     "Measure the performance of a cluster.",
     {
         "Commands": {
-            "run": Entry("Measure single operations (the default)", "bench.command"),
+            "workloads": Entry("Measure single operations (the default)", "bench.command"),
             "episodes": Entry("Run and check graded episodes", "bench.episodes_command"),
         }
     },
@@ -200,7 +200,7 @@ _BENCH: Final = CommandGroup(
         "prismctl bench first-command commands",
         "prismctl bench episodes --time-scale 0.05",
     ),
-    default="run",
+    default="workloads",
     no_args_is_help=False,
 )
 _INVITE: Final = CommandGroup(

@@ -55,12 +55,12 @@ Markdown = Annotated[bool, typer.Option("--markdown", help="Print the table as M
 
 
 @command(
-    "run",
+    "workloads",
     examples=[
         "prismctl bench list",
-        "prismctl bench run first-command commands",
-        "prismctl bench run --rounds 5 --json result.json",
-        "prismctl bench run burst-1k steady-500 --seconds 10s",
+        "prismctl bench workloads first-command commands",
+        "prismctl bench workloads --rounds 5 --json result.json",
+        "prismctl bench workloads burst-1k steady-500 --seconds 10s",
     ],
 )
 def bench(

@@ -61,7 +61,7 @@ ARGUMENTS = {
     "control-node rm": "a", "control-node transfer-leader": "",
     "region join": "a 127.0.0.1:9", "region ls": "", "region info": "a", "region leave": "",
     "region rm": "a",
-    "info": "", "backup": "backup", "bench run": "list", "console": "",
+    "info": "", "backup": "backup", "bench workloads": "list", "console": "",
 }  # fmt: skip
 #: Their standard output is that of another program, a script or a protocol.
 OTHER_OUTPUT = {

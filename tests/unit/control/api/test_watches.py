@@ -13,6 +13,7 @@ from prism_contract.errors import CompactedError, NoLeaderError
 from prism_control.api.cluster import ClusterServicer
 from prism_control.api.nodes import NodeServicer
 from prism_control.batching.rates import WatchRates
+from prism_control.state.machine import Machine
 from prism_control.state.model import ObservedState, SandboxState
 from prism_daemon_base.caller import Caller, identity
 from tests.unit.control.api.leader import CALL, Leader
@@ -54,6 +55,7 @@ async def test_cluster_is_sent_when_it_has_changed_and_all_watches_share_one_que
     answer = cluster_pb2.ListControlNodesResponse(control_nodes=[{"id": "2", "match_index": 9}])
     view = Mock(cluster=Mock(side_effect=[status(1, 1), status(1, 2), status(5, 3)]))
     view.is_region.return_value = False
+    view.machine.return_value = Machine()
     view.forwarder.call = AsyncMock(side_effect=[answer, answer, NoLeaderError("there is none")])
     servicer = ClusterServicer(view)
     watches = [servicer.WatchCluster(cluster_pb2.WatchClusterRequest(), CALL) for _ in range(3)]
