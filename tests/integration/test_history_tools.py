@@ -50,7 +50,8 @@ async def test_prismctl_shows_exports_and_removes_the_steps_of_a_project(tmp_pat
         run("rm -f rollout")
 
         print(listed := run("history rollout"))
-        rows = [line.split() for line in listed.splitlines()[1:]]
+        *rows, warning = [line.split() for line in listed.splitlines()[1:]]
+        assert "there is no other node" in " ".join(warning)
         assert [row[0] for row in rows] == ["0", "1", "2", "3", "4"]
         assert (rows[2][3], rows[2][5:8]) == ("3", ["main.py", "echo", "two"])
         print(shown := run("history rollout 2"))
@@ -61,7 +62,7 @@ async def test_prismctl_shows_exports_and_removes_the_steps_of_a_project(tmp_pat
         exported = [*map(json.loads, run("history export --label run=7").splitlines())]
         assert [it["exit"]["exit_code"] for it in exported if it["kind"] == "COMMAND"] == [3, 0]
         print(run("history ls"), run("history info rollout"))
-        assert run("history ls -o name") == f"{sandbox.id}\n"
+        assert run("history ls -o name").partition("prismctl:")[0] == f"{sandbox.id}\n"
         run("history rm rollout")
         assert run("history ls -o name") == ""
 

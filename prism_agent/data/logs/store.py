@@ -31,7 +31,7 @@ from prism_agent.data.logs.replica import (
 from prism_agent.data.logs.segment import Place, check_segment
 from prism_agent.data.logs.sending import STORE_THREADS, NodeTarget, Sender, StoreTarget, Target
 from prism_agent.data.object_store.bucket import Bucket, ObjectStoreError
-from prism_contract.errors import InvalidArgumentError, PermissionDeniedError, WrongStateError
+from prism_contract.errors import InvalidArgumentError, NotFoundError, WrongStateError
 from prism_contract.rpc.channels import ChannelPool
 from prism_contract.rpc.tls import PeerRole
 from prism_daemon_base.files import write_atomically
@@ -298,7 +298,7 @@ class LogStore:
     def read(self, ticket: str, places: Sequence[Place]) -> steps_pb2.ReadSegmentsResponse:
         """Answer ReadSegments. Blocking and thread-safe. Raises a PrismError or an OSError."""
         if (replica := self._tickets.get(ticket)) is None:
-            raise PermissionDeniedError("the ticket is not valid")
+            raise NotFoundError("there is no such ticket")
         if len(places) > READ_PLACES_MAX or sum(it.size for it in places) > READ_BYTES_MAX:
             raise InvalidArgumentError("places: they are too many or too large", field="places")
         sizes = () if places else replica.sizes()

@@ -168,6 +168,8 @@ def inventory(team: Team, names: Names) -> str:
         if file.path.lstrip("/") not in ("data", "tmp", "workspace"):
             for field in ("modify_time", "change_time", "size_bytes"):
                 file.ClearField(field)
+    project = team.call("GetProject")
+    project.usage.ClearField("snapshot_bytes")  # a log grows by a footer a second after a step
     messages = (
         *team.call("ListSandboxes").sandboxes,
         *team.call("ListExecs", sandbox=sandbox).execs,
@@ -178,7 +180,7 @@ def inventory(team: Team, names: Names) -> str:
         *team.call("ListSnapshots").snapshots,
         *team.call("ListSteps", sandbox=sandbox).steps,
         *volumes,
-        team.call("GetProject"),
+        project,
     )
     return "\n".join(map(text_format.MessageToString, messages))
 
