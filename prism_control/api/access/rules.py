@@ -84,6 +84,8 @@ _ROLES: Final[dict[str, dict[str, Role]]] = {
     "prism.history.v1.HistoryService": {
         "ListHistories": _VIEWER,
         "CountHistories": _VIEWER,
+        "SummarizeHistories": _VIEWER,
+        "AnnotateHistory": _USER,
         "GetHistory": _VIEWER,
         # This needs the same role as reading the commands and the logs of a sandbox.
         "ListSteps": _VIEWER,

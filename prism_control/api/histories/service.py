@@ -95,7 +95,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
             values[label[0]] += 1
             if values[label[0]] <= _VALUES_MAX and len(response.labels) < _LABELS_MAX:
                 response.labels.add(
-                    key=label[0], value=label[1], histories=counts[label], failed=failed[label],
+                    key=label[0], value=label[1], histories=counts[label],
                     update_time=timestamp(updated[label]),
                 )  # fmt: skip
         return response

@@ -460,10 +460,16 @@ class SummarizeLogRequest(_message.Message):
     STREAMS_FIELD_NUMBER: _builtins.int
     WAITS_FIELD_NUMBER: _builtins.int
     TICKET_FIELD_NUMBER: _builtins.int
+    WITH_PATHS_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
     waits: _builtins.bool
     """Wait some seconds for steps that have ended, but are not in the log yet."""
     ticket: _builtins.str
     """If set, the node that knows this secret may read the log for some minutes."""
+    with_paths: _builtins.bool
+    """Also set the fields of the summaries that describe changed paths."""
+    changed: _builtins.str
+    """A pattern as in prism.history.v1.ListHistoriesRequest, for `has_match`."""
     @_builtins.property
     def log(self) -> Global___Log:
         """The log."""
@@ -479,10 +485,12 @@ class SummarizeLogRequest(_message.Message):
         streams: _abc.Iterable[Global___StreamRange] | None = ...,
         waits: _builtins.bool = ...,
         ticket: _builtins.str = ...,
+        with_paths: _builtins.bool = ...,
+        changed: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["log", b"log"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["log", b"log", "streams", b"streams", "ticket", b"ticket", "waits", b"waits"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "log", b"log", "streams", b"streams", "ticket", b"ticket", "waits", b"waits", "with_paths", b"with_paths"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -508,6 +516,13 @@ class StreamSummary(_message.Message):
     UNSENT_MS_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     GAP_FIELD_NUMBER: _builtins.int
+    CPU_US_FIELD_NUMBER: _builtins.int
+    PEAK_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    LACKED_DATA_FIELD_NUMBER: _builtins.int
+    HAS_ENDED_FIELD_NUMBER: _builtins.int
+    CHANGED_PATHS_FIELD_NUMBER: _builtins.int
+    HAS_UNKNOWN_CHANGES_FIELD_NUMBER: _builtins.int
+    HAS_MATCH_FIELD_NUMBER: _builtins.int
     steps: _builtins.int
     """Number of steps. If it is 0, the other numbers mean nothing."""
     first_step: _builtins.int
@@ -536,6 +551,24 @@ class StreamSummary(_message.Message):
     """Why the latest steps are not in the log. Empty if they are."""
     gap: _builtins.str
     """On the writer, for a restorable sandbox: why its last step has no files."""
+    cpu_us: _builtins.int
+    """CPU time of its commands, in microseconds."""
+    peak_memory_bytes: _builtins.int
+    """The highest memory usage during a command, in bytes."""
+    lacked_data: _builtins.bool
+    """Whether a command has ended with the reason DATA_UNAVAILABLE."""
+    has_ended: _builtins.bool
+    """Whether the last step is an end."""
+    has_unknown_changes: _builtins.bool
+    """With `with_paths` or `changed`: whether the sandbox may have changed paths that no step lists."""
+    has_match: _builtins.bool
+    """With `changed`: whether a step has changed a path that matches."""
+    @_builtins.property
+    def changed_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With `with_paths`: all paths that steps have changed, in at most 128 items with 8 KiB. An item
+        that ends with "/" stands for one or more changed paths below that directory.
+        """
+
     def __init__(
         self,
         *,
@@ -553,10 +586,17 @@ class StreamSummary(_message.Message):
         unsent_ms: _builtins.int = ...,
         problem: _builtins.str = ...,
         gap: _builtins.str = ...,
+        cpu_us: _builtins.int = ...,
+        peak_memory_bytes: _builtins.int = ...,
+        lacked_data: _builtins.bool = ...,
+        has_ended: _builtins.bool = ...,
+        changed_paths: _abc.Iterable[_builtins.str] | None = ...,
+        has_unknown_changes: _builtins.bool = ...,
+        has_match: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "files_step", b"files_step", "last_exit_code", b"last_exit_code"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "commands", b"commands", "failed_commands", b"failed_commands", "files_step", b"files_step", "first_step", b"first_step", "gap", b"gap", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "problem", b"problem", "size_bytes", b"size_bytes", "steps", b"steps", "steps_with_files", b"steps_with_files", "unsent_ms", b"unsent_ms", "unsent_steps", b"unsent_steps", "update_ms", b"update_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_files_step", b"_files_step", "_last_exit_code", b"_last_exit_code", "changed_paths", b"changed_paths", "commands", b"commands", "cpu_us", b"cpu_us", "failed_commands", b"failed_commands", "files_step", b"files_step", "first_step", b"first_step", "gap", b"gap", "has_ended", b"has_ended", "has_match", b"has_match", "has_unknown_changes", b"has_unknown_changes", "lacked_data", b"lacked_data", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "peak_memory_bytes", b"peak_memory_bytes", "problem", b"problem", "size_bytes", b"size_bytes", "steps", b"steps", "steps_with_files", b"steps_with_files", "unsent_ms", b"unsent_ms", "unsent_steps", b"unsent_steps", "update_ms", b"update_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__files_step: _TypeAlias = _typing.Literal["files_step"]  # noqa: Y015
     _WhichOneofArgType__files_step: _TypeAlias = _typing.Literal["_files_step", b"_files_step"]  # noqa: Y015

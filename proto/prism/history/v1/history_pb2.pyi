@@ -83,6 +83,46 @@ class History(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class ScoresEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     SANDBOX_ID_FIELD_NUMBER: _builtins.int
     SANDBOX_NAME_FIELD_NUMBER: _builtins.int
     LABELS_FIELD_NUMBER: _builtins.int
@@ -99,6 +139,14 @@ class History(_message.Message):
     IS_REPLICATED_FIELD_NUMBER: _builtins.int
     PROTECTION_LAG_FIELD_NUMBER: _builtins.int
     WARNING_FIELD_NUMBER: _builtins.int
+    SCORES_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    CPU_S_FIELD_NUMBER: _builtins.int
+    DURATION_S_FIELD_NUMBER: _builtins.int
+    PEAK_MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    CLUSTER_FAULT_FIELD_NUMBER: _builtins.int
+    RECOVERIES_FIELD_NUMBER: _builtins.int
     sandbox_id: _builtins.str
     """Id of the sandbox."""
     sandbox_name: _builtins.str
@@ -121,6 +169,18 @@ class History(_message.Message):
     """Whether the whole history is replicated, and so survives the loss of a node."""
     warning: _builtins.str
     """Why the numbers may be too low, for example because a node is unreachable. Otherwise empty."""
+    cpu_s: _builtins.float
+    """CPU time of its commands, in seconds."""
+    duration_s: _builtins.float
+    """Time from `create_time` to `update_time`, in seconds."""
+    peak_memory_bytes: _builtins.int
+    """The highest memory usage during a command, in bytes."""
+    cluster_fault: _builtins.str
+    """The last fault of the cluster that has ended the sandbox or a command, such as NODE_LOST.
+    Empty if there was none, or if the sandbox was restored from its history.
+    """
+    recoveries: _builtins.int
+    """How often the sandbox was restored from its history."""
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the sandbox had at its last step."""
@@ -141,6 +201,18 @@ class History(_message.Message):
     def protection_lag(self) -> _node_pb2.ProtectionLag:
         """Set unless `is_replicated`."""
 
+    @_builtins.property
+    def scores(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """Numbers that AnnotateHistory has set, such as "reward". Copies of the sandbox do not get them."""
+
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Texts that AnnotateHistory has set, such as the name of a task."""
+
+    @_builtins.property
+    def parent(self) -> _sandbox_pb2.StepReference:
+        """The step from which a branch or a grader comes."""
+
     def __init__(
         self,
         *,
@@ -160,10 +232,18 @@ class History(_message.Message):
         is_replicated: _builtins.bool = ...,
         protection_lag: _node_pb2.ProtectionLag | None = ...,
         warning: _builtins.str = ...,
+        scores: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        cpu_s: _builtins.float = ...,
+        duration_s: _builtins.float = ...,
+        peak_memory_bytes: _builtins.int = ...,
+        parent: _sandbox_pb2.StepReference | None = ...,
+        cluster_fault: _builtins.str = ...,
+        recoveries: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "create_time", b"create_time", "expire_time", b"expire_time", "last_exit_code", b"last_exit_code", "protection_lag", b"protection_lag", "update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "create_time", b"create_time", "expire_time", b"expire_time", "last_exit_code", b"last_exit_code", "parent", b"parent", "protection_lag", b"protection_lag", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "commands", b"commands", "create_time", b"create_time", "data_bytes", b"data_bytes", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "protection_lag", b"protection_lag", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "update_time", b"update_time", "warning", b"warning"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code", "cluster_fault", b"cluster_fault", "commands", b"commands", "cpu_s", b"cpu_s", "create_time", b"create_time", "data_bytes", b"data_bytes", "duration_s", b"duration_s", "expire_time", b"expire_time", "failed_commands", b"failed_commands", "gaps", b"gaps", "image", b"image", "is_replicated", b"is_replicated", "labels", b"labels", "last_exit_code", b"last_exit_code", "last_step", b"last_step", "metadata", b"metadata", "parent", b"parent", "peak_memory_bytes", b"peak_memory_bytes", "protection_lag", b"protection_lag", "recoveries", b"recoveries", "sandbox_id", b"sandbox_id", "sandbox_name", b"sandbox_name", "scores", b"scores", "update_time", b"update_time", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_exit_code: _TypeAlias = _typing.Literal["last_exit_code"]  # noqa: Y015
     _WhichOneofArgType__last_exit_code: _TypeAlias = _typing.Literal["_last_exit_code", b"_last_exit_code"]  # noqa: Y015
@@ -306,10 +386,29 @@ class ListHistoriesRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     LABEL_SELECTOR_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    ORDER_BY_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
     page_size: _builtins.int
     """Maximum number of histories to return. Default: 50. Maximum: 1,000."""
     page_token: _builtins.str
     """The `next_page_token` of the previous page."""
+    filter: _builtins.str
+    """A condition such as `scores.reward < 1 AND metadata.task = "HumanEval/0"` (a subset of
+    AIP-160). It has comparisons (= != < <= > >=), `FIELD:*` for "is set", AND, OR, NOT and
+    parentheses. The fields are scores.KEY, metadata.KEY, labels.KEY, sandbox_id, sandbox_name,
+    image, create_time, update_time, expire_time, last_step, commands, failed_commands, gaps,
+    last_exit_code, data_bytes, cpu_s, duration_s, peak_memory_bytes, parent.sandbox_id,
+    parent.step, cluster_fault and recoveries. Texts and times (RFC 3339) are JSON strings.
+    """
+    order_by: _builtins.str
+    """One of these fields, and optionally "desc". Histories without a value come last. Default:
+    "create_time desc".
+    """
+    changed: _builtins.str
+    """Only histories in which a step has written or removed a path that matches this pattern, or a
+    path below it. It begins with "/" or "*". "*" matches any characters, including "/".
+    """
     @_builtins.property
     def label_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Only histories with all of these labels."""
@@ -320,10 +419,13 @@ class ListHistoriesRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         label_selector: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        filter: _builtins.str = ...,
+        order_by: _builtins.str = ...,
+        changed: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["label_selector", b"label_selector", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "filter", b"filter", "label_selector", b"label_selector", "order_by", b"order_by", "page_size", b"page_size", "page_token", b"page_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -338,10 +440,13 @@ class ListHistoriesResponse(_message.Message):
     HISTORIES_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     TOTAL_SIZE_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Token for the next page. Empty on the last page."""
     total_size: _builtins.int
     """Total number of histories on all pages."""
+    warning: _builtins.str
+    """Why histories may be missing. Empty if the search is complete."""
     @_builtins.property
     def histories(self) -> _containers.RepeatedCompositeFieldContainer[Global___History]:
         """The histories."""
@@ -352,14 +457,386 @@ class ListHistoriesResponse(_message.Message):
         histories: _abc.Iterable[Global___History] | None = ...,
         next_page_token: _builtins.str = ...,
         total_size: _builtins.int = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["histories", b"histories", "next_page_token", b"next_page_token", "total_size", b"total_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["histories", b"histories", "next_page_token", b"next_page_token", "total_size", b"total_size", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ListHistoriesResponse: _TypeAlias = ListHistoriesResponse  # noqa: Y015
+
+@_typing.final
+class SummarizeHistoriesRequest(_message.Message):
+    """Request for SummarizeHistories."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class LabelSelectorEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    LABEL_SELECTOR_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    SCORE_FIELD_NUMBER: _builtins.int
+    GROUP_BY_FIELD_NUMBER: _builtins.int
+    GROUP_ORDER_BY_FIELD_NUMBER: _builtins.int
+    filter: _builtins.str
+    """As in ListHistoriesRequest."""
+    changed: _builtins.str
+    """As in ListHistoriesRequest."""
+    score: _builtins.str
+    """Key of the score for the statistics. Default: "reward", or else the first of `score_keys`."""
+    group_by: _builtins.str
+    """The text field that names the task. Default: metadata.task or labels.task, if there is one."""
+    group_order_by: _builtins.str
+    """The order of `groups`: "name" or a field of Statistics, and optionally "desc". Default:
+    "mean_score".
+    """
+    @_builtins.property
+    def label_selector(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """As in ListHistoriesRequest."""
+
+    def __init__(
+        self,
+        *,
+        label_selector: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        filter: _builtins.str = ...,
+        changed: _builtins.str = ...,
+        score: _builtins.str = ...,
+        group_by: _builtins.str = ...,
+        group_order_by: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "filter", b"filter", "group_by", b"group_by", "group_order_by", b"group_order_by", "label_selector", b"label_selector", "score", b"score"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SummarizeHistoriesRequest: _TypeAlias = SummarizeHistoriesRequest  # noqa: Y015
+
+@_typing.final
+class Statistics(_message.Message):
+    """Statistics of some histories."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HISTORIES_FIELD_NUMBER: _builtins.int
+    SCORED_FIELD_NUMBER: _builtins.int
+    MEAN_SCORE_FIELD_NUMBER: _builtins.int
+    MIN_SCORE_FIELD_NUMBER: _builtins.int
+    MAX_SCORE_FIELD_NUMBER: _builtins.int
+    CLUSTER_FAULTS_FIELD_NUMBER: _builtins.int
+    MEAN_CPU_S_FIELD_NUMBER: _builtins.int
+    histories: _builtins.int
+    """Number of histories."""
+    scored: _builtins.int
+    """Number of those that have the score."""
+    mean_score: _builtins.float
+    """Mean of the score. The three values are not set if no history has the score."""
+    min_score: _builtins.float
+    """Lowest score."""
+    max_score: _builtins.float
+    """Highest score."""
+    cluster_faults: _builtins.int
+    """Number of histories with a `cluster_fault`."""
+    mean_cpu_s: _builtins.float
+    """Mean of `cpu_s`."""
+    def __init__(
+        self,
+        *,
+        histories: _builtins.int = ...,
+        scored: _builtins.int = ...,
+        mean_score: _builtins.float | None = ...,
+        min_score: _builtins.float | None = ...,
+        max_score: _builtins.float | None = ...,
+        cluster_faults: _builtins.int = ...,
+        mean_cpu_s: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "max_score", b"max_score", "mean_score", b"mean_score", "min_score", b"min_score"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_max_score", b"_max_score", "_mean_score", b"_mean_score", "_min_score", b"_min_score", "cluster_faults", b"cluster_faults", "histories", b"histories", "max_score", b"max_score", "mean_cpu_s", b"mean_cpu_s", "mean_score", b"mean_score", "min_score", b"min_score", "scored", b"scored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__max_score: _TypeAlias = _typing.Literal["max_score"]  # noqa: Y015
+    _WhichOneofArgType__max_score: _TypeAlias = _typing.Literal["_max_score", b"_max_score"]  # noqa: Y015
+    _WhichOneofReturnType__mean_score: _TypeAlias = _typing.Literal["mean_score"]  # noqa: Y015
+    _WhichOneofArgType__mean_score: _TypeAlias = _typing.Literal["_mean_score", b"_mean_score"]  # noqa: Y015
+    _WhichOneofReturnType__min_score: _TypeAlias = _typing.Literal["min_score"]  # noqa: Y015
+    _WhichOneofArgType__min_score: _TypeAlias = _typing.Literal["_min_score", b"_min_score"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__max_score) -> _WhichOneofReturnType__max_score | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mean_score) -> _WhichOneofReturnType__mean_score | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__min_score) -> _WhichOneofReturnType__min_score | None: ...
+
+Global___Statistics: _TypeAlias = Statistics  # noqa: Y015
+
+@_typing.final
+class TimeBucket(_message.Message):
+    """The histories whose sandboxes were created in an interval."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    START_TIME_FIELD_NUMBER: _builtins.int
+    STATISTICS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
+        """The start of the interval."""
+
+    @_builtins.property
+    def statistics(self) -> Global___Statistics:
+        """Their statistics."""
+
+    def __init__(
+        self,
+        *,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        statistics: Global___Statistics | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start_time", b"start_time", "statistics", b"statistics"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["start_time", b"start_time", "statistics", b"statistics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TimeBucket: _TypeAlias = TimeBucket  # noqa: Y015
+
+@_typing.final
+class HistoryGroup(_message.Message):
+    """The histories with one value of `group_by`: the attempts at one task."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    STATISTICS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The value."""
+    @_builtins.property
+    def statistics(self) -> Global___Statistics:
+        """Their statistics."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        statistics: Global___Statistics | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["statistics", b"statistics"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "statistics", b"statistics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HistoryGroup: _TypeAlias = HistoryGroup  # noqa: Y015
+
+@_typing.final
+class PathCount(_message.Message):
+    """The finished histories that have changed one path."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PATH_FIELD_NUMBER: _builtins.int
+    STATISTICS_FIELD_NUMBER: _builtins.int
+    path: _builtins.str
+    """The path. Where a history has changed very many files, their directory stands for them, with a
+    final "/".
+    """
+    @_builtins.property
+    def statistics(self) -> Global___Statistics:
+        """Their statistics."""
+
+    def __init__(
+        self,
+        *,
+        path: _builtins.str = ...,
+        statistics: Global___Statistics | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["statistics", b"statistics"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "statistics", b"statistics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PathCount: _TypeAlias = PathCount  # noqa: Y015
+
+@_typing.final
+class SummarizeHistoriesResponse(_message.Message):
+    """Response for SummarizeHistories."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOTAL_FIELD_NUMBER: _builtins.int
+    SCORE_FIELD_NUMBER: _builtins.int
+    GROUP_BY_FIELD_NUMBER: _builtins.int
+    SCORE_KEYS_FIELD_NUMBER: _builtins.int
+    GROUP_KEYS_FIELD_NUMBER: _builtins.int
+    BUCKETS_FIELD_NUMBER: _builtins.int
+    BUCKET_S_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    GROUP_COUNT_FIELD_NUMBER: _builtins.int
+    PATHS_FIELD_NUMBER: _builtins.int
+    PATH_SAMPLE_SIZE_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    score: _builtins.str
+    """The `score` that was used. Empty if there is none."""
+    group_by: _builtins.str
+    """The `group_by` that was used. Empty if there is none."""
+    bucket_s: _builtins.float
+    """Length of each interval, in seconds."""
+    group_count: _builtins.int
+    """Number of all groups."""
+    path_sample_size: _builtins.int
+    """Not 0 if `paths` counts only a random sample of the histories: the size of that sample."""
+    warning: _builtins.str
+    """As in ListHistoriesResponse."""
+    @_builtins.property
+    def total(self) -> Global___Statistics:
+        """All histories that match."""
+
+    @_builtins.property
+    def score_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 100 possible values of `score`."""
+
+    @_builtins.property
+    def group_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Up to 200 possible values of `group_by`."""
+
+    @_builtins.property
+    def buckets(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimeBucket]:
+        """Up to 100 intervals in order, without the empty ones."""
+
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryGroup]:
+        """The first 100 groups."""
+
+    @_builtins.property
+    def paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___PathCount]:
+        """The 50 paths that were changed most often."""
+
+    def __init__(
+        self,
+        *,
+        total: Global___Statistics | None = ...,
+        score: _builtins.str = ...,
+        group_by: _builtins.str = ...,
+        score_keys: _abc.Iterable[_builtins.str] | None = ...,
+        group_keys: _abc.Iterable[_builtins.str] | None = ...,
+        buckets: _abc.Iterable[Global___TimeBucket] | None = ...,
+        bucket_s: _builtins.float = ...,
+        groups: _abc.Iterable[Global___HistoryGroup] | None = ...,
+        group_count: _builtins.int = ...,
+        paths: _abc.Iterable[Global___PathCount] | None = ...,
+        path_sample_size: _builtins.int = ...,
+        warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["total", b"total"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bucket_s", b"bucket_s", "buckets", b"buckets", "group_by", b"group_by", "group_count", b"group_count", "group_keys", b"group_keys", "groups", b"groups", "path_sample_size", b"path_sample_size", "paths", b"paths", "score", b"score", "score_keys", b"score_keys", "total", b"total", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SummarizeHistoriesResponse: _TypeAlias = SummarizeHistoriesResponse  # noqa: Y015
+
+@_typing.final
+class AnnotateHistoryRequest(_message.Message):
+    """Request for AnnotateHistory. Keys that it does not name keep their values. A key has up to 63
+    letters, digits and "_./-". A history has up to 64 scores and 64 texts, with 16 KiB in all.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class ScoresEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SANDBOX_FIELD_NUMBER: _builtins.int
+    SCORES_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    sandbox: _builtins.str
+    """As in GetHistoryRequest."""
+    @_builtins.property
+    def scores(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """Finite numbers."""
+
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """Any texts."""
+
+    @_builtins.property
+    def remove(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What to remove, such as "scores.reward" or "metadata.task"."""
+
+    def __init__(
+        self,
+        *,
+        sandbox: _builtins.str = ...,
+        scores: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        remove: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["metadata", b"metadata", "remove", b"remove", "sandbox", b"sandbox", "scores", b"scores"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AnnotateHistoryRequest: _TypeAlias = AnnotateHistoryRequest  # noqa: Y015
 
 @_typing.final
 class CountHistoriesRequest(_message.Message):
@@ -414,16 +891,19 @@ class LabelCount(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
     HISTORIES_FIELD_NUMBER: _builtins.int
-    FAILED_FIELD_NUMBER: _builtins.int
+    CLUSTER_FAULTS_FIELD_NUMBER: _builtins.int
     UPDATE_TIME_FIELD_NUMBER: _builtins.int
+    MEAN_REWARD_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """Key of the label."""
     value: _builtins.str
     """Value of the label."""
     histories: _builtins.int
     """Number of histories."""
-    failed: _builtins.int
-    """Number of these histories whose last command failed."""
+    cluster_faults: _builtins.int
+    """Number of these histories that have a `cluster_fault`."""
+    mean_reward: _builtins.float
+    """Mean of the score "reward". Not set if none of them has it."""
     @_builtins.property
     def update_time(self) -> _timestamp_pb2.Timestamp:
         """When steps were last added to any of these histories."""
@@ -434,14 +914,17 @@ class LabelCount(_message.Message):
         key: _builtins.str = ...,
         value: _builtins.str = ...,
         histories: _builtins.int = ...,
-        failed: _builtins.int = ...,
+        cluster_faults: _builtins.int = ...,
         update_time: _timestamp_pb2.Timestamp | None = ...,
+        mean_reward: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["update_time", b"update_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_mean_reward", b"_mean_reward", "mean_reward", b"mean_reward", "update_time", b"update_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failed", b"failed", "histories", b"histories", "key", b"key", "update_time", b"update_time", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_mean_reward", b"_mean_reward", "cluster_faults", b"cluster_faults", "histories", b"histories", "key", b"key", "mean_reward", b"mean_reward", "update_time", b"update_time", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__mean_reward: _TypeAlias = _typing.Literal["mean_reward"]  # noqa: Y015
+    _WhichOneofArgType__mean_reward: _TypeAlias = _typing.Literal["_mean_reward", b"_mean_reward"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__mean_reward) -> _WhichOneofReturnType__mean_reward | None: ...
 
 Global___LabelCount: _TypeAlias = LabelCount  # noqa: Y015
 
@@ -453,8 +936,11 @@ class CountHistoriesResponse(_message.Message):
 
     LABELS_FIELD_NUMBER: _builtins.int
     TOTAL_SIZE_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
     total_size: _builtins.int
     """Total number of histories, including those without labels."""
+    warning: _builtins.str
+    """As in ListHistoriesResponse."""
     @_builtins.property
     def labels(self) -> _containers.RepeatedCompositeFieldContainer[Global___LabelCount]:
         """The 100 most recent values of each label key, and at most 1,000 labels in total."""
@@ -464,10 +950,11 @@ class CountHistoriesResponse(_message.Message):
         *,
         labels: _abc.Iterable[Global___LabelCount] | None = ...,
         total_size: _builtins.int = ...,
+        warning: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "total_size", b"total_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["labels", b"labels", "total_size", b"total_size", "warning", b"warning"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -507,6 +994,7 @@ class ListStepsRequest(_message.Message):
     FIRST_STEP_FIELD_NUMBER: _builtins.int
     SEARCH_FIELD_NUMBER: _builtins.int
     BRIEF_FIELD_NUMBER: _builtins.int
+    ALL_PATHS_FIELD_NUMBER: _builtins.int
     sandbox: _builtins.str
     """As in GetHistoryRequest."""
     page_size: _builtins.int
@@ -519,6 +1007,8 @@ class ListStepsRequest(_message.Message):
     """Only steps with this text in `argv`, `changed_paths` or `output`."""
     brief: _builtins.bool
     """Omit `output`, and shorten `argv` and `changed_paths`. Use this to display a list of steps."""
+    all_paths: _builtins.bool
+    """Return more than 100 `changed_paths` for a step: as many as fit into a page."""
     def __init__(
         self,
         *,
@@ -528,10 +1018,11 @@ class ListStepsRequest(_message.Message):
         first_step: _builtins.int = ...,
         search: _builtins.str = ...,
         brief: _builtins.bool = ...,
+        all_paths: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "first_step", b"first_step", "page_size", b"page_size", "page_token", b"page_token", "sandbox", b"sandbox", "search", b"search"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_paths", b"all_paths", "brief", b"brief", "first_step", b"first_step", "page_size", b"page_size", "page_token", b"page_token", "sandbox", b"sandbox", "search", b"search"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,7 +8,7 @@ from prism.history.v1 import history_pb2 as prism_dot_history_dot_v1_dot_history
 
 
 class HistoryServiceStub(object):
-    """Lists and removes histories, and reads their steps.
+    """Searches, scores and removes histories, and reads their steps.
     """
 
     def __init__(self, channel):
@@ -26,6 +26,16 @@ class HistoryServiceStub(object):
                 '/prism.history.v1.HistoryService/CountHistories',
                 request_serializer=prism_dot_history_dot_v1_dot_history__pb2.CountHistoriesRequest.SerializeToString,
                 response_deserializer=prism_dot_history_dot_v1_dot_history__pb2.CountHistoriesResponse.FromString,
+                _registered_method=True)
+        self.SummarizeHistories = channel.unary_unary(
+                '/prism.history.v1.HistoryService/SummarizeHistories',
+                request_serializer=prism_dot_history_dot_v1_dot_history__pb2.SummarizeHistoriesRequest.SerializeToString,
+                response_deserializer=prism_dot_history_dot_v1_dot_history__pb2.SummarizeHistoriesResponse.FromString,
+                _registered_method=True)
+        self.AnnotateHistory = channel.unary_unary(
+                '/prism.history.v1.HistoryService/AnnotateHistory',
+                request_serializer=prism_dot_history_dot_v1_dot_history__pb2.AnnotateHistoryRequest.SerializeToString,
+                response_deserializer=google_dot_protobuf_dot_empty__pb2.Empty.FromString,
                 _registered_method=True)
         self.GetHistory = channel.unary_unary(
                 '/prism.history.v1.HistoryService/GetHistory',
@@ -50,11 +60,11 @@ class HistoryServiceStub(object):
 
 
 class HistoryServiceServicer(object):
-    """Lists and removes histories, and reads their steps.
+    """Searches, scores and removes histories, and reads their steps.
     """
 
     def ListHistories(self, request, context):
-        """Lists histories without their steps, the latest first.
+        """Lists histories without their steps.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -62,6 +72,20 @@ class HistoryServiceServicer(object):
 
     def CountHistories(self, request, context):
         """Counts histories by label, for example by the label of each run.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SummarizeHistories(self, request, context):
+        """Computes statistics of some histories, for example of one run.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def AnnotateHistory(self, request, context):
+        """Sets scores and metadata of a history, also after its sandbox was deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -110,6 +134,16 @@ def add_HistoryServiceServicer_to_server(servicer, server):
                     request_deserializer=prism_dot_history_dot_v1_dot_history__pb2.CountHistoriesRequest.FromString,
                     response_serializer=prism_dot_history_dot_v1_dot_history__pb2.CountHistoriesResponse.SerializeToString,
             ),
+            'SummarizeHistories': grpc.unary_unary_rpc_method_handler(
+                    servicer.SummarizeHistories,
+                    request_deserializer=prism_dot_history_dot_v1_dot_history__pb2.SummarizeHistoriesRequest.FromString,
+                    response_serializer=prism_dot_history_dot_v1_dot_history__pb2.SummarizeHistoriesResponse.SerializeToString,
+            ),
+            'AnnotateHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.AnnotateHistory,
+                    request_deserializer=prism_dot_history_dot_v1_dot_history__pb2.AnnotateHistoryRequest.FromString,
+                    response_serializer=google_dot_protobuf_dot_empty__pb2.Empty.SerializeToString,
+            ),
             'GetHistory': grpc.unary_unary_rpc_method_handler(
                     servicer.GetHistory,
                     request_deserializer=prism_dot_history_dot_v1_dot_history__pb2.GetHistoryRequest.FromString,
@@ -139,7 +173,7 @@ def add_HistoryServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class HistoryService(object):
-    """Lists and removes histories, and reads their steps.
+    """Searches, scores and removes histories, and reads their steps.
     """
 
     @staticmethod
@@ -186,6 +220,60 @@ class HistoryService(object):
             '/prism.history.v1.HistoryService/CountHistories',
             prism_dot_history_dot_v1_dot_history__pb2.CountHistoriesRequest.SerializeToString,
             prism_dot_history_dot_v1_dot_history__pb2.CountHistoriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SummarizeHistories(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.history.v1.HistoryService/SummarizeHistories',
+            prism_dot_history_dot_v1_dot_history__pb2.SummarizeHistoriesRequest.SerializeToString,
+            prism_dot_history_dot_v1_dot_history__pb2.SummarizeHistoriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AnnotateHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/prism.history.v1.HistoryService/AnnotateHistory',
+            prism_dot_history_dot_v1_dot_history__pb2.AnnotateHistoryRequest.SerializeToString,
+            google_dot_protobuf_dot_empty__pb2.Empty.FromString,
             options,
             channel_credentials,
             insecure,

@@ -31,16 +31,20 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class HistoryServiceStub:
-    """Lists and removes histories, and reads their steps."""
+    """Searches, scores and removes histories, and reads their steps."""
 
     @_typing.overload
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> HistoryServiceAsyncStub: ...
     ListHistories: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListHistoriesRequest, _history_pb2.ListHistoriesResponse]
-    """Lists histories without their steps, the latest first."""
+    """Lists histories without their steps."""
     CountHistories: _grpc.UnaryUnaryMultiCallable[_history_pb2.CountHistoriesRequest, _history_pb2.CountHistoriesResponse]
     """Counts histories by label, for example by the label of each run."""
+    SummarizeHistories: _grpc.UnaryUnaryMultiCallable[_history_pb2.SummarizeHistoriesRequest, _history_pb2.SummarizeHistoriesResponse]
+    """Computes statistics of some histories, for example of one run."""
+    AnnotateHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.AnnotateHistoryRequest, _empty_pb2.Empty]
+    """Sets scores and metadata of a history, also after its sandbox was deleted."""
     GetHistory: _grpc.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.History]
     """Gets a history without its steps."""
     ListSteps: _grpc.UnaryUnaryMultiCallable[_history_pb2.ListStepsRequest, _history_pb2.ListStepsResponse]
@@ -55,13 +59,17 @@ class HistoryServiceStub:
 
 @_typing.type_check_only
 class HistoryServiceAsyncStub(HistoryServiceStub):
-    """Lists and removes histories, and reads their steps."""
+    """Searches, scores and removes histories, and reads their steps."""
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     ListHistories: _aio.UnaryUnaryMultiCallable[_history_pb2.ListHistoriesRequest, _history_pb2.ListHistoriesResponse]  # type: ignore[assignment]
-    """Lists histories without their steps, the latest first."""
+    """Lists histories without their steps."""
     CountHistories: _aio.UnaryUnaryMultiCallable[_history_pb2.CountHistoriesRequest, _history_pb2.CountHistoriesResponse]  # type: ignore[assignment]
     """Counts histories by label, for example by the label of each run."""
+    SummarizeHistories: _aio.UnaryUnaryMultiCallable[_history_pb2.SummarizeHistoriesRequest, _history_pb2.SummarizeHistoriesResponse]  # type: ignore[assignment]
+    """Computes statistics of some histories, for example of one run."""
+    AnnotateHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.AnnotateHistoryRequest, _empty_pb2.Empty]  # type: ignore[assignment]
+    """Sets scores and metadata of a history, also after its sandbox was deleted."""
     GetHistory: _aio.UnaryUnaryMultiCallable[_history_pb2.GetHistoryRequest, _history_pb2.History]  # type: ignore[assignment]
     """Gets a history without its steps."""
     ListSteps: _aio.UnaryUnaryMultiCallable[_history_pb2.ListStepsRequest, _history_pb2.ListStepsResponse]  # type: ignore[assignment]
@@ -75,7 +83,7 @@ class HistoryServiceAsyncStub(HistoryServiceStub):
     """Removes the history of a deleted sandbox before it expires."""
 
 class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
-    """Lists and removes histories, and reads their steps."""
+    """Searches, scores and removes histories, and reads their steps."""
 
     @_abc_1.abstractmethod
     def ListHistories(
@@ -83,7 +91,7 @@ class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _history_pb2.ListHistoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.ListHistoriesResponse, _abc.Awaitable[_history_pb2.ListHistoriesResponse]]:
-        """Lists histories without their steps, the latest first."""
+        """Lists histories without their steps."""
 
     @_abc_1.abstractmethod
     def CountHistories(
@@ -92,6 +100,22 @@ class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_history_pb2.CountHistoriesResponse, _abc.Awaitable[_history_pb2.CountHistoriesResponse]]:
         """Counts histories by label, for example by the label of each run."""
+
+    @_abc_1.abstractmethod
+    def SummarizeHistories(
+        self,
+        request: _history_pb2.SummarizeHistoriesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_history_pb2.SummarizeHistoriesResponse, _abc.Awaitable[_history_pb2.SummarizeHistoriesResponse]]:
+        """Computes statistics of some histories, for example of one run."""
+
+    @_abc_1.abstractmethod
+    def AnnotateHistory(
+        self,
+        request: _history_pb2.AnnotateHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_empty_pb2.Empty, _abc.Awaitable[_empty_pb2.Empty]]:
+        """Sets scores and metadata of a history, also after its sandbox was deleted."""
 
     @_abc_1.abstractmethod
     def GetHistory(

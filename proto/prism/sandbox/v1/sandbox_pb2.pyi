@@ -1082,6 +1082,8 @@ class SandboxSpec(_message.Message):
     PRIVILEGED_FIELD_NUMBER: _builtins.int
     WITHOUT_MEMORY_FIELD_NUMBER: _builtins.int
     HISTORY_FIELD_NUMBER: _builtins.int
+    PARENT_FIELD_NUMBER: _builtins.int
+    HISTORY_OUTPUT_BYTES_FIELD_NUMBER: _builtins.int
     image: _builtins.str
     """Image of the root filesystem: a reference as Docker reads it, such as "python:3.12-slim" or
     "localhost:5000/team/app@sha256:…", up to 512 characters. If the node does not have the image,
@@ -1118,6 +1120,10 @@ class SandboxSpec(_message.Message):
     """If `image` is a snapshot with running programs: boot with the snapshot's files, and do not
     resume its programs. The node then need not be compatible with the saved memory. Copies of the
     sandbox do not inherit this field.
+    """
+    history_output_bytes: _builtins.int
+    """How much of each command's output the history keeps, in bytes. Default: 128 KiB. Maximum:
+    512 KiB.
     """
     @_builtins.property
     def limits(self) -> Global___Limits:
@@ -1193,6 +1199,12 @@ class SandboxSpec(_message.Message):
         record nothing. Not set: the project's default.
         """
 
+    @_builtins.property
+    def parent(self) -> Global___StepReference:
+        """The step from which the sandbox comes. Prism sets it for a copy of a sandbox that has a
+        history, and the SDK for a grader.
+        """
+
     def __init__(
         self,
         *,
@@ -1217,14 +1229,44 @@ class SandboxSpec(_message.Message):
         privileged: _builtins.bool = ...,
         without_memory: _builtins.bool = ...,
         history: _duration_pb2.Duration | None = ...,
+        parent: Global___StepReference | None = ...,
+        history_output_bytes: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "limits", b"limits", "network", b"network", "parent", b"parent", "start_command", b"start_command", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "priority", b"priority", "privileged", b"privileged", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes", "devices", b"devices", "downloads", b"downloads", "env", b"env", "history", b"history", "history_output_bytes", b"history_output_bytes", "idle_timeout", b"idle_timeout", "image", b"image", "labels", b"labels", "limits", b"limits", "mounts", b"mounts", "network", b"network", "node_selector", b"node_selector", "on_node_loss", b"on_node_loss", "on_preemption", b"on_preemption", "parent", b"parent", "priority", b"priority", "privileged", b"privileged", "runtime", b"runtime", "secrets", b"secrets", "start_command", b"start_command", "ttl", b"ttl", "volumes", b"volumes", "without_memory", b"without_memory"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__history_output_bytes: _TypeAlias = _typing.Literal["history_output_bytes"]  # noqa: Y015
+    _WhichOneofArgType__history_output_bytes: _TypeAlias = _typing.Literal["_history_output_bytes", b"_history_output_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__history_output_bytes) -> _WhichOneofReturnType__history_output_bytes | None: ...
+
+Global___SandboxSpec: _TypeAlias = SandboxSpec  # noqa: Y015
+
+@_typing.final
+class StepReference(_message.Message):
+    """One step in the history of a sandbox."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SANDBOX_ID_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    sandbox_id: _builtins.str
+    """Id of the sandbox."""
+    step: _builtins.int
+    """Number of the step."""
+    def __init__(
+        self,
+        *,
+        sandbox_id: _builtins.str = ...,
+        step: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sandbox_id", b"sandbox_id", "step", b"step"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SandboxSpec: _TypeAlias = SandboxSpec  # noqa: Y015
+Global___StepReference: _TypeAlias = StepReference  # noqa: Y015
 
 @_typing.final
 class Sandbox(_message.Message):
