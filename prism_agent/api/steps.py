@@ -3,41 +3,35 @@
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any, Final
 
 import grpc.aio
 from google.protobuf import empty_pb2
-from google.protobuf.message import DecodeError
 from prism.agent.v1 import steps_pb2, steps_pb2_grpc
 from prism.history.v1 import history_pb2
 from prism.snapshot.v1 import snapshot_pb2
 
 from prism_agent.api.step_files import StepOpener
-from prism_agent.data.logs import segment
+from prism_agent.data.logs import segment, summaries
 from prism_agent.data.logs.log import LogReader, LogWriter
 from prism_agent.data.logs.replica import READ_PLACES_MAX
-from prism_agent.data.logs.segment import Entry
 from prism_agent.data.logs.sending import STORE_THREADS
-from prism_agent.data.logs.steps import read_records
 from prism_agent.data.logs.store import LogStore, in_thread
 from prism_agent.data.object_store.bucket import ObjectStoreError
 from prism_agent.data.snapshots.messages import to_proto
 from prism_agent.data.snapshots.snapshot import Snapshot, explain
 from prism_agent.data.snapshots.source import ImagesAndSnapshots
 from prism_agent.data.snapshots.store import SnapshotStore
-from prism_agent.sandboxes.history import texts
 from prism_agent.sandboxes.history.histories import Histories
+from prism_agent.sandboxes.history.pages import read_page
 from prism_agent.storage.journal import boot_id
 from prism_contract.errors import SandboxGoneError, WrongStateError
 from prism_contract.image_names import add_owner, split_owner
-from prism_contract.limits import AMOUNT_MAX, MIB
 from prism_contract.names import generate_id
 from prism_daemon_base.cancellation import join_thread
 
 _Context = grpc.aio.ServicerContext[Any, Any]
-#: Maximum size of a page of steps. The last step of a page may exceed it.
-_PAGE_BYTES: Final = 2 * MIB
 #: How long SyncStream waits for the replicas. The caller then looks at the state, and asks again.
 _SYNC_WAIT_S: Final = 1.0
 
@@ -114,14 +108,10 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
 
         def summarize(log: LogReader) -> steps_pb2.SummarizeLogResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)
-            response = steps_pb2.SummarizeLogResponse(size_bytes=log.size_bytes)
-            for stream in request.streams:
-                summary = _summarize(entries := _entries(log, stream))
+            is_sending = isinstance(log, LogWriter) and not request.log.version
+            response = summaries.summarize(log, request, sent_segments if is_sending else None)
+            for stream, summary in zip(request.streams, response.streams, strict=True):
                 summary.problem, summary.gap = problems.get(stream.id, ""), gaps.get(stream.id, "")
-                is_sending = isinstance(log, LogWriter) and not request.log.version
-                if is_sending and (unsent := [it for it in entries if it.segment >= sent_segments]):
-                    summary.unsent_steps, summary.unsent_ms = len(unsent), unsent[0].time_ms
-                response.streams.append(summary)
             return response
 
         with _explained():
@@ -138,22 +128,8 @@ class StepService(steps_pb2_grpc.StepServiceServicer):
 
         def read(log: LogReader) -> history_pb2.ListStepsResponse:
             log.refresh(request.log.version, request.log.size_bytes_min)
-            entries = [it for it in _entries(log, request.stream) if it.number >= page.first_step]
-            response, size = history_pb2.ListStepsResponse(warning=warning), 0
-            for entry, record in zip(entries, read_records(log, entries), strict=True):
-                if len(response.steps) >= page.page_size or size > _PAGE_BYTES:
-                    response.next_page_token = str(entry.number)
-                    break
-                if page.search.encode() in record.message:
-                    with contextlib.suppress(DecodeError):  # another node has written it
-                        step = history_pb2.Step.FromString(record.message)
-                        if _has_text(step, page.search):
-                            if page.brief:
-                                # The paths that match come first, so they stay.
-                                step.changed_paths.sort(key=lambda it: page.search not in it)
-                                texts.shorten(step)
-                            response.steps.append(step)
-                            size += step.ByteSize()
+            response = read_page(log, summaries.entries_in(log, request.stream), page)
+            response.warning = "; ".join(filter(None, (warning, response.warning)))
             return response
 
         with _explained():
@@ -235,29 +211,3 @@ def _explained(snapshot: str = "") -> Iterator[None]:
         if snapshot:
             raise explain(snapshot, error) from None
         raise WrongStateError(error.strerror or str(error), reason="HISTORY_FAILED") from None
-
-
-def _entries(log: LogReader, stream: steps_pb2.StreamRange) -> list[Entry]:
-    last_step = stream.last_step if stream.HasField("last_step") else AMOUNT_MAX
-    return [it for it in log.entries(stream.id) if it.number <= last_step]
-
-
-def _summarize(entries: Sequence[Entry]) -> steps_pb2.StreamSummary:
-    if not entries:
-        return steps_pb2.StreamSummary()
-    with_files = [it.number for it in entries if it.flags & segment.HAS_FILES]
-    commands = (it for it in entries if it.flags & segment.COMMAND)
-    codes = [it.exit_code if it.flags & segment.HAS_EXIT_CODE else None for it in commands]
-    return steps_pb2.StreamSummary(
-        steps=len(entries), first_step=entries[0].number, last_step=entries[-1].number,
-        files_step=with_files[-1] if with_files else None, steps_with_files=len(with_files),
-        commands=len(codes), failed_commands=len(codes) - codes.count(0),
-        last_exit_code=codes[-1] if codes else None, update_ms=min(entries[-1].time_ms, AMOUNT_MAX),
-        size_bytes=min(sum(it.added_bytes for it in entries), AMOUNT_MAX),
-    )  # fmt: skip
-
-
-def _has_text(step: history_pb2.Step, text: str) -> bool:
-    return text.encode() in step.output or any(
-        text in it for it in (*step.argv, *step.changed_paths)
-    )

@@ -21,7 +21,7 @@ from prism_daemon_base.files import sync_directory, write_all
 
 #: Most footers are in this many bytes at the end of their segment.
 _TAIL_BYTES: Final = 64 * KIB
-#: Maximum entries in one footer, and maximum size of a log's index (four million steps).
+#: Maximum entries in one footer, and maximum size of a log's index (3.6 million steps).
 _FOOTER_ENTRIES_MAX, _INDEX_BYTES_MAX = 4096, 256 * MIB
 #: Number of chunks that a writer remembers, so that other sandboxes need not store them again.
 _KNOWN_CHUNKS_MAX: Final = 50_000
@@ -189,7 +189,8 @@ class LogWriter(LogReader):
             raise OSError(errno.EFBIG, "the history is too large")
         with self._lock:
             place = self._next_place(len(compressed))
-            packed = ENTRY.pack(*entry[:4], entry.added_bytes + place.size, *place, digest)
+            usage = entry.cpu_us, entry.peak_memory_bytes
+            packed = ENTRY.pack(*entry[:4], entry.added_bytes + place.size, *place, digest, *usage)
             entry_frame = segment.frame(packed + stream.encode(), is_entry=True)
             self._append(segment.frame(compressed) + entry_frame)
             self._add_entry(stream, packed)

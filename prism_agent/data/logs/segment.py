@@ -30,7 +30,10 @@ SEGMENT_BYTES, SEGMENT_BYTES_MAX = 5 * MIB // 2, 4 * MIB
 TEXT_BYTES_MAX: Final = MIB
 #: The flags of an entry. A *checkpoint* describes its files without the earlier steps.
 COMMAND, HAS_EXIT_CODE, END, HAS_FILES, HAS_CHANGES, CHECKPOINT = (1 << it for it in range(6))
-ENTRY: Final = struct.Struct("<QBiQQIII16s")
+#: Whether the step lists changed paths; whether it has changed others too; whether its command or
+#: output is truncated; and whether the command has ended with the reason DATA_UNAVAILABLE.
+HAS_PATHS, LACKS_PATHS, LACKS_TEXT, LACKED_DATA = (1 << it for it in range(6, 10))
+ENTRY: Final = struct.Struct("<QHiQQIII16sQQ")
 #: Whether the frame has an entry, and the size and the CRC-32 of its data.
 FRAME: Final = struct.Struct("<?II")
 _TRAILER: Final = struct.Struct("<64sI")
@@ -56,6 +59,8 @@ class Entry(NamedTuple):
     offset: int = 0
     size: int = 0
     digest: bytes = b""
+    cpu_us: int = 0
+    peak_memory_bytes: int = 0
 
     @property
     def place(self) -> Place:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 import msgspec
+from google.protobuf.message import DecodeError
+from prism.history.v1 import history_pb2
 
 from prism_agent.data.chunks.blob import CHUNK_BYTES
 from prism_agent.data.logs.log import LogReader
@@ -59,12 +61,14 @@ class StepRecord(msgspec.Struct, frozen=True, array_like=True):
     Attributes:
         delta: The encoded `Delta`, if it is small.
         delta_chunks: Otherwise the places of the chunks that contain it.
+        path_chunks: The places of the chunks with all changed paths, unless `message` has all.
     """
 
     message: bytes = b""
     checkpoint: Checkpoint | None = None
     delta: bytes = b""
     delta_chunks: bytes = b""
+    path_chunks: bytes = b""
 
 
 class StepFiles(NamedTuple):
@@ -91,7 +95,8 @@ def encode_places(places: Iterable[tuple[bytes, Place]]) -> bytes:
     return b"".join(_CHUNK.pack(digest, *place) for digest, place in places)
 
 
-def _decode_places(data: bytes) -> list[tuple[bytes, Place]]:
+def decode_places(data: bytes) -> list[tuple[bytes, Place]]:
+    """Undo `encode_places`. Raises an OSError."""
     if len(data) % _CHUNK.size:
         raise damaged("a list of chunks is invalid")
     return [(digest, Place(*place)) for digest, *place in _CHUNK.iter_unpack(data)]
@@ -107,6 +112,14 @@ def _decode(data: bytes, kind: type[_Decoded]) -> _Decoded:
 def read_records(log: LogReader, entries: Sequence[Entry]) -> Iterator[StepRecord]:
     """Yield the records of some steps. Blocking. Raises like `LogReader`."""
     return (_decode(data, StepRecord) for data in log.records(entries))
+
+
+def parse_step(record: StepRecord) -> history_pb2.Step:
+    """Return the message of a record. Raises an OSError."""
+    try:
+        return history_pb2.Step.FromString(record.message)
+    except DecodeError:
+        raise damaged("a step is invalid") from None
 
 
 def steps_to_replay(entries: Sequence[Entry], number: int) -> list[Entry]:
@@ -141,10 +154,10 @@ def replay(log: LogReader, earlier: StepFiles, steps: Sequence[Entry]) -> StepFi
     """
     tree, places, unchecked_bytes = earlier.tree, dict(earlier.places), 0
     for record in read_records(log, steps[len(earlier.steps) :]):
-        if len(parts := _decode_places(record.delta_chunks)) > DELTA_BYTES_MAX // CHUNK_BYTES:
+        if len(parts := decode_places(record.delta_chunks)) > DELTA_BYTES_MAX // CHUNK_BYTES:
             raise damaged("a step is too large")
         delta = _decode(record.delta or b"".join(log.chunks(parts)), Delta)
-        places.update(_decode_places(delta.chunks))
+        places.update(decode_places(delta.chunks))
         tree = _apply(tree, delta)
         unchecked_bytes += len(delta.manifest) + len(delta.chunks)
         if unchecked_bytes > CHUNK_BYTES:

@@ -46,6 +46,7 @@ class Changes(NamedTuple):
     record: StepRecord = StepRecord()
     paths: Sequence[bytes] = ()
     added_bytes: int = 0
+    lacks_paths: bool = False
 
 
 class FileTracker:

@@ -16,11 +16,11 @@ from prism_agent.sandboxes.execs.exec import Exec, truncate_argv
 from prism_contract.limits import KIB
 
 OUTPUT_BYTES_MAX: Final = 8 * KIB
-PATHS_MAX: Final = 100
+#: The changed paths in the message of a step. The log has the whole list elsewhere.
+PATHS_MAX, PATH_LENGTH_MAX = 100, 300
 _ARGV_LENGTH_MAX: Final = 16 * KIB
 #: Shorter limits, for lists on a screen and for a project whose quota is full.
 _BRIEF_ARGV_LENGTH, _BRIEF_PATHS = 300, 5
-_PATH_LENGTH_MAX: Final = 300
 #: How many bytes are read from the end of a ring. This is more than `OUTPUT_BYTES_MAX`, because
 #: each write has a record header.
 _READ_BYTES: Final = 128 * KIB
@@ -78,9 +78,8 @@ class Redactor:
         return data.decode(errors="replace") + text[len(without_ellipsis) :]
 
     def step(self, step: pb.Step) -> None:
-        """Redact the texts of a step, except its output, and truncate them to their limits."""
+        """Redact the command and the messages of a step, and truncate the command."""
         step.argv[:] = truncate_argv([*map(self.text, step.argv)], _ARGV_LENGTH_MAX)
-        step.changed_paths[:] = [self.text(each)[:_PATH_LENGTH_MAX] for each in step.changed_paths]
         step.message, step.gap = self._message(step.message), self._message(step.gap)
 
     def _message(self, text: str) -> str:

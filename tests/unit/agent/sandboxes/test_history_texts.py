@@ -40,8 +40,7 @@ def test_a_value_that_was_cut_is_left_out(cut: int) -> None:
 
 def test_the_texts_of_a_step_are_cleaned_before_they_are_cut() -> None:
     step = history_pb2.Step(
-        argv=["x" * 16_378 + "hunter2hunter2"], changed_paths=["/" * 295 + "hunter2hunter2"],
-        message="hunter2hunter2", gap="hunter2hunter2",
+        argv=["x" * 16_378 + "hunter2hunter2"], message="hunter2hunter2", gap="hunter2hunter2",
     )  # fmt: skip
     knowing("hunter2hunter2").step(step)
     assert b"hun" not in step.SerializeToString()

@@ -1,0 +1,85 @@
+"""Reads and searches the steps of a stream, a page at a time."""
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+from prism.history.v1 import history_pb2 as pb
+
+from prism_agent.data.logs import segment
+from prism_agent.data.logs.log import LogReader
+from prism_agent.data.logs.paths import PathReader
+from prism_agent.data.logs.segment import Entry
+from prism_agent.data.logs.steps import parse_step, read_records
+from prism_agent.data.logs.summaries import has_unknown_changes
+from prism_agent.sandboxes.history import texts
+from prism_contract.limits import MIB
+
+#: Maximum size of a page, so that it fits into a gRPC message.
+_PAGE_BYTES: Final = 3 * MIB
+#: What protobuf adds to each path, at most.
+_FIELD_BYTES: Final = 5
+#: A search ends after this time, before its caller gives up.
+_SEARCH_S: Final = 15.0
+
+
+def read_page(
+    log: LogReader, entries: Sequence[Entry], page: pb.ListStepsRequest
+) -> pb.ListStepsResponse:
+    """Return a page of the steps of a stream. Blocks, and raises like `LogReader`."""
+    entries = [it for it in entries if it.number >= page.first_step]
+    response = pb.ListStepsResponse(warning=_why_incomplete(entries, page))
+    reader, size, end_s = PathReader(log), 0, time.monotonic() + _SEARCH_S
+    text, wants_all = page.search.encode(), page.all_paths and not page.brief
+    for entry, record in zip(entries, read_records(log, entries), strict=True):
+        if len(response.steps) >= page.page_size or time.monotonic() > end_s:
+            response.next_page_token = str(entry.number)
+            if not response.steps:
+                response.warning = f"the search took too long, and ended before step {entry.number}"
+            break
+        step = parse_step(record)
+        paths = reader.read(record, step) if text or wants_all else ()
+        found = [it for it in paths if text in it] if text else []
+        if not (found or text in step.output or any(page.search in it for it in step.argv)):
+            continue
+        if wants_all:
+            if not _set_paths(step, paths):
+                response.warning = f"step {step.number} has more changed paths than fit into a page"
+        elif found and (page.brief or record.path_chunks):  # the matches come first, so they stay
+            others = [it for it in paths[: texts.PATHS_MAX] if text not in it]
+            _set_paths(step, (found + others)[: texts.PATHS_MAX])
+        if page.brief:
+            texts.shorten(step)
+        if (size := size + step.ByteSize()) > _PAGE_BYTES and response.steps:
+            response.next_page_token = str(entry.number)
+            break
+        response.steps.append(step)
+    return response
+
+
+def _set_paths(step: pb.Step, paths: Sequence[bytes]) -> bool:
+    """Give a step as many of these paths as fit into a page. Return whether all fit."""
+    del step.changed_paths[:]
+    room = _PAGE_BYTES - step.ByteSize()
+    for path in paths:
+        if (room := room - len(path) - _FIELD_BYTES) < 0:
+            return False
+        step.changed_paths.append(path.decode())
+    return True
+
+
+def _why_incomplete(entries: Sequence[Entry], page: pb.ListStepsRequest) -> str:
+    """Return what the log lacks for a search, or for a list of all paths."""
+    reasons = []
+    if page.search or page.all_paths:
+        if gaps := [it for it in entries if has_unknown_changes([it])]:
+            reasons.append(f"not all changed paths of {_name(gaps)} were recorded")
+        if entries and entries[-1].number - entries[0].number >= len(entries):
+            reasons.append("some steps were lost")
+    if page.search and (cut := [it for it in entries if it.flags & segment.LACKS_TEXT]):
+        reasons.append(f"only a part of the command or the output of {_name(cut)} was kept")
+    return "; ".join(reasons)
+
+
+def _name(entries: Sequence[Entry]) -> str:
+    return f"step {entries[0].number}" + f" and {len(entries) - 1} more" * (len(entries) > 1)
